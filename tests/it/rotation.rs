@@ -92,7 +92,7 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
     let ingresses = [cluster.nodes[0].http, cluster.nodes[1].http];
     let responses = under_load(&ingresses, "/", || {
         assert_has(
-            &expect(0, &cluster.nodes[0], "cluster rotate"),
+            &expect(0, &cluster.nodes[0], "cluster rotate --force"),
             &["still valid", "n2, n3"],
         );
         cluster.start_again(2, in_time);
@@ -140,23 +140,29 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
     );
 }
 
-/// Starts three nodes and rotates on `rotating`, keeping the last node partitioned until the old
-/// secret expires.
-fn rotated_apart(test: &str, rotating: usize) -> Cluster {
+/// Starts three nodes and partitions the last one from the others.
+fn partitioned(test: &str) -> Cluster {
     let cluster = Cluster::start_behind_relays(test, 3);
     let ports = Vec::from_iter(cluster.nodes.iter().map(|node| node.ports.peer));
     cluster.weather.split(&ports[..2], &ports[2..]);
     let alive = || Vec::from_iter(cluster.nodes.iter().map(|node| count(node, "alive")));
     cluster.until("both sides have noticed", || alive() == [2, 2, 1]);
-    expect(0, &cluster.nodes[rotating], "cluster rotate --grace 5s");
-    let side = match rotating {
-        2 => &cluster.nodes[2..],
-        _ => &cluster.nodes[..2],
+    cluster
+}
+
+/// Rotates on each of `rotating`, keeping the last node partitioned until the old secrets expire.
+fn rotated_apart(test: &str, rotating: &[usize]) -> Cluster {
+    let cluster = partitioned(test);
+    for index in rotating {
+        expect(
+            0,
+            &cluster.nodes[*index],
+            "cluster rotate --grace 5s --force",
+        );
     }
-    .iter();
     cluster.until("the old secret has ended", || {
-        side.clone()
-            .all(|node| node.get_json("/v1/rotation")["deadline"].is_null())
+        let mut nodes = cluster.nodes.iter();
+        nodes.all(|node| node.get_json("/v1/rotation")["deadline"].is_null())
     });
     // Wait before healing the partition: a handshake that began while the old secret was valid may
     // still complete for another 5 s.
@@ -167,14 +173,14 @@ fn rotated_apart(test: &str, rotating: usize) -> Cluster {
 
 #[test]
 fn a_running_node_that_was_cut_off_during_a_whole_rotation_stops() {
-    let mut cluster = rotated_apart("rotation-cut-off", 0);
+    let mut cluster = rotated_apart("rotation-cut-off", &[0]);
     until_rejected(&mut cluster.nodes[2]);
     assert_eq!(count(&cluster.nodes[0], "alive"), 2);
 }
 
 #[test]
 fn minority_rotation_does_not_lock_out_the_majority() {
-    let mut cluster = rotated_apart("rotation-alone", 2);
+    let mut cluster = rotated_apart("rotation-alone", &[2]);
     let is_told = |node: &Daemon| {
         node.log()
             .contains("a majority of the nodes accepts this one")
@@ -282,4 +288,14 @@ fn join_token_is_invalidated_by_expiry_single_use_and_node_removal() {
         .nodes
         .push(Daemon::start_in(new, "process", &["--name", "new"]));
     cluster.all_alive();
+}
+
+#[test]
+fn only_the_majority_side_of_a_partition_can_rotate() {
+    let cluster = partitioned("rotation-quorum");
+    let (status, body) = cluster.nodes[2].api("POST", "/v1/rotation", "{}");
+    assert!(status == 409 && body.contains("no quorum"), "{body}");
+    expect(0, &cluster.nodes[0], "cluster rotate");
+    cluster.weather.heal();
+    until_complete(&cluster, 1);
 }

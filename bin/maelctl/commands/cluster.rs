@@ -35,6 +35,10 @@ pub(crate) enum ClusterCommand {
         /// `maelstromd join` [default: 24h]
         #[arg(long, value_name = "DURATION", env = "MAEL_ROTATION_GRACE", value_parser = cli::duration)]
         grace: Option<Duration>,
+        /// Rotate even if no majority of the nodes is reachable. Unreachable nodes that are still
+        /// running can become a separate cluster
+        #[arg(long)]
+        force: bool,
     },
     /// Show the progress of the latest key rotation, and list the secrets that have not been
     /// changed since the rotation
@@ -45,9 +49,12 @@ pub(crate) enum ClusterCommand {
 pub(crate) async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failure> {
     let view = match command {
         ClusterCommand::Rotation => context.client.rotation().await?,
-        ClusterCommand::Rotate { grace } => {
+        ClusterCommand::Rotate { grace, force } => {
             let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
-            let mut view = context.client.rotate(&RotationSpec { grace_ms }).await?;
+            let mut view = context
+                .client
+                .rotate(&RotationSpec { grace_ms, force })
+                .await?;
             for _ in 0..POLLS_MAX {
                 if view.deadline.is_some() {
                     tokio::time::sleep(POLL_INTERVAL).await;

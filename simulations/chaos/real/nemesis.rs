@@ -301,7 +301,8 @@ fn rotate(testbed: &Testbed, fault: &PlannedFault, nodes: &[&Node]) -> anyhow::R
     let from_ms = testbed.clock.ms();
     stop(testbed, in_time);
     stop(testbed, late);
-    let spec = serde_json::json!({"grace_ms": ROTATION_GRACE.as_millis()}).to_string();
+    let spec =
+        serde_json::json!({"grace_ms": ROTATION_GRACE.as_millis(), "force": true}).to_string();
     let response = other.call("POST", "/v1/rotation", &spec, API_TIMEOUT);
     wait(fault.duration);
     in_time.start()?;

@@ -131,6 +131,9 @@ pub struct RotationSpec {
     /// hours.
     #[serde(default)]
     pub grace_ms: Option<u64>,
+    /// Rotates even if no majority of the nodes is reachable, which can split the cluster.
+    #[serde(default)]
+    pub force: bool,
 }
 
 /// Progress of the latest secret rotation.

@@ -9,6 +9,8 @@ use super::nodes::all_nodes;
 use super::{ApiContext, ApiResult, Context};
 use crate::admin::api::{ApiError, ErrorCode, RotationSpec, RotationView, rfc3339};
 use crate::admin::server::{Json, JsonBody, Query};
+use crate::daemon::rpc::fencing::GetEpochs;
+use crate::model::volume_restore::is_majority;
 use crate::pki::keyring::GRACE;
 use crate::registry::rows::alerts::AlertRows;
 use crate::registry::rows::offsite::{OffsiteRows, RowName};
@@ -36,7 +38,7 @@ pub(super) async fn rotate(
     _: Query<()>,
     document: JsonBody,
 ) -> ApiResult<RotationView> {
-    let RotationSpec { grace_ms } = document.read()?;
+    let RotationSpec { grace_ms, force } = document.read()?;
     let grace = grace_ms.map_or(GRACE, Duration::from_millis);
     if !GRACE_RANGE.contains(&grace) {
         return Err(ApiError::invalid("the grace time must be 5s to 30d"));
@@ -52,12 +54,35 @@ pub(super) async fn rotate(
         );
         return Err(ApiError::new(ErrorCode::Conflict, message).hint("upgrade it first"));
     }
+    if !force {
+        require_quorum(&context).await?;
+    }
     let secret = Secret::generate()
         .map_err(|error| ApiError::new(ErrorCode::Internal, error.to_string()))?;
     context
         .edit(keyring::rotate(Arc::clone(&context.catalog), secret, grace))
         .await?;
     rotation_view(&context).await
+}
+
+/// Keeps a minority partition from rotating. Once the old key had expired there, the two sides could
+/// never authenticate each other again, and both would keep running.
+async fn require_quorum(context: &ApiContext) -> Result<(), ApiError> {
+    let cluster = &context.cluster;
+    // An empty request serves as a ping, because membership notices a partition only after seconds.
+    let ping = GetEpochs([].into());
+    let responses = cluster.gather_all(&ping).await.responses;
+    let members = cluster.members.load().known.members(context.view.me());
+    if is_majority(&responses.into_keys().collect(), &members) {
+        return Ok(());
+    }
+    let message = format!(
+        "no quorum: a key rotation needs a majority of the {} nodes",
+        members.len()
+    );
+    let hint = "start the other nodes, remove lost ones with `maelctl node rm`, or make sure that \
+                they are powered off and use --force";
+    Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))
 }
 
 async fn rotation_view(context: &ApiContext) -> ApiResult<RotationView> {
