@@ -11,7 +11,7 @@ use maelstrom::base::id::NodeId;
 use maelstrom::base::rng::Rng;
 use maelstrom::base::time::Wall;
 use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
-use maelstrom::pki::keyring::{Keyring, ROW, SecretGeneration, must_stop};
+use maelstrom::pki::keyring::{Keyring, ROW, SecretGeneration, demoted, must_stop};
 
 /// Number of initial ticks in which rotations and faults may begin. A fault of up to `SHORT_FAULT`
 /// ticks ends well before any rotation's deadline.
@@ -51,7 +51,7 @@ impl Node {
         self.keyring = Keyring::new(self.join_secret, generations);
     }
 
-    fn write(&mut self, keyring: &Keyring, now: Wall) {
+    fn write(&mut self, keyring: &[SecretGeneration], now: Wall) {
         let bytes = serde_json::to_vec(keyring).expect("JSON").into();
         let (row, expect) = (Some(Row { format: 1, bytes }), WritePrecondition::Any);
         self.registry
@@ -108,6 +108,14 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
             },
         }
     }));
+    // The isolated node is forced to rotate as well, which forks the keyring.
+    let is_forked = has_late_node && seed % 4 == 2;
+    for _ in 0..if is_forked { 1 + rng.below(4) } else { 0 } {
+        let secret = std::array::from_fn(|_| rng.below(256) as u8);
+        let grace = Duration::from_secs(rng.below(2 * TICKS));
+        let rotated = nodes[0].keyring.clone().rotated(secret, Wall(0), grace);
+        nodes[0].write(rotated.all(), Wall(0));
+    }
     let mut late = 0;
     for tick in 1..TICKS {
         let now = Wall(tick * 1000);
@@ -119,7 +127,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                 .keyring
                 .clone()
                 .rotated(secret, now, Duration::from_secs(GRACE));
-            node.write(&rotated, now);
+            node.write(rotated.all(), now);
         }
         if has_late_node && tick == nodes[0].isolated.end {
             if nodes[1..].iter().any(|node| node.accepts(&nodes[0])) {
@@ -132,12 +140,15 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
                 return Ok(0);
             }
             let all_are_shown = nodes[1].keyring.ended().len() + 1 == nodes[1].keyring.all().len();
-            if all_are_shown && !nodes[0].stops(&nodes) {
+            let can_verify = nodes[0].keyring.live()[0].secret == FIRST_SECRET;
+            if all_are_shown && can_verify && !nodes[0].stops(&nodes) {
                 return Err("a node that has missed the rotation stops");
             }
             // Simulate `maelstromd join`, which gives the node the newest secret.
             (nodes[0].join_secret, late) = (nodes[1].keyring.newest().secret, 1);
-            nodes[0].read();
+            if let Some(row) = demoted(nodes[0].join_secret, nodes[0].keyring.all()) {
+                nodes[0].write(&row, now);
+            }
         }
         for at in 0..nodes.len() {
             let reaches = |other: &Node| {
@@ -156,7 +167,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
             let register = peer.and_then(|peer| peer.registry.register(&key()).cloned());
             let node = &mut nodes[at];
             if let Some(completed) = node.keyring.completed(&holders, now) {
-                node.write(&completed, now);
+                node.write(completed.all(), now);
             }
             if let Some(register) = register {
                 node.registry.merge(key(), register);
@@ -165,6 +176,9 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
         }
     }
     let newest = nodes[1].keyring.newest().secret;
+    if late == 1 && newest != nodes[0].join_secret {
+        return Err("a node that rejoins does not change the secret of the cluster");
+    }
     let has_only_it = |node: &Node| matches!(node.keyring.live(), [one] if one.secret == newest);
     if newest != FIRST_SECRET && nodes.iter().all(has_only_it) {
         Ok(late)

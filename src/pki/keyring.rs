@@ -69,7 +69,8 @@ impl Keyring {
         // because `dedup` keeps the first.
         all.sort_by_key(|one| (one.secret, !one.is_complete, u32::MAX - one.number));
         all.dedup_by_key(|one| one.secret);
-        all.sort_by_key(|one| (one.number, one.secret));
+        // The cluster's first secret shares the number 0 with demoted ones, and supersedes them.
+        all.sort_by_key(|one| (one.number, one.number == 0 && one.is_complete, one.secret));
         if all.iter().all(|one| one.secret != own) {
             all.push(SecretGeneration {
                 number: all.last().map_or(0, |last| last.number.saturating_add(1)),
@@ -141,6 +142,20 @@ impl Keyring {
             completed
         })
     }
+}
+
+/// Returns the row that must replace `stored` before a node that has rejoined with `own` replicates.
+///
+/// The node may have rotated in isolation. Those secrets would compete with the cluster's, although
+/// a holder of an expired secret could have obtained them. Once demoted, they only decrypt. For a
+/// secret that the cluster also has, the cluster's entry wins the merge.
+pub fn demoted(own: [u8; 32], stored: &[SecretGeneration]) -> Option<Vec<SecretGeneration>> {
+    let demoted = Vec::from_iter(stored.iter().map(|one| SecretGeneration {
+        number: 0,
+        is_complete: false,
+        ..*one
+    }));
+    (stored.iter().all(|one| one.secret != own) && demoted != stored).then_some(demoted)
 }
 
 /// Whether a node must stop after a peer rejects its secret as expired. `others` is the number of
@@ -278,5 +293,15 @@ mod tests {
         let old = Keyring::new([0; 32], []).rotated([1; 32], Wall(0), GRACE);
         let keyring = Keyring::new([5; 32], old.all().to_vec());
         assert_eq!((live(&keyring), keyring.all().len()), (vec![5], 3));
+    }
+
+    #[test]
+    fn demoted_secrets_do_not_affect_a_rotation_in_progress() {
+        let rotated = |secret| Keyring::new([0; 32], []).rotated([secret; 32], Wall(0), GRACE);
+        let (cluster, fork) = (rotated(1), rotated(2));
+        let row = demoted([1; 32], fork.all()).expect("a row");
+        assert_eq!(demoted([1; 32], &row), None);
+        let merged = Keyring::new([0; 32], [&row[..], cluster.all()].concat());
+        assert_eq!((merged.live(), merged.all().len()), (cluster.live(), 3));
     }
 }

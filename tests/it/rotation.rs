@@ -299,3 +299,25 @@ fn only_the_majority_side_of_a_partition_can_rotate() {
     cluster.weather.heal();
     until_complete(&cluster, 1);
 }
+
+#[test]
+fn a_rejoining_node_cannot_replace_the_cluster_key_with_its_own() {
+    // The isolated node rotates twice, so its key has the higher number.
+    let mut cluster = rotated_apart("rotation-fork", &[0, 2, 2]);
+    expect(0, &cluster.nodes[2], "cfg put PASSWORD=isolated --secret");
+    let forked_token = token(&cluster.nodes[2], &[]);
+    let isolated = cluster.kill_9(2);
+    let joined = join(&isolated.0, &token(&cluster.nodes[0], &[]));
+    assert_has(&joined, &["joins the cluster"]);
+    cluster.start_again(2, isolated);
+    cluster.all_alive();
+    cluster.everywhere("/v1/cfg/PASSWORD", 200);
+    until_complete(&cluster, 1);
+    assert_has(&try_token(&forked_token), &["was rotated"]);
+
+    let first = &cluster.nodes[0];
+    let reader =
+        json!({"kind": "job", "command": ["env"], "cfg": ["PASSWORD"], "constraints": ["node=n0"]});
+    first.put("components", "reader", &reader.to_string());
+    assert_has(&expect(0, first, "run reader"), &["PASSWORD=isolated"]);
+}

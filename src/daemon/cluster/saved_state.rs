@@ -18,7 +18,7 @@ use crate::daemon::cluster::{
 use crate::daemon::config::Config;
 use crate::node::KnownNodes;
 use crate::pki::keyring::{self, Keyring};
-use crate::registry::rows::keyring::generations;
+use crate::registry::rows::keyring::{demote, generations};
 use crate::registry::store::{SYNC_WATERMARK_KEY, Store, StoreError};
 use crate::runtime::ballast::BallastFile;
 use crate::transport::join::AnyToken;
@@ -145,6 +145,13 @@ impl SavedState {
             })?,
             None => SyncState::default(),
         };
+        let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);
+        let demoted = demote(&mut registry, &secret, Clock::wall())
+            .map_err(std::io::Error::other)
+            .map_err(DaemonError::io("update the keyring"))?;
+        if !demoted.is_empty() {
+            store.commit(&demoted, registry.hlc())?;
+        }
         Ok(Self {
             node: loaded.node,
             epoch: loaded.epoch,
@@ -159,7 +166,7 @@ impl SavedState {
             is_newcomer: token.is_some() && is_unused,
             last_peers,
             store,
-            registry: Registry::restore(loaded.node, loaded.hlc, loaded.registers),
+            registry,
         })
     }
 }

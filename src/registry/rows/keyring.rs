@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use super::{Definitions, Rows, json_row};
 use crate::base::id::ComponentName;
-use crate::crdt::{Kind, Register};
+use crate::base::time::Wall;
+use crate::crdt::{Change, Kind, Register, Registry};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
-use crate::pki::keyring::{Keyring, ROW, SecretGeneration};
+use crate::pki::keyring::{Keyring, ROW, SecretGeneration, demoted};
 use crate::registry::audit::AuditEntry;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError, EditOutcome};
@@ -65,6 +66,20 @@ pub(crate) fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> E
             None => Ok(EditOutcome::default()),
         }
     })
+}
+
+/// Applies [`demoted`] to a registry that does not replicate yet. Returns the changes to persist.
+pub(crate) fn demote(
+    registry: &mut Registry,
+    own: &Secret,
+    now: Wall,
+) -> Result<Vec<Change>, EditError> {
+    let stored = registry.get(Kind::KEYRING, ROW).map(generations);
+    let Some(row) = stored.and_then(|stored| demoted(*own.as_bytes(), &stored)) else {
+        return Ok(Vec::new());
+    };
+    let write = KeyringRows::write(&ROW.to_owned(), Some(json_row(&row)))?;
+    Ok(registry.write(vec![write], now)?.changed)
 }
 
 fn save(
