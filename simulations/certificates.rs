@@ -26,6 +26,7 @@ const TICKS: u64 = 2000;
 /// Certificate lifetime in ticks.
 const LIFETIME_TICKS: u64 = 600;
 const DOMAINS: [&str; 2] = ["a.example", "b.example"];
+const FLOOD: &str = "0.example";
 
 /// Failure detection delay in ticks.
 const DETECTION_TICKS: u64 = 3;
@@ -58,6 +59,8 @@ struct Simulation {
     rng: Rng,
     tick: u64,
     has_partitions: bool,
+    /// Whether a new name was preferred to a due renewal.
+    is_starved: bool,
     nodes: Vec<Node>,
     orders: Vec<Order>,
     ca_down_until: u64,
@@ -201,7 +204,26 @@ impl Simulation {
         let (scope, mono) = (Scope::Leader(election_key()), Mono(tick * 1_000_000_000));
         let is_leader = node.queue.poll(&(), &scope, &view, mono).is_some();
         let Some((name, step, before)) = node.work.clone() else {
-            let next = certificates::next(wanted, &node.records, now).filter(|_| is_leader);
+            // A tenant has a new name at all times, whose order fails and takes the whole tick.
+            let mut wanted = wanted.clone();
+            let is_valid = |name: &&str| {
+                let certificate = node
+                    .records
+                    .get(*name)
+                    .and_then(|one| one.certificate.as_ref());
+                certificate.is_some_and(|one| one.not_after > now)
+            };
+            if DOMAINS.iter().all(is_valid) {
+                wanted.insert(FLOOD.to_owned());
+            }
+            let next = certificates::next(&wanted, &node.records, |_, _| false, now);
+            if next.as_ref().is_some_and(|(name, _)| name == FLOOD) {
+                wanted.remove(FLOOD);
+                self.is_starved |=
+                    certificates::next(&wanted, &node.records, |_, _| false, now).is_some();
+                return;
+            }
+            let next = next.filter(|_| is_leader);
             node.work =
                 next.map(|(name, step)| (name.clone(), step, node.records.get(&name).cloned()));
             return;
@@ -230,6 +252,9 @@ impl Simulation {
     }
 
     fn check_properties(&self) -> Result<[u64; 4], Violation> {
+        if self.is_starved {
+            return Err("new names never delay a renewal");
+        }
         for name in DOMAINS {
             let end = |node: &Node| Some(node.records.get(name)?.certificate.as_ref()?.not_after);
             if self
@@ -274,6 +299,7 @@ pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
         has_partitions: rng.below(3) == 0,
         rng,
         tick: 0,
+        is_starved: false,
         orders: Vec::new(),
         ca_down_until: 0,
         crashes: [0; 4],

@@ -152,7 +152,7 @@ impl CertificateRecord {
 
     /// Whether a replacement can be ordered now even if renewal is not due, for when the key may be
     /// compromised.
-    pub fn may_replace(&self, now: Wall) -> bool {
+    fn may_replace(&self, now: Wall) -> bool {
         let without = Self {
             certificate: None,
             ..self.clone()
@@ -288,20 +288,34 @@ pub fn wanted<'a>(
     hosts.filter(is_wanted).map(str::to_owned).collect()
 }
 
-/// Returns the next host name to process and its ACME action. Names with failed orders come last,
-/// so that they do not block others.
+/// Returns the next host name to process and its ACME action. `is_exposed` selects certificates to
+/// replace early because their key may be compromised.
+///
+/// Renewals come first, because any `deploy` token can add an endless supply of new names. Within
+/// each class, names with failed orders come last, so that they do not block others.
 pub fn next(
     wanted: &BTreeSet<String>,
     records: &BTreeMap<String, CertificateRecord>,
+    is_exposed: impl Fn(&String, &CertificateRecord) -> bool,
     now: Wall,
 ) -> Option<(String, AcmeAction)> {
     let new = wanted.iter().filter(|name| !records.contains_key(*name));
     let known = records.iter().filter_map(|(name, record)| {
+        let is_wanted = wanted.contains(name);
+        let step = record.step(is_wanted, now).or_else(|| {
+            (is_wanted && is_exposed(name, record) && record.may_replace(now))
+                .then_some(AcmeAction::Order)
+        })?;
+        // An expired certificate loses its priority, or dead names could starve new ones forever.
+        let is_renewal = record
+            .certificate
+            .as_ref()
+            .is_some_and(|one| one.not_after > now);
         let next_try = record.failures.as_ref().map(|all| all.next_try);
-        Some((next_try, name, record.step(wanted.contains(name), now)?))
+        Some(((!is_renewal, next_try), name, step))
     });
-    let steps = known.chain(new.map(|name| (None, name, AcmeAction::Order)));
-    let (_, name, step) = steps.min_by_key(|(next_try, ..)| *next_try)?;
+    let steps = known.chain(new.map(|name| ((true, None), name, AcmeAction::Order)));
+    let (_, name, step) = steps.min_by_key(|(rank, ..)| *rank)?;
     Some((name.clone(), step))
 }
 
@@ -378,6 +392,22 @@ mod tests {
             let [better, worse] = [better, worse].map(|(day, is_own)| certificate(day, is_own));
             assert_eq!(better.clone().merge(worse.clone()), better);
             assert_eq!(worse.merge(better.clone()), better);
+        }
+    }
+
+    #[test]
+    fn new_names_do_not_starve_renewals_or_key_replacements() {
+        let wanted = BTreeSet::from(["a.example", "shop.example"].map(str::to_owned));
+        let failure = AcmeOutcome::Failed(OrderErrorKind::Transient, String::new());
+        let record = certificate(0, false).after(failure, Wall(0), 0);
+        let records = BTreeMap::from([("shop.example".to_owned(), record.expect("a record"))]);
+        for (day, is_exposed, first) in [
+            (1, false, "a.example"),
+            (1, true, "shop.example"),
+            (60, false, "shop.example"),
+        ] {
+            let step = next(&wanted, &records, |_, _| is_exposed, Wall(day * DAY));
+            assert_eq!(step, Some((first.to_owned(), AcmeAction::Order)));
         }
     }
 }

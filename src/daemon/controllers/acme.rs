@@ -133,12 +133,7 @@ async fn reconcile(
     let next = {
         let records = &context.catalog.read().certificates.0;
         let (key, now) = (&context.catalog.cluster_key, Clock::wall());
-        let next = certificates::next(wanted, records, now).or_else(|| {
-            let mut used = records.iter().filter(|(name, _)| wanted.contains(*name));
-            let (name, _) =
-                used.find(|(name, one)| is_exposed(key, name, one) && one.may_replace(now))?;
-            Some((name.clone(), AcmeAction::Order))
-        });
+        let next = certificates::next(wanted, records, |name, one| is_exposed(key, name, one), now);
         next.map(|(name, step)| (records.get(&name).cloned(), name, step))
     };
     let (Some((before, name, step)), Some(authority)) = (next, authority) else {
