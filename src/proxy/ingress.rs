@@ -226,6 +226,10 @@ impl Routes {
         }
     }
 
+    fn has_exact_route(&self, host: &str, path: &str) -> bool {
+        matches!(self, Self::Table(table) if table.load().has_exact_route(host, path))
+    }
+
     /// Delegates to [`Table::protected_aliases`]. Service mesh routes have no aliases.
     fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<RouteTarget>> {
         match self {

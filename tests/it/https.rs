@@ -507,3 +507,26 @@ fn ordering_fails_over_when_the_disk_of_the_leader_is_full() {
             view["state"] == "valid" && index_of(&view["node"]) != full
         });
 }
+
+#[test]
+#[ignore = "requires root and Pebble"]
+fn acme_challenges_reach_only_routes_with_the_exact_host() {
+    let testbed = AcmeTestbed::start("acme-challenge", 1);
+    testbed.self_signed("own", "DNS:*.own.test");
+    let (cert, key) = (testbed.file("own.pem"), testbed.file("own.key"));
+    testbed.maelctl(&format!("cert put *.own.test --cert {cert} --key {key}"), 0);
+    let node = &testbed.cluster.nodes[0];
+    for (name, http) in [
+        ("victim", json!({"host": "api.own.test", "path": "/v1"})),
+        ("hostless", json!({"path": "/.well-known"})),
+        ("wildcard", json!({"host": "*.own.test"})),
+        ("certbot", json!({"host": "certbot.own.test"})),
+    ] {
+        let source = json!({"component": "shop", "http": http});
+        node.put("sources", name, &source.to_string());
+    }
+    // The test application has a 404 page of its own.
+    let is_routed = |host| node.ask(host, "/.well-known/acme-challenge/token").1 == "status 404\n";
+    node.until("it is routed", || is_routed("certbot.own.test"));
+    assert_eq!(["api.own.test", "other.test"].map(is_routed), [false; 2]);
+}

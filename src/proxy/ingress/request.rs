@@ -12,7 +12,7 @@ use hyper::body::Incoming;
 use super::access_log::AccessLogEntry;
 use super::connection::Connection;
 use super::stream::{self, ClientStreamState};
-use super::{ClientLimits, HEALTH, policy};
+use super::{CHALLENGE, ClientLimits, HEALTH, policy};
 use crate::model::failure::Failure;
 use crate::observe::metrics::StatusClass;
 use crate::proxy::ingress::error_response::{self, ErrorFormat, RequestRejection};
@@ -145,6 +145,11 @@ fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Opti
     let tls = server.options.tls.as_ref()?;
     if let Some(proof) = tls.challenge(host(request), path).filter(|_| is_read) {
         return Some(error_response::text(proof));
+    }
+    // Whoever answers a challenge can obtain a certificate for the host, so it must not fall through
+    // to a wildcard or hostless route, which may belong to another project.
+    if path.starts_with(CHALLENGE) && !server.routes.has_exact_route(host(request), path) {
+        return Some(server.failed(&Failure::NoRoute, &ErrorFormat::of(request.headers())));
     }
     if !connection.redirects {
         return None;

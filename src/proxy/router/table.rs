@@ -291,6 +291,13 @@ impl Table {
         self.protected.iter().filter_map(alias).collect()
     }
 
+    /// Whether a route that names exactly this host matches the path.
+    pub fn has_exact_route(&self, host: &str, path: &str) -> bool {
+        pattern::normalize_host(host, &mut [0; HOST_MAX])
+            .and_then(|host| self.host(&self.exact, host))
+            .is_some_and(|at| self.longest_prefix(at, path).is_some())
+    }
+
     /// The sources shadowed by another one with the same host and path, sorted by name.
     pub fn shadowed(&self) -> &[RouteConflict] {
         &self.shadowed
