@@ -530,3 +530,32 @@ fn acme_challenges_reach_only_routes_with_the_exact_host() {
     node.until("it is routed", || is_routed("certbot.own.test"));
     assert_eq!(["api.own.test", "other.test"].map(is_routed), [false; 2]);
 }
+
+#[test]
+#[ignore = "requires root and Pebble"]
+fn rotation_deactivates_the_acme_account_known_to_old_copies() {
+    let mut testbed = AcmeTestbed::start("acme-account", 3);
+    testbed.set_dns(&["shop.test", "later.test"]);
+    testbed.start_ca(86_400);
+    testbed.route("shop.test");
+    testbed.until_served("shop.test", "root.pem");
+    let thumbprint = |node: &Daemon| node.ask("shop.test", "/.well-known/acme-challenge/x");
+    let old = thumbprint(&testbed.cluster.nodes[2]);
+    let is_replaced = |node: &Daemon| {
+        let new = thumbprint(node);
+        new.1.starts_with("x.") && new != old
+    };
+    let stolen = testbed.cluster.kill_9(2);
+    testbed.maelctl("cluster rotate --grace 5s", 0);
+    testbed.cluster.until("the cluster has a new account", || {
+        testbed.cluster.nodes.iter().all(is_replaced)
+    });
+
+    // The copy knows nothing of the rotation, and replaces its account only if the CA rejects it.
+    testbed.cluster.nodes.clear();
+    testbed.cluster.start_again(0, stolen);
+    testbed.route("later.test");
+    testbed.cluster.until("the old account is rejected", || {
+        is_replaced(&testbed.cluster.nodes[0])
+    });
+}

@@ -37,12 +37,17 @@ pub(crate) trait TlsKey: Serialize + DeserializeOwned {
     /// Loads the key. `None` if it is missing, unreadable, or predates a rotation and must be
     /// replaced.
     fn load(catalog: &Catalog) -> Option<Self> {
+        let (key, is_exposed) = Self::load_any(catalog)?;
+        (!is_exposed).then_some(key)
+    }
+
+    /// Loads the key, and whether it predates a rotation.
+    fn load_any(catalog: &Catalog) -> Option<(Self, bool)> {
         let row = catalog.read().tls_keys.0.get(Self::NAME)?.clone();
         let row_key = TlsKeyRows::key(&Self::NAME.to_owned()).ok()?;
-        if catalog.cluster_key.is_exposed(&row_key, &row) {
-            return None;
-        }
-        serde_json::from_slice(&catalog.cluster_key.decrypt(&row_key, &row).ok()?).ok()
+        let key =
+            serde_json::from_slice(&catalog.cluster_key.decrypt(&row_key, &row).ok()?).ok()?;
+        Some((key, catalog.cluster_key.is_exposed(&row_key, &row)))
     }
 
     /// Returns an edit that stores the key.

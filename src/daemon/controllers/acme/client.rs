@@ -37,6 +37,9 @@ const ORDER_POLL_BACKOFF: Backoff =
 /// Delay before the single precheck retry, so a new name or account can replicate to all nodes.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(500);
 
+/// The problem type for a deactivated account (RFC 8555, 7.3.6).
+const UNAUTHORIZED: &str = "urn:ietf:params:acme:error:unauthorized";
+
 /// The error of an ACME step.
 pub(super) struct AcmeError {
     pub(super) fault: OrderErrorKind,
@@ -191,34 +194,40 @@ fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
         .to_vec())
 }
 
-/// Returns the cluster's ACME account. Registration is idempotent: it finds the key's account or
-/// creates one.
+/// Returns the cluster's ACME account. Replaces one that is deactivated or predates a key rotation.
 async fn account(context: &AcmeController, authority: &AcmeConfig) -> Result<Account, AcmeError> {
     let url = Url::parse(&authority.directory).map_err(AcmeError::transient)?;
     let client = http_client::for_url(&url, authority.roots.clone()).await;
-    let client = AcmeHttpClient(client.map_err(AcmeError::transient)?);
-    let stored = AccountKey::load(&context.catalog);
-    let secret = match &stored {
-        Some(stored) => PrivatePkcs8KeyDer::from(stored.key.clone()),
-        None => Key::generate_pkcs8()?.1,
-    };
-    let key = (
-        Key::from_pkcs8_der(secret.clone_key())?,
-        secret.clone_key().into(),
-    );
-    let builder = Account::builder_with_http(Box::new(client));
-    let (account, _) = builder
-        .create_from_key(key, authority.directory.clone())
-        .await?;
-    if stored.is_none() {
-        let new = AccountKey {
-            key: secret.secret_pkcs8_der().to_vec(),
-            thumbprint: account.key_thumbprint().to_owned(),
-        };
-        let saved = context.writer.edit(new.put(&context.catalog)).await;
-        saved.map_err(|error| format!("cannot save the account: {error}"))?;
+    let client = client.map_err(AcmeError::transient)?;
+    if let Some((stored, is_exposed)) = AccountKey::load_any(&context.catalog) {
+        match register(&client, authority, &stored.key).await {
+            // The CA caches authorizations, so a stolen account key could issue and revoke
+            // certificates for weeks without passing a challenge.
+            Ok(account) if is_exposed => account.deactivate().await?,
+            Err(Error::Api(problem)) if problem.r#type.as_deref() == Some(UNAUTHORIZED) => {}
+            result => return Ok(result?),
+        }
     }
+    let key = Key::generate_pkcs8()?.1.secret_pkcs8_der().to_vec();
+    let account = register(&client, authority, &key).await?;
+    let thumbprint = account.key_thumbprint().to_owned();
+    let edit = AccountKey { key, thumbprint }.put(&context.catalog);
+    let saved = context.writer.edit(edit).await;
+    saved.map_err(|error| format!("cannot save the account: {error}"))?;
     Ok(account)
+}
+
+/// Finds the account of a PKCS #8 key, or creates one.
+async fn register(
+    client: &reqwest::Client,
+    authority: &AcmeConfig,
+    key: &[u8],
+) -> Result<Account, Error> {
+    let secret = PrivatePkcs8KeyDer::from(key.to_vec());
+    let key = (Key::from_pkcs8_der(secret.clone_key())?, secret.into());
+    let builder = Account::builder_with_http(Box::new(AcmeHttpClient(client.clone())));
+    let registered = builder.create_from_key(key, authority.directory.clone());
+    Ok(registered.await?.0)
 }
 
 /// HTTP client for `instant_acme`, with a timeout and a response size limit.
