@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedMutexGuard};
@@ -46,6 +47,9 @@ pub(crate) mod transfer;
 
 pub(crate) use capture::{create, observe, stage};
 pub(crate) use replicas::{download, is_under_replicated};
+
+/// Deadline for an archive whose pace a user controls: the output of a dump command, or an upload.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_hours(6);
 
 /// An error from taking, storing or reading a snapshot.
 #[derive(Debug, thiserror::Error)]

@@ -1,10 +1,13 @@
-//! Takes the scheduled snapshots of this node's volumes, one at a time.
+//! Takes the scheduled snapshots of this node's volumes, one at a time unless one is slow.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio_util::task::AbortOnDropHandle;
+
 use crate::base::clock::Clock;
+use crate::base::telemetry;
 use crate::base::time::{Backoff, Mono};
 use crate::daemon::agent::Services;
 use crate::daemon::controllers::{BoxError, Controller};
@@ -25,6 +28,12 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval at which the size of a volume without snapshots is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(3600);
 
+/// How long a snapshot with a dump command, whose pace a user controls, may delay other volumes.
+const DUMP_WAIT: Duration = Duration::from_secs(10);
+
+/// The same for other snapshots, which would only compete for the disk if they overlapped.
+const COPY_WAIT: Duration = Duration::from_mins(15);
+
 pub(super) struct SnapshotController {
     services: Arc<Services>,
     /// The volumes pinned to this node at the start of the pass.
@@ -37,6 +46,8 @@ pub(super) struct VolumeState {
     policy: Option<SnapshotPolicy>,
     next_release: Mono,
     next_measure: Mono,
+    /// A snapshot that is slow and continues in the background.
+    running: Option<AbortOnDropHandle<Result<String, SnapshotError>>>,
 }
 
 impl SnapshotController {
@@ -132,6 +143,12 @@ impl Controller for SnapshotController {
         volume: &String,
         state: &mut VolumeState,
     ) -> Result<(), BoxError> {
+        if let Some(task) = state.running.take_if(|task| task.is_finished()) {
+            task.await??;
+        }
+        if state.running.is_some() {
+            return Ok(());
+        }
         let services = &*self.services;
         let policy = services.catalog.read().snapshot_policies.get(volume);
         let is_owned = self.owned.contains(volume)
@@ -161,11 +178,23 @@ impl Controller for SnapshotController {
         }
         // Do not let a long operation on one volume delay the others.
         let volumes = snapshots::with_group(services, [volume.clone()].into());
+        let has_dump = volumes.iter().any(|volume| {
+            let policy = services.catalog.read().snapshot_policies.get(volume);
+            policy.command.is_some()
+        });
         let lock = tokio::time::timeout(INTERVAL, services.snapshots.lock(volumes)).await;
         if let Ok(lock) = lock
             && self.is_due(volume, every, is_reconfigured)
         {
-            snapshots::create(services, &lock, Trigger::Scheduled, &Progress::default()).await?;
+            let services = Arc::clone(&self.services);
+            let mut task = AbortOnDropHandle::new(telemetry::spawn("snapshot", async move {
+                snapshots::create(&services, &lock, Trigger::Scheduled, &Progress::default()).await
+            }));
+            let wait = if has_dump { DUMP_WAIT } else { COPY_WAIT };
+            match tokio::time::timeout(wait, &mut task).await {
+                Ok(result) => drop(result??),
+                Err(_) => state.running = Some(task),
+            }
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use futures_util::future::join3;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf};
 
-use super::SnapshotError;
+use super::{ARCHIVE_TIMEOUT, SnapshotError};
 use crate::base::id::ComponentName;
 use crate::daemon::agent::Services;
 use crate::daemon::rpc::stream::ExecRequest;
@@ -92,6 +92,8 @@ enum DumpError {
     NotStarted(String),
     #[error("no output for ten minutes")]
     Stalled,
+    #[error("it did not finish within {} hours", ARCHIVE_TIMEOUT.as_secs() / 3600)]
+    TimedOut,
     #[error("the instance stopped")]
     Disconnected,
     #[error("its output continues after the end of the archive")]
@@ -115,6 +117,7 @@ async fn run_session(session: DuplexStream, stdout: DuplexStream) -> Result<(), 
     };
     tokio::select! {
         result = copy_output(receive, buffer, stdout) => result,
+        () = tokio::time::sleep(ARCHIVE_TIMEOUT) => Err(DumpError::TimedOut),
         never = heartbeats => never,
     }
 }

@@ -16,6 +16,9 @@ use crate::runtime::volume::ByteCounter;
 /// Maximum number of running operations per node.
 const RUNNING_MAX: usize = 32;
 
+/// Maximum number of running operations per volume. All but one of them wait for its lock.
+const PER_VOLUME_MAX: usize = 4;
+
 /// Number of operations remembered, so that clients can still read their results.
 const RETAINED: usize = 256;
 
@@ -148,7 +151,20 @@ impl Operations {
 
     fn register(&self, progress: &Progress) -> Result<(), ApiError> {
         let mut all = self.all.lock();
-        if all.iter().filter(|one| one.is_running()).count() >= RUNNING_MAX {
+        let running = Vec::from_iter(
+            all.iter()
+                .filter(|one| one.is_running())
+                .map(Progress::view),
+        );
+        for volume in progress.view().volumes {
+            let same = running.iter().filter(|one| one.volumes.contains(&volume));
+            if same.count() >= PER_VOLUME_MAX {
+                let message =
+                    format!("volume {volume} already has {PER_VOLUME_MAX} pending operations");
+                return Err(ApiError::new(ErrorCode::Busy, message).hint("try again after them"));
+            }
+        }
+        if running.len() >= RUNNING_MAX {
             let message = format!(
                 "node {} is already running {RUNNING_MAX} volume operations",
                 self.name

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::operation::Progress;
 use super::takeover::{Takeover, TakeoverError};
-use super::{SnapshotError, transfer};
+use super::{SnapshotError, VolumeLock, transfer};
 use crate::activation::ActivationInput;
 use crate::admin::api::{ApiError, OperationView, RestoredVolume, VolumeContent};
 use crate::base::id::{ComponentName, NodeId};
@@ -83,10 +83,17 @@ pub(crate) fn start(
     );
     let (operations, services) = (&services.snapshots.operations, Arc::clone(services));
     operations.spawn(names.clone(), |progress| async move {
-        let Ok(_move_lock) = services.moves.acquire_lock().await else {
-            return Err(RestoreError::Busy(services.cluster.name(services.me.node)));
-        };
-        let result = Box::pin(execute(&services, &request, &names, upload, &progress)).await;
+        let busy = |_| RestoreError::Busy(services.cluster.name(services.me.node));
+        // Fail fast if the node is busy, but wait for the volumes without the move lock. Otherwise a
+        // slow dump or export would block the restores of all other volumes.
+        drop(services.moves.acquire_lock().await.map_err(busy)?);
+        progress.phase("waiting for running snapshots and exports", None);
+        let lock = services.snapshots.lock(names.clone()).await;
+        let _move_lock = services.moves.acquire_lock().await.map_err(busy)?;
+        let result = Box::pin(execute(
+            &services, &request, &names, lock, upload, &progress,
+        ))
+        .await;
         services.moves.clear().await;
         for volume in &request.step.volumes {
             record_event(&services, volume, result.as_ref().err());
@@ -162,6 +169,7 @@ async fn execute(
     services: &Arc<Services>,
     StartRestore { step, options }: &StartRestore,
     names: &BTreeSet<String>,
+    mut lock: VolumeLock,
     mut upload: Option<PeerStream>,
     progress: &Progress,
 ) -> Result<(), RestoreError> {
@@ -216,8 +224,7 @@ async fn execute(
     }
 
     let needs_snapshot = !existing.is_empty() && !options.no_snapshot;
-    progress.phase("waiting for running snapshots and exports", None);
-    let lock = services.snapshots.lock(existing).await;
+    lock.volumes.retain(|volume| existing.contains(volume));
     progress.phase("stopping writers", None);
     takeover.stop_writers().await?;
     if needs_snapshot {

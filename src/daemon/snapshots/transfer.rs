@@ -15,10 +15,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
-use super::SnapshotError;
 use super::operation::Progress;
 use super::restore::{self, RestoreError};
+use super::{ARCHIVE_TIMEOUT, SnapshotError};
 use crate::admin::api::{ApiError, ErrorCode, OperationView};
+use crate::base::clock::Clock;
 use crate::base::id::NodeId;
 use crate::base::telemetry;
 use crate::daemon::agent::Services;
@@ -35,6 +36,9 @@ use crate::runtime::volume::{self, ByteCounter};
 
 /// Capacity of in-process pipes, in bytes.
 const PIPE_CAPACITY: usize = 256 * 1024;
+
+/// Bytes that an upload must deliver per [`STALL_TIMEOUT`], because it holds the node's move lock.
+const UPLOAD_PROGRESS_MIN: usize = 4 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 enum TransferRequest {
@@ -130,13 +134,19 @@ pub(super) async fn receive_archive(
     let (mut pipe, tar) = tokio::io::duplex(PIPE_CAPACITY);
     let receive = async move {
         write_frame(&mut peer.send, &[]).await?;
+        let (clock, mut budget, mut received) = (Clock::new(), STALL_TIMEOUT, 0);
         loop {
-            let frame = within(
-                STALL_TIMEOUT,
-                "waiting for data",
-                read_frame(&mut peer.receive),
-            )
-            .await?;
+            // Only the time spent waiting for the sender counts, not that of a slow disk.
+            let start = clock.mono();
+            let frame = tokio::time::timeout(budget, read_frame(&mut peer.receive)).await;
+            let frame = frame.map_err(|_| MoveError::TooSlow(UPLOAD_PROGRESS_MIN >> 20))??;
+            budget = budget.saturating_sub(clock.mono().since(start));
+            received += frame.len();
+            if received >= UPLOAD_PROGRESS_MIN {
+                (budget, received) = (STALL_TIMEOUT, 0);
+            } else if budget.is_zero() {
+                return Err(MoveError::TooSlow(UPLOAD_PROGRESS_MIN >> 20));
+            }
             if frame.is_empty() {
                 return write_frame(&mut peer.send, &[]).await;
             }
@@ -145,7 +155,11 @@ pub(super) async fn receive_archive(
         }
     };
     tokio::try_join!(
-        async { receive.await.map_err(RestoreError::Upload) },
+        async {
+            within(ARCHIVE_TIMEOUT, "the upload", receive)
+                .await
+                .map_err(RestoreError::Upload)
+        },
         async {
             volume::unpack(tar, tree, copied)
                 .await

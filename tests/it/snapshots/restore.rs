@@ -302,6 +302,54 @@ fn concurrent_or_interrupted_restores_keep_the_last_good_copy() {
     fleet.power_off(2);
 }
 
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_slow_dump_or_upload_does_not_block_other_volumes() {
+    let fleet = Fleet::start("snap-fair", 1);
+    let node = fleet.node(0);
+    for name in ["hog", "data"] {
+        fleet.deploy(name, name);
+        fleet.write(0, name, "first");
+        snapshot(&fleet, 0, name);
+    }
+    let hang = [
+        "volume",
+        "set",
+        "hog",
+        "--every",
+        "1m",
+        "--command",
+        "/testapp sleep",
+    ];
+    assert_eq!(maelctl::code_and_text(node, &hang).0, 0);
+
+    // The dump becomes due while this upload trickles.
+    let mut import = pending_import(&fleet, 0);
+    fleet.until("the upload is aborted", || {
+        let _ = import.stdin.as_mut().expect("a pipe").write_all(&[0; 512]);
+        fleet.ok(0, "events").contains("arrived in a minute")
+    });
+    expect_failure(import, "");
+
+    fleet.write(0, "data", "second");
+    let newest = || fleet.snapshots(0, "data")[0]["id"].clone();
+    let before = newest();
+    fleet.ok(0, "volume set data --every 1m");
+    fleet.until("the schedule continues", || newest() != before);
+
+    let mut waiting = spawn(&fleet, 0, "volume restore hog --yes");
+    snapshot(&fleet, 0, "data");
+    for _ in 0..40 {
+        node.api("POST", "/v1/volumes/hog/snapshots", "");
+    }
+    fleet.fails(0, "volume snapshot hog", "pending operations");
+    fleet.write(0, "data", "third");
+    fleet.ok(0, "volume restore data --yes");
+    assert_eq!(fleet.read(0, "data"), "second");
+    waiting.kill().expect("a process");
+    waiting.wait().expect("a status");
+}
+
 /// Takes a snapshot, and waits until every node knows of all its replicas.
 fn snapshot(fleet: &Fleet, owner: usize, volume: &str) {
     fleet.ok(owner, &format!("volume snapshot {volume}"));

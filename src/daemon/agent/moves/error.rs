@@ -22,6 +22,10 @@ pub(crate) struct StepTimeout {
 pub(crate) enum MoveError {
     #[error("it is busy with another move; try again after that one")]
     Busy,
+    #[error(
+        "less than {0} MiB arrived in a minute; copy the archive to a node and import it there"
+    )]
+    TooSlow(usize),
     #[error("it runs programs, which have no volumes")]
     Unsupported,
     #[error(
