@@ -3,8 +3,7 @@
 //! Parses the file and uploads its artifacts. The node computes and executes the plan.
 
 use std::io::IsTerminal as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
 use maelstrom::admin::ErrorCode;
 use maelstrom::admin::api::{ProjectPlan, ReleaseQuery};
@@ -17,6 +16,7 @@ use crate::exit::{Exit, Failure};
 use crate::wait::WaitOptions;
 
 mod consent;
+mod git;
 mod upload;
 
 use upload::LocalArtifacts;
@@ -236,7 +236,7 @@ impl PlanArgs {
             prune: self.prune,
             no_snapshot: self.no_snapshot,
             commit: (mode == Mode::Apply)
-                .then(|| git_commit(&files.dir))
+                .then(|| git::commit(&files.dir))
                 .flatten(),
             ..ReleaseQuery::default()
         };
@@ -250,34 +250,6 @@ impl PlanArgs {
         plan.warnings.extend(Vec::from_iter(unknown));
         Ok((artifacts, query, plan))
     }
-}
-
-/// The commit that is checked out in `dir`. `None` without git or a repository.
-fn git_commit(dir: &Path) -> Option<String> {
-    let describe = [
-        "describe",
-        "--always",
-        "--dirty",
-        "--abbrev=12",
-        "--exclude=*",
-    ];
-    let output = Command::new("git")
-        // A repository can contain a bare repository, whose configuration names commands.
-        .args([
-            "-c",
-            "safe.bareRepository=explicit",
-            "-c",
-            "core.fsmonitor=false",
-        ])
-        .arg("-C")
-        .arg(dir)
-        .args(describe)
-        .output()
-        .ok()?;
-    output
-        .status
-        .success()
-        .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 pub(crate) async fn diff(args: DiffArgs, context: &Context) -> Result<(), Failure> {
