@@ -386,6 +386,20 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(RuntimeError::new(Phase::Pull, reason)) })
     }
 
+    /// Checks that the registry serves an image to its own credentials, or anonymously. Uses
+    /// neither the node's login nor its image cache.
+    fn verify_pull_access<'a>(
+        &'a self,
+        image: &'a Image,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        let _ = image;
+        let reason = format!(
+            "the runtime {} of this node cannot query registries",
+            self.name()
+        );
+        Box::pin(async { Err(RuntimeError::new(Phase::Pull, reason)) })
+    }
+
     /// Lists the images on this node by tag or digest. Returns `None` if the runtime does not
     /// support images.
     fn images(&self) -> BoxFuture<'_, Option<Vec<String>>> {

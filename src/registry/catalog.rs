@@ -188,20 +188,26 @@ impl Catalog {
     /// Returns the artifacts referenced by definitions, revisions and releases. Blocks for a few
     /// milliseconds per hundred components.
     pub(crate) fn artifacts(&self) -> BTreeSet<Artifact> {
-        let names = Vec::from_iter(self.read().names().cloned());
         let mut all = self.read().project_artifacts();
+        self.for_each_revision(|component| all.extend(component.artifacts()));
+        all
+    }
+
+    /// Visits the current and earlier definitions of all components, holding the read lock.
+    pub(crate) fn for_each_revision(&self, mut visit: impl FnMut(&Component)) {
+        let names = Vec::from_iter(self.read().names().cloned());
         for name in names {
             // Lock per component to avoid blocking the writer.
             let definitions = self.read();
-            let current = definitions.component(&name);
-            all.extend(current.into_iter().flat_map(|one| one.value.artifacts()));
+            if let Some(current) = definitions.component(&name) {
+                visit(&current.value);
+            }
             for revision in definitions.revisions(&name).unwrap_or_default().iter() {
                 let docs = revision.doc.iter();
                 let earlier = docs.filter_map(|doc| Component::parse_stored(&name, doc, &[]).ok());
-                all.extend(earlier.flat_map(|one| one.artifacts()));
+                earlier.for_each(|one| visit(&one));
             }
         }
-        all
     }
 
     /// Returns the source that shadows `source` with the same host and path.

@@ -16,6 +16,8 @@ use crate::base::time::Wall;
 use crate::model::blob::{Artifact, CONTENT_ENTRY, Digest, MANIFEST_MAX, Manifest};
 use crate::model::units::round_bytes;
 
+mod layers;
+
 /// How long a blob is kept after it was last needed.
 pub const BLOB_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
@@ -67,6 +69,16 @@ impl BlobWriter {
     }
 }
 
+fn sha256(mut content: impl io::Read) -> io::Result<Digest> {
+    let (mut hash, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 16]);
+    while let read @ 1.. = content.read(&mut buffer)? {
+        hash.update(&buffer[..read]);
+    }
+    let mut digest = Digest([0; 32]);
+    digest.0.copy_from_slice(hash.finish().as_ref());
+    Ok(digest)
+}
+
 impl BlobStore {
     /// Creates a blob store under `data_dir`. Its directory is created on first use.
     pub fn new(data_dir: &Path) -> Self {
@@ -80,6 +92,24 @@ impl BlobStore {
 
     pub fn path(&self, digest: Digest) -> PathBuf {
         self.0.join(digest.hex())
+    }
+
+    /// An empty file beside the blob, which [`Self::sweep`] removes with it.
+    fn uploader_marker(&self, digest: Digest, uploader: &str) -> PathBuf {
+        let hash = ring::digest::digest(&SHA256, uploader.as_bytes());
+        self.path(digest).with_extension(hex::encode(hash))
+    }
+
+    /// Records who uploaded a blob to this node.
+    ///
+    /// # Errors
+    /// The disk is full or the write fails.
+    pub fn add_uploader(&self, digest: Digest, uploader: &str) -> io::Result<()> {
+        File::create(self.uploader_marker(digest, uploader)).map(drop)
+    }
+
+    pub fn has_uploader(&self, digest: Digest, uploader: &str) -> bool {
+        self.uploader_marker(digest, uploader).exists()
     }
 
     /// Updates a blob's last-used time. Returns whether it exists.
@@ -151,15 +181,8 @@ impl BlobStore {
 
     /// Removes a blob that fails digest verification, so that it is refetched.
     pub fn remove_if_damaged(&self, digest: Digest) {
-        let hashed = || -> io::Result<bool> {
-            let (mut file, mut hash) = (File::open(self.path(digest))?, Context::new(&SHA256));
-            let mut buffer = vec![0; 1 << 16];
-            while let read @ 1.. = file.read(&mut buffer)? {
-                hash.update(&buffer[..read]);
-            }
-            Ok(hash.finish().as_ref() == digest.0)
-        };
-        if hashed().is_ok_and(|is_intact| !is_intact) {
+        let found = File::open(self.path(digest)).and_then(sha256);
+        if found.is_ok_and(|found| found != digest) {
             tracing::warn!(%digest, "removing a blob that was damaged on the disk");
             let _ = fs::remove_file(self.path(digest));
         }

@@ -240,6 +240,13 @@ impl Runtime for DockerRuntime {
         Box::pin(digest::digest(&self.0.client, image))
     }
 
+    fn verify_pull_access<'a>(
+        &'a self,
+        image: &'a Image,
+    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
+        Box::pin(digest::verify_pull_access(&self.0.client, image))
+    }
+
     fn images(&self) -> BoxFuture<'_, Option<Vec<String>>> {
         Box::pin(async {
             let found = image::list(&self.0.client).await;

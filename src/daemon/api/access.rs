@@ -6,6 +6,7 @@
 mod definitions;
 mod endpoints;
 mod filter;
+mod images;
 mod run;
 mod tls;
 mod volumes;

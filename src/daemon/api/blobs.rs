@@ -36,6 +36,7 @@ pub(super) async fn missing_blobs(
         text.parse::<Digest>().map_err(invalid)
     });
     let digests = digests.collect::<Result<Vec<_>, _>>()?;
+    let digests = context.usable_blobs(digests).await?;
     for digest in context.blobs.locate(&digests).await.values().flatten() {
         blobs.remove(&digest.to_string());
     }
@@ -74,6 +75,7 @@ pub(super) async fn put_blob(
         while let Ok(Ok(1..)) = tokio::time::timeout(STALL_TIMEOUT, bytes.read(&mut rest)).await {}
         return Err(not_stored(&context, &reason));
     }
+    context.record_upload(digest).await?;
     let blobs = [(digest.to_string(), size)].into();
     Ok(Json(BlobList { blobs }))
 }

@@ -349,6 +349,7 @@ impl ApiContext {
             .map_err(|invalid| ApiError::fields("the definition", invalid))?;
         self.complete(&mut new)?;
         self.may_put(&new)?;
+        self.admit_component(&new).await?;
         let has_explicit_kind = workers::has_explicit_kind(&doc);
         let new = workers::checked(&self.catalog.read(), new, has_explicit_kind)
             .map_err(change::to_api_error)?;

@@ -145,9 +145,16 @@ pub(super) async fn put_project(
     Query(query): Query<ReleaseQuery>,
     document: JsonBody,
 ) -> ApiResult<ProjectPlan> {
-    let (mut target, unresolved) = context.check_spec(&name, document.read()?).await?;
+    let (mut target, mut unresolved) = context.check_spec(&name, document.read()?).await?;
     target.prune = query.prune;
-    let plan = context.release(name, target, None, &query).await?;
+    let denied = context.admit_release(&target, query.dry_run).await?;
+    let mut plan = context.release(name, target, None, &query).await?;
+    for (image, error) in denied {
+        plan.warnings.push(error.message);
+        if !unresolved.contains(&image) {
+            unresolved.push(image);
+        }
+    }
     Ok(Json(ProjectPlan { unresolved, ..plan }))
 }
 

@@ -18,6 +18,9 @@ use crate::runtime::{ImageDigest, RuntimeError};
 /// on it even when offline.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Longer than [`REGISTRY_TIMEOUT`], because an access check has no fallback.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(6);
+
 /// Resolves an image's digest. The error explains why resolution failed.
 pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest, RuntimeError> {
     let name = image.reference.as_str();
@@ -66,6 +69,32 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
     Ok(ImageDigest {
         digest,
         is_local: true,
+    })
+}
+
+/// See [`crate::runtime::Runtime::verify_pull_access`].
+pub(super) async fn verify_pull_access(client: &Client, image: &Image) -> Result<(), RuntimeError> {
+    let name = image.resolved_reference();
+    let reference = ImageReferenceParts::of(&name);
+    let (login, how) = match image.credentials {
+        Some(_) => (
+            login::find(image, &reference).await,
+            "with the component's credentials",
+        ),
+        None => (None, "without credentials"),
+    };
+    let credentials = login.map(|login| login.credentials);
+    let call = client.call(
+        "inspect the image in its registry",
+        VERIFY_TIMEOUT,
+        async |docker| docker.inspect_registry_image(&name, credentials).await,
+    );
+    call.await.map(drop).map_err(|error| {
+        let reason = format!(
+            "registry {} did not confirm access {how} ({error})",
+            reference.registry
+        );
+        RuntimeError::new(Phase::Pull, reason)
     })
 }
 

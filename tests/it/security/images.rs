@@ -1,9 +1,53 @@
-//! Image registry credentials.
+//! Access to images, blobs, registry credentials and unmanaged volumes.
 
-use serde_json::json;
+use std::net::TcpStream;
+use std::process::{Child, Command, Stdio};
 
-use crate::support::daemon::Daemon;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use maelstrom::model::image::ImageRef;
+use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
+
+use crate::access::{call, token, with_token};
+use crate::support::cluster::dir;
+use crate::support::daemon::{Daemon, exchange, free_port};
+use crate::support::image::{self, TestImage};
 use crate::support::maelctl::{code_and_text, expect};
+use crate::support::workstation::{Workstation, assert_has, outcome};
+
+#[track_caller]
+fn assert_allowed((status, text): (u16, String)) {
+    assert!(status < 300, "{text}");
+}
+
+#[track_caller]
+fn assert_denied((status, text): (u16, String), reason: &str) {
+    assert!(status >= 400, "{text}");
+    assert_has(&text, &["may not", reason]);
+}
+
+/// Uploads a blob and returns its digest.
+fn upload(node: &Daemon, token: &str, content: &str) -> String {
+    let name = format!(
+        "sha256:{}",
+        hex::encode(digest(&SHA256, content.as_bytes()))
+    );
+    let request = with_token(token, "PUT", &format!("blobs/{name}"), content);
+    assert_allowed(exchange(
+        TcpStream::connect(node.api).expect("a connection"),
+        &request,
+    ));
+    name
+}
+
+/// Uploads the configuration and manifest of a single-layer image, and returns a job that runs it.
+fn upload_image(node: &Daemon, token: &str, name: &str, layer: &str, diff_id: &str) -> Value {
+    let config = json!({"os": "linux", "config": {"Cmd": ["/none"]}, "rootfs": {"type": "layers", "diff_ids": [diff_id]}});
+    let config = upload(node, token, &config.to_string());
+    let manifest = json!({"config": config, "layers": [layer], "RepoTags": [name]});
+    let manifest = upload(node, token, &manifest.to_string());
+    json!({"kind": "job", "image": name, "pinned": format!("{name}@{manifest}"), "pull": "cluster"})
+}
 
 #[test]
 fn registry_password_does_not_follow_the_image_to_another_registry() {
@@ -14,4 +58,195 @@ fn registry_password_does_not_follow_the_image_to_another_registry() {
     let (code, text) = code_and_text(node, &["comp", "set", "shop", "--image", "b.test/shop:1"]);
     assert!(code != 0 && text.contains("credentials.password"), "{text}");
     expect(0, node, "comp set shop --image a.test/shop:2");
+}
+
+#[test]
+fn scoped_token_cannot_name_a_cached_image_of_another_project() {
+    let node = &Daemon::start("process");
+    expect(0, node, "comp put bank --image bank:1 --pull never");
+    expect(
+        0,
+        node,
+        "comp put shop-api --image a.test/shop:1 --pull never",
+    );
+    let ci = token(node, "ci", "deploy", &["shop*"]);
+    let put = |doc: Value| call(node, &ci, "PUT components/shop", &doc);
+    // The name of an upload grants no access to that repository.
+    let layer = upload(node, &ci, "layer");
+    assert_allowed(put(upload_image(
+        node,
+        &ci,
+        "a.test/bank:1",
+        &layer,
+        &layer,
+    )));
+    for name in [
+        "sha256:d",
+        "bank:1",
+        "docker.io/library/bank:2",
+        "a.test/bank:1",
+        &format!("a.test/bank@{layer}"),
+        &format!("app:maelstrom-{}", "0".repeat(32)),
+    ] {
+        let doc = json!({"image": name, "pull": "never"});
+        let project = json!({"components": {"shop-web": {"service": "web", "definition": doc}}});
+        assert_denied(call(node, &ci, "PUT projects/shop", &project), "use image");
+        assert_denied(put(doc), "use image");
+    }
+    assert_denied(
+        put(json!({"image": "app:1", "pinned": format!("app:1@{layer}")})),
+        "use image",
+    );
+    for name in ["app:1", "a.test/shop:1", "a.test/shop:2"] {
+        assert_allowed(put(json!({"kind": "job", "image": name, "pull": "never"})));
+    }
+}
+
+#[test]
+fn scoped_token_must_upload_a_blob_to_use_it() {
+    let node = &Daemon::start("process");
+    let [shop, bank] = ["shop", "bank"].map(|name| token(node, name, "deploy", &[name]));
+    let secret = upload(node, &bank, "secret");
+    let theirs = upload_image(node, &bank, "bank:1", &secret, &secret);
+    assert_allowed(call(node, &bank, "PUT components/bank", &theirs));
+
+    let put = |doc: &Value| call(node, &shop, "PUT components/shop", doc);
+    let is_missing = || {
+        let list = json!({"blobs": {&secret: 6}});
+        call(node, &shop, "POST blobs/missing", &list)
+            .1
+            .contains(&secret)
+    };
+    assert!(is_missing());
+    assert_denied(put(&theirs), "use blob");
+    let files =
+        json!({"image": "app:1", "volumes": [{"type": "files", "source": secret, "target": "/x"}]});
+    assert_denied(put(&files), &secret);
+    let seeded = json!({
+        "components": {"shop": {"service": "web", "definition": {"image": "app:1"}}},
+        "seeds": {"shop": secret},
+    });
+    assert_denied(call(node, &shop, "PUT projects/shop", &seeded), &secret);
+    assert_denied(
+        put(&upload_image(node, &shop, "app:1", &secret, &secret)),
+        &secret,
+    );
+    let decoy = upload(node, &shop, "decoy");
+    assert_denied(
+        put(&upload_image(node, &shop, "app:1", &decoy, &secret)),
+        "diff_ids",
+    );
+
+    upload(node, &shop, "secret");
+    assert!(!is_missing());
+    assert_allowed(put(&files));
+}
+
+struct Registry(Child);
+
+impl Drop for Registry {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+#[ignore = "requires Docker and docker-registry"]
+fn private_image_needs_the_credentials_of_the_token_but_no_registry_to_start() {
+    let (laptop, address) = (Workstation::new(), format!("127.0.0.1:{}", free_port()));
+    laptop.write(
+        "users",
+        "bank:$2y$05$hGsm5vydLWh0JnZV12MUiuJtHYB5K.bghlF2bpTH.4S0ti4VbIfDK",
+    );
+    let config = json!({
+        "version": "0.1", "storage": {"filesystem": {"rootdirectory": laptop.path("data")}}, "http": {"addr": address},
+        "auth": {"htpasswd": {"realm": "test", "path": laptop.path("users")}},
+    });
+    laptop.write("registry.yml", &config.to_string());
+    let login = json!({"auths": {&address: {"auth": BASE64_STANDARD.encode("bank:secret")}}});
+    laptop.write("config.json", &login.to_string());
+    let registry = Command::new("docker-registry")
+        .arg("serve")
+        .arg(laptop.path("registry.yml"))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .map(Registry)
+        .expect("docker-registry");
+    let base = TestImage::get();
+    let (private, name) = (
+        base.derived(&["ENV PRIVATE=1"]),
+        format!("{address}/bank:1"),
+    );
+    let node = &Daemon::start_changed(dir("private-image"), "docker", |command| {
+        command.env("DOCKER_CONFIG", laptop.path(""));
+    });
+    node.until("the registry listens", || {
+        TcpStream::connect(&address).is_ok()
+    });
+    for args in [&["tag", &private.name, &name][..], &["push", &name]] {
+        let (code, text) = outcome(
+            Command::new("docker")
+                .env("DOCKER_CONFIG", laptop.path(""))
+                .args(args),
+        );
+        assert_eq!(code, 0, "{text}");
+    }
+
+    let ci = token(node, "ci", "deploy", &["shop"]);
+    let put = |doc: &Value| call(node, &ci, "PUT components/shop", doc);
+    let mut job =
+        json!({"kind": "job", "image": name, "entrypoint": ["/bin/sh", "-c", "echo ran"]});
+    assert_denied(put(&job), "without credentials");
+    job["credentials"] = json!({"username": "bank", "password": "guess"});
+    assert_denied(put(&job), "did not confirm access");
+    job["credentials"]["password"] = "secret".into();
+    assert_allowed(put(&job));
+
+    drop(registry);
+    assert_allowed(put(&job));
+    assert_has(&expect(0, node, "run shop"), &["ran"]);
+}
+
+#[test]
+#[ignore = "requires Docker"]
+fn uploaded_image_does_not_replace_the_tag_that_it_names() {
+    let base = TestImage::get();
+    let victim = base.derived(&["ENV VICTIM=1"]);
+    let id = |name: &str| image::json("GET", &format!("/images/{name}/json"), None)["Id"].clone();
+    let before = id(&victim.name);
+    let node = &Daemon::start("docker");
+    let ci = token(node, "ci", "deploy", &[]);
+    let empty_tar = upload(node, &ci, &"\0".repeat(1024));
+    let job = upload_image(node, &ci, &victim.name, &empty_tar, &empty_tar);
+    assert_allowed(call(node, &ci, "PUT components/shop", &job));
+
+    // The job fails, but only after its image was loaded.
+    code_and_text(node, &["run", "shop"]);
+
+    let pinned = ImageRef::parse(job["pinned"].as_str().expect("a text")).expect("a reference");
+    let loaded = TestImage {
+        name: pinned.kept().expect("a digest").to_string(),
+    };
+    assert_ne!(id(&loaded.name), before);
+    assert_eq!(id(&victim.name), before);
+}
+
+#[test]
+#[ignore = "requires Docker"]
+fn deploy_token_cannot_mount_an_unmanaged_volume() {
+    let volume = format!("unmanaged-{}", std::process::id());
+    image::json("POST", "/volumes/create", Some(&json!({"Name": volume})));
+    let node = &Daemon::start("docker");
+    let ci = token(node, "ci", "deploy", &[]);
+    let doc = json!({"image": "app:1", "pull": "never", "volumes": [format!("{volume}:/data")]});
+    node.until("the node has listed its volumes", || {
+        call(node, &ci, "PUT components/shop?dry_run=true", &doc).0 >= 400
+    });
+
+    let response = call(node, &ci, "PUT components/shop", &doc);
+
+    image::json("DELETE", &format!("/volumes/{volume}"), None);
+    assert_denied(response, "unmanaged volume");
 }
