@@ -36,7 +36,7 @@ pub(in crate::model) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
 pub use mesh::{Protocol, ServiceDependency};
 pub use node_binding::NodeBinding;
-pub use privileges::{Privilege, PrivilegeKind, User};
+pub use privileges::{Privilege, PrivilegeClass, PrivilegeKind, User};
 pub(in crate::model) use values::component_name;
 pub(in crate::model) use volumes::absolute_path;
 pub use volumes::check_name as check_volume_name;

@@ -16,6 +16,7 @@ use super::rows::{Definitions, Rows as _, json_row};
 use crate::base::time::Wall;
 use crate::crdt::Write;
 use crate::deploy::release::ProjectResources;
+use crate::proxy::AllowedRevisions;
 
 mod change;
 mod inputs;
@@ -48,6 +49,16 @@ pub(crate) struct Token {
     /// The argument of `Component::privilege` at the time of the request. Stored so that every node
     /// reaches the same decision.
     pub(crate) has_users: bool,
+}
+
+impl Token {
+    /// The revisions that this token may run.
+    pub(crate) fn revisions(&self) -> AllowedRevisions {
+        AllowedRevisions::Unprivileged {
+            has_users: self.has_users,
+            or_service: false,
+        }
+    }
 }
 
 /// An authorization failure.

@@ -73,7 +73,7 @@ pub(super) async fn invoke(
     };
     let mut event_headers = HeaderMap::new();
     context
-        .authorize_run(&definition)?
+        .authorize_run(&definition.name)?
         .write(&mut event_headers);
     event_headers.insert(EVENT, HeaderValue::from_static("call"));
     if let Some(arguments) = headers.get(ARGUMENTS_HEADER) {

@@ -184,7 +184,8 @@ impl Component {
 
     /// Hashes everything that a running instance depends on: non-default fields and the settings
     /// hash. Adding a field in a new version therefore replaces no instances. The hash is stable
-    /// across builds, so that adopted instances are recognized.
+    /// across builds, so that adopted instances are recognized. The last digit is the
+    /// [`PrivilegeClass`](super::PrivilegeClass).
     pub fn fingerprint(&self, settings: Option<&str>) -> String {
         let mut doc = self.part(FieldSet::Instance);
         doc.extend(settings.map(|mark| ("cfg".to_owned(), mark.into())));
@@ -209,7 +210,11 @@ impl Component {
         }
         // Strings, numbers and lists can always be serialized.
         let bytes = serde_json::to_vec(&doc).unwrap_or_default();
-        format!("{:016x}", hash64(&bytes))
+        format!(
+            "{:016x}{}",
+            hash64(&bytes),
+            super::PrivilegeClass::of(self).0
+        )
     }
 
     /// Whether the fingerprint or setting references differ from those of `old`. Labels are

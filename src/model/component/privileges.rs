@@ -8,8 +8,8 @@ use std::str::FromStr;
 use serde_json::Value;
 
 use crate::model::component::{
-    Command, Component, ContainerOptions, HealthCheckConfig, Image, LogOptions, RolloutStrategy,
-    StopConfig, Volume, VolumeKind, Workload,
+    Command, Component, ContainerOptions, HealthCheckConfig, Image, Kind, LogOptions,
+    RolloutStrategy, StopConfig, Volume, VolumeKind, Workload,
 };
 use crate::model::fields::ToDocValue;
 use crate::model::validation::ValueError;
@@ -107,6 +107,56 @@ impl Privilege {
     fn new(kind: PrivilegeKind, field: &'static str, value: impl Into<String>) -> Self {
         let value = value.into();
         Self { kind, field, value }
+    }
+}
+
+/// What authorization needs to know about a revision. It is the last digit of the fingerprint, so
+/// it is known for adopted instances too, and no hash collision can change it.
+#[derive(Debug, Clone, Copy)]
+pub struct PrivilegeClass(pub(super) u8);
+
+impl PrivilegeClass {
+    const PRIVILEGED: u8 = 1;
+    const PRIVILEGED_WITHOUT_USERS: u8 = 2;
+    const JOB_OR_FUNCTION: u8 = 4;
+
+    pub fn of(component: &Component) -> Self {
+        let flag = |flag, is_set: bool| if is_set { flag } else { 0 };
+        Self(
+            flag(Self::PRIVILEGED, component.privilege(true).is_some())
+                | flag(
+                    Self::PRIVILEGED_WITHOUT_USERS,
+                    component.privilege(false).is_some(),
+                )
+                | flag(
+                    Self::JOB_OR_FUNCTION,
+                    matches!(component.kind, Kind::Job | Kind::Function),
+                ),
+        )
+    }
+
+    /// A malformed fingerprint counts as a privileged function.
+    pub fn of_fingerprint(fingerprint: &str) -> Self {
+        Self(
+            fingerprint
+                .get(16..)
+                .and_then(|digit| digit.parse().ok())
+                .unwrap_or(u8::MAX),
+        )
+    }
+
+    /// `has_users` is as for [`Component::privileges`].
+    pub fn is_privileged(self, has_users: bool) -> bool {
+        let flag = if has_users {
+            Self::PRIVILEGED
+        } else {
+            Self::PRIVILEGED_WITHOUT_USERS
+        };
+        self.0 & flag != 0
+    }
+
+    pub fn is_job_or_function(self) -> bool {
+        self.0 & Self::JOB_OR_FUNCTION != 0
     }
 }
 

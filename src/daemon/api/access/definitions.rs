@@ -92,7 +92,7 @@ impl ApiContext {
         Ok(())
     }
 
-    fn token(&self, caller: &Caller) -> Token {
+    pub(super) fn token(&self, caller: &Caller) -> Token {
         Token {
             name: caller
                 .token
