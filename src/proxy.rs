@@ -36,7 +36,6 @@ mod outcome;
 pub mod pool;
 #[cfg(feature = "daemon")]
 mod retry;
-#[cfg(feature = "daemon")]
 mod revisions;
 pub mod router;
 #[cfg(feature = "daemon")]
@@ -60,5 +59,4 @@ pub(crate) use hop::wire::{RPC_REQUEST_MAX, put_rpc_request};
 pub use hop::{IncomingRpc, OpenStreamFuture, PeerStallWatch, PeerStream, PeerStreamOpener};
 #[cfg(feature = "daemon")]
 pub use origin::{ConnectionInfo, Origin, Scheme, TrustedProxies};
-#[cfg(feature = "daemon")]
 pub use revisions::AllowedRevisions;

@@ -1,11 +1,13 @@
 //! Restricts a request to the revisions for which it was authorized.
 
+#[cfg(feature = "daemon")]
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 
 use crate::model::component::PrivilegeClass;
 
 /// Carries the restriction between nodes. Clients cannot set or remove a reserved header.
+#[cfg(feature = "daemon")]
 const HEADER: HeaderName = HeaderName::from_static("maelstrom-allowed-revisions");
 
 /// The revisions whose instances may serve a request. A component can gain privileges while a
@@ -45,6 +47,7 @@ impl AllowedRevisions {
         }
     }
 
+    #[cfg(feature = "daemon")]
     pub fn write(self, headers: &mut HeaderMap) {
         if let Self::Unprivileged {
             has_users,
@@ -61,6 +64,7 @@ impl AllowedRevisions {
         }
     }
 
+    #[cfg(feature = "daemon")]
     pub(super) fn read(headers: &HeaderMap) -> Self {
         headers.get(HEADER).map_or(Self::Any, |value| {
             let value = value.to_str().unwrap_or_default();
@@ -72,7 +76,7 @@ impl AllowedRevisions {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "daemon"))]
 mod tests {
     use super::*;
     use crate::model::Component;

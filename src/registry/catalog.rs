@@ -23,6 +23,7 @@ use crate::model::blob::Artifact;
 use crate::model::cfg::{CfgKey, CfgName, NotTextError, SettingValue};
 use crate::model::node_mode::NodeMode;
 use crate::node::ComponentDefinitions;
+use crate::proxy::AllowedRevisions;
 use crate::proxy::components::ComponentLookup;
 use crate::proxy::router::Table;
 
@@ -258,6 +259,12 @@ impl ComponentLookup for Catalog {
     fn live(&self, name: &ComponentName) -> Option<(Arc<Component>, Arc<EndpointSet>)> {
         let component = Arc::clone(&self.read().component(name)?.value);
         Some((component, self.endpoint_sets.get(name)))
+    }
+
+    fn allowed_revisions(&self, source: &SourceName) -> AllowedRevisions {
+        let definitions = self.read();
+        let author = definitions.authors.of(&Input::Source(source.clone()));
+        author.map(|token| token.revisions()).unwrap_or_default()
     }
 
     fn host(&self, name: &ComponentName) -> Option<String> {

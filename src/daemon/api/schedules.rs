@@ -103,7 +103,8 @@ pub(super) async fn start_run(
         planned: now,
         is_manual: true,
     };
-    let run = Run::new(id, RunTrigger::Manual, now);
+    let mut run = Run::new(id, RunTrigger::Manual, now);
+    run.revisions = context.authorize_run(&source.component)?;
     let (accepted_tx, accepted_rx) = oneshot::channel();
     let requested = run.clone();
     let update = move |history: &mut RunHistory| {

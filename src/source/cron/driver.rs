@@ -369,6 +369,7 @@ fn event(source: &Source, cron: &Cron, run: &Run) -> Event {
     add(RUN_ID, identity.clone());
     add(ATTEMPT, run.attempt.to_string());
     add(CAUSE, run.cause.to_string());
+    run.revisions.write(&mut event_headers);
     if cron.delivery == DeliveryGuarantee::AtMostOnce {
         let (name, value) = AT_MOST_ONCE;
         event_headers.insert(name, value);

@@ -223,3 +223,24 @@ fn deploy_token_runs_an_unprivileged_component() {
         );
     }
 }
+
+#[test]
+#[ignore = "requires root"]
+fn pending_cron_run_does_not_reach_a_later_privileged_revision() {
+    let node = Daemon::start("process");
+    let never_ready =
+        json!({"kind": "service", "command": ["sleep", "1000"], "user": "nobody", "cwd": "/"});
+    node.put("components", "shop", &never_ready.to_string());
+    let source = json!({"component": "shop", "cron": {"schedule": "0 0 29 2 *", "retries": 1}});
+    node.put("sources", "shop", &source.to_string());
+    let token = token(&node, "ci", "deploy", &["shop"]);
+    let (status, body) = call(&node, &token, "POST sources/shop/run", &Value::Null);
+    assert_eq!(status, 200, "{body}");
+    let privileged = json!({"command": [testapp()], "user": "root"});
+    node.put("components", "shop", &privileged.to_string());
+
+    node.until("the run and its retry are denied", || {
+        let runs = node.api("GET", "/v1/sources/shop/runs", "").1;
+        runs.matches(REVISION_DENIED).count() == 2
+    });
+}
