@@ -56,6 +56,9 @@ pub struct InstanceSpec {
     pub version: String,
     /// The settings of the instance with their values.
     pub cfg: Vec<SettingValue>,
+    /// The API tokens that wrote the instance's inputs. Opaque to the runtime, which stores them
+    /// for the service mesh.
+    pub authors: Vec<serde_json::Value>,
 }
 
 impl InstanceSpec {
@@ -89,6 +92,7 @@ impl InstanceSpec {
             component,
             version,
             cfg,
+            authors: Vec::new(),
         }
     }
 
@@ -143,6 +147,7 @@ impl InstanceSpec {
             component: Arc::new(component.expect("a component")),
             version: "v1".into(),
             cfg: Vec::new(),
+            authors: Vec::new(),
         }
     }
 }
@@ -362,6 +367,11 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// Returns the manager of the files generated for each instance, including those for service
     /// mesh name resolution.
     fn files(&self) -> Option<&InstanceFiles> {
+        None
+    }
+
+    /// The UID that a host process was started as. `None` for a container.
+    fn uid(&self, _id: &InstanceId) -> Option<u32> {
         None
     }
 

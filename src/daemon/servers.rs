@@ -125,7 +125,9 @@ pub(crate) fn start(
     let invoke_api = admin::serve(
         ports.invoke_api,
         None,
-        invoke.clone(),
+        invoke
+            .clone()
+            .layer(axum::Extension(lambda::Caller::Listener)),
         options,
         stop.clone(),
     );
@@ -176,10 +178,10 @@ async fn proxy_connection(
     client: &mut TcpStream,
     live: (Arc<Component>, Arc<EndpointSet>),
     port: Option<u16>,
+    revisions: AllowedRevisions,
 ) -> Result<(), Failure> {
     proxy::tcp::set_reset(client, true);
-    let connected =
-        Box::pin(async move { forwarder.connect(&live, port, AllowedRevisions::Any).await });
+    let connected = Box::pin(async move { forwarder.connect(&live, port, revisions).await });
     let callee = tokio::select! {
         biased;
         callee = connected => callee?,

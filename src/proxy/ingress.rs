@@ -37,7 +37,7 @@ use crate::model::failure::Failure;
 use crate::proxy::components::ComponentLookup;
 use crate::proxy::ingress::log_sink::LogSink;
 use crate::proxy::router::{RouteTarget, Table};
-use crate::proxy::{Body, ConnectionInfo, Forwarder, Scheme, TrustedProxies};
+use crate::proxy::{AllowedRevisions, Body, ConnectionInfo, Forwarder, Scheme, TrustedProxies};
 use buffers::BodyBuffers;
 use error_response::ErrorFormat;
 use policy::RateLimiter;
@@ -174,11 +174,18 @@ impl HttpSource {
     }
 }
 
+/// Authorizes the calls on a service mesh connection.
+pub trait CallPolicy: std::fmt::Debug + Send + Sync {
+    /// The revisions of `callee` that the caller may reach now.
+    fn revisions(&self, callee: &ComponentName) -> AllowedRevisions;
+}
+
 /// A service mesh route for HTTP requests from one component to another.
 #[derive(Debug)]
 pub struct MeshRoute {
     pub caller: ComponentName,
     pub callee: ComponentName,
+    pub policy: Box<dyn CallPolicy>,
     pub components: Arc<dyn ComponentLookup>,
 }
 

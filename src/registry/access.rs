@@ -18,12 +18,14 @@ use crate::crdt::Write;
 use crate::deploy::release::ProjectResources;
 use crate::proxy::AllowedRevisions;
 
+mod calls;
 mod change;
 mod inputs;
 mod policy;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use calls::{CallingInstance, instance_authors};
 pub(crate) use change::Change;
 pub(crate) use inputs::check_input;
 

@@ -16,7 +16,7 @@ use super::rows::settings::{Setting, SettingRows};
 use super::rows::{self, Definitions, Rows as _};
 use super::secrets::{ClusterKey, SecretError};
 use crate::activation::endpoints::{EndpointSet, EndpointSets};
-use crate::base::id::{ComponentName, NodeId, SourceName};
+use crate::base::id::{ComponentName, InstanceId, NodeId, SourceName};
 use crate::crdt::Key;
 use crate::model::Component;
 use crate::model::blob::Artifact;
@@ -26,6 +26,7 @@ use crate::node::ComponentDefinitions;
 use crate::proxy::AllowedRevisions;
 use crate::proxy::components::ComponentLookup;
 use crate::proxy::router::Table;
+use crate::runtime::InstanceSpec;
 
 /// An error that prevents a setting from being delivered to an instance.
 #[derive(Debug, thiserror::Error)]
@@ -166,11 +167,38 @@ impl Catalog {
         &self,
         component: &Component,
     ) -> Result<Vec<SettingValue>, SettingError> {
+        self.decrypt_settings(&self.read(), component)
+    }
+
+    /// Builds the spec of a new instance. Settings and their authors are read under one lock.
+    ///
+    /// # Errors
+    /// As [`Self::decrypted_settings`].
+    pub(crate) fn instance_spec(
+        &self,
+        id: InstanceId,
+        component: Arc<Component>,
+        fingerprint: String,
+    ) -> Result<InstanceSpec, SettingError> {
         let definitions = self.read();
+        let cfg = self.decrypt_settings(&definitions, &component)?;
+        let authors = super::access::instance_authors(&definitions, &component);
+        drop(definitions);
+        Ok(InstanceSpec {
+            authors,
+            ..InstanceSpec::new(id, self.with_login(component), fingerprint, cfg)
+        })
+    }
+
+    fn decrypt_settings(
+        &self,
+        definitions: &Definitions,
+        component: &Component,
+    ) -> Result<Vec<SettingValue>, SettingError> {
         let mut values = Vec::new();
         for one in definitions.settings.resolve(component) {
             let key = || one.key.clone();
-            check_input(&definitions, component, &Input::Setting(key()))?;
+            check_input(definitions, component, &Input::Setting(key()))?;
             let row = one.setting.and_then(Setting::row);
             let row = row.ok_or_else(|| SettingError::Missing {
                 key: key(),

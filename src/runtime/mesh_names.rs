@@ -44,6 +44,9 @@ pub struct MeshNames {
     pub is_on_host: bool,
     /// The ports on which the instance is known to listen itself.
     pub own_ports: BTreeSet<u16>,
+    /// See [`InstanceSpec::authors`].
+    #[serde(default)]
+    pub authors: Vec<serde_json::Value>,
 }
 
 /// A mesh name and the component it resolves to.
@@ -101,6 +104,7 @@ impl MeshNames {
             invoke_api: invokes.then(|| address(254)),
             is_on_host,
             own_ports: component.declared_ports().collect(),
+            authors: spec.authors.clone(),
         };
         (invokes || !component.uses.is_empty()).then_some(names)
     }

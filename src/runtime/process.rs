@@ -870,6 +870,10 @@ impl Runtime for ProcessRuntime {
         }
     }
 
+    fn uid(&self, id: &InstanceId) -> Option<u32> {
+        InstanceDir::of(&self.0.instances, id).uid()
+    }
+
     fn files(&self) -> Option<&InstanceFiles> {
         Some(&self.0.files)
     }

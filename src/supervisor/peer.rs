@@ -28,7 +28,7 @@ pub fn user_of(peer: SocketAddr, local: SocketAddr) -> io::Result<u32> {
 }
 
 /// Checks for kernel support by looking up the listener at `local`.
-pub(super) fn is_supported(local: SocketAddr) -> bool {
+pub fn is_supported(local: SocketAddr) -> bool {
     look_up(local, (local.ip(), 0).into()).is_ok()
 }
 

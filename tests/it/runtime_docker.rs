@@ -169,6 +169,7 @@ impl RuntimeHarness {
             component: Arc::new(component),
             version: "v7".into(),
             cfg: Vec::new(),
+            authors: Vec::new(),
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod authorization;
 mod callers;
+mod calls;
 mod compose;
 mod images;
 mod paths;

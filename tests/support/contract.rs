@@ -679,6 +679,7 @@ impl<B: RuntimeFixture> RuntimeHarness<B> {
             component: Arc::new(component),
             version: "v1".into(),
             cfg: Vec::new(),
+            authors: Vec::new(),
         }
     }
 

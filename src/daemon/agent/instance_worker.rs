@@ -486,8 +486,10 @@ impl InstanceTask {
         }
         // The settings may have changed since the fingerprint was computed. That is safe, because
         // the resulting new fingerprint causes this instance to be replaced.
-        let cfg = match self.worker_context.catalog.decrypted_settings(&component) {
-            Ok(cfg) => cfg,
+        let catalog = &self.worker_context.catalog;
+        let spec = match catalog.instance_spec(self.id.clone(), Arc::clone(&component), fingerprint)
+        {
+            Ok(spec) => spec,
             Err(error) => return self.start_failed(Phase::Start, error.to_string()).await,
         };
         if component.singleton == Singleton::Strict
@@ -500,11 +502,6 @@ impl InstanceTask {
                 )
                 .await;
         }
-        let with_login = self
-            .worker_context
-            .catalog
-            .with_login(Arc::clone(&component));
-        let spec = InstanceSpec::new(self.id.clone(), with_login, fingerprint, cfg);
         self.worker_context.host_ports.starts(&self.id);
         // Run the start in its own task, so that the node task gets a result even if the runtime
         // panics.

@@ -244,17 +244,11 @@ impl ExecSessions {
             .catalog
             .live(&id.component())
             .ok_or(SessionError::UnknownComponent)?;
-        let cfg = self.catalog.decrypted_settings(&component)?;
         let version = self.catalog.read().fingerprint(&component);
         if !revisions.contains(&version) {
             return Err(SessionError::RevisionDenied);
         }
-        Ok(InstanceSpec::new(
-            id.clone(),
-            self.catalog.with_login(component),
-            version,
-            cfg,
-        ))
+        Ok(self.catalog.instance_spec(id.clone(), component, version)?)
     }
 
     /// Goes through admission like an event to start or thaw an instance, and returns its id.

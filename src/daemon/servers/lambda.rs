@@ -1,14 +1,14 @@
 //! The AWS Lambda Invoke API, for calling functions from the `aws` CLI and SDKs.
 //!
-//! Unauthenticated: signatures are not verified, so any client that can connect may invoke
-//! functions, but cannot change definitions. See <https://docs.aws.amazon.com/lambda/latest/api/>
+//! Signatures are not verified. An instance is identified by its service mesh socket, and the
+//! `lambda_api` listener is unauthenticated. See <https://docs.aws.amazon.com/lambda/latest/api/>
 //! for the actions and errors.
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::{Extension, Path, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use base64::Engine as _;
@@ -30,7 +30,10 @@ use crate::model::failure::{Failure, Phase};
 use crate::proxy::admission::Admission;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::{self, EVENT, RUN_ID};
+use crate::registry::access::{CallingInstance, Denied, Principal, Token};
 use crate::registry::catalog::Catalog;
+use crate::registry::edit::EditError;
+use crate::registry::rows::Definitions;
 use crate::registry::rows::sources;
 use crate::registry::writer::RegistryWriter;
 use crate::source::event_sender::{Event, EventSender};
@@ -58,6 +61,27 @@ struct InvokeApi {
 }
 
 type InvokeApiState = State<Arc<InvokeApi>>;
+
+/// The sender of a request. The router requires it as an extension.
+#[derive(Debug, Clone)]
+pub(super) enum Caller {
+    /// A client of the `lambda_api` listener.
+    Listener,
+    Instance(CallingInstance),
+}
+
+impl Caller {
+    fn authorize(
+        &self,
+        definitions: &Definitions,
+        function: &Component,
+    ) -> Result<Option<Token>, Denied> {
+        match self {
+            Self::Listener => Ok(None),
+            Self::Instance(instance) => instance.authorize_invoke(definitions, function),
+        }
+    }
+}
 
 pub(super) fn router(services: &Services) -> Router {
     let context = Arc::new(InvokeApi {
@@ -156,13 +180,24 @@ impl From<ApiError> for LambdaError {
     }
 }
 
+impl From<Denied> for LambdaError {
+    fn from(denied: Denied) -> Self {
+        Self::new(
+            StatusCode::FORBIDDEN,
+            "AccessDeniedException",
+            denied.to_string(),
+        )
+    }
+}
+
 async fn invoke(
+    Extension(caller): Extension<Caller>,
     State(context): InvokeApiState,
     Path(name): Path<String>,
     headers: HeaderMap,
     content: Result<LimitedBody<INVOKE_BODY_MAX>, ApiError>,
 ) -> Result<Response, LambdaError> {
-    let function = context.function(&name)?;
+    let (function, token) = context.function(&caller, &name)?;
     let LimitedBody(body) = content?;
     let body = if body.is_empty() {
         Bytes::from_static(b"{}")
@@ -183,9 +218,11 @@ async fn invoke(
         .and_then(|kind| kind.to_str().ok())
         .unwrap_or("RequestResponse");
     let response = match kind {
-        "RequestResponse" => context.call(&function, &headers, &id, body).await?,
+        "RequestResponse" => context.call(&function, token, &headers, &id, body).await?,
         "Event" => {
-            context.call_later(&function, &headers, &id, text).await?;
+            context
+                .call_later(&function, token, &headers, &id, text)
+                .await?;
             StatusCode::ACCEPTED.into_response()
         }
         "DryRun" => StatusCode::NO_CONTENT.into_response(),
@@ -200,27 +237,33 @@ async fn invoke(
 }
 
 async fn get_function(
+    Extension(caller): Extension<Caller>,
     State(context): InvokeApiState,
     Path(name): Path<String>,
 ) -> Result<Json<Value>, LambdaError> {
-    let function = context.function(&name)?;
+    let (function, _) = context.function(&caller, &name)?;
     Ok(Json(
         json!({"Configuration": configuration(&function), "Code": {}}),
     ))
 }
 
 async fn get_configuration(
+    Extension(caller): Extension<Caller>,
     State(context): InvokeApiState,
     Path(name): Path<String>,
 ) -> Result<Json<Value>, LambdaError> {
-    Ok(Json(configuration(&*context.function(&name)?)))
+    Ok(Json(configuration(&context.function(&caller, &name)?.0)))
 }
 
-async fn list_functions(State(context): InvokeApiState) -> Json<Value> {
+async fn list_functions(
+    Extension(caller): Extension<Caller>,
+    State(context): InvokeApiState,
+) -> Json<Value> {
     let definitions = context.catalog.read();
     let functions = definitions
         .components()
-        .filter(|entry| entry.value.kind == Kind::Function);
+        .filter(|entry| entry.value.kind == Kind::Function)
+        .filter(|entry| caller.authorize(&definitions, &entry.value).is_ok());
     let functions: Vec<Value> = functions.map(|entry| configuration(&entry.value)).collect();
     Json(json!({"Functions": functions}))
 }
@@ -264,7 +307,12 @@ fn function_name(text: &str) -> String {
 }
 
 impl InvokeApi {
-    fn function(&self, name: &str) -> Result<Arc<Component>, LambdaError> {
+    /// Finds a function that the caller may use, and the token on whose behalf it does.
+    fn function(
+        &self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<(Arc<Component>, Option<Token>), LambdaError> {
         let unknown = |message| {
             let kind = "ResourceNotFoundException";
             LambdaError::new(StatusCode::NOT_FOUND, kind, message)
@@ -272,7 +320,10 @@ impl InvokeApi {
         let found = function_name(name).parse().ok();
         let found = found.and_then(|name| self.catalog.live(&name));
         match found {
-            Some((component, _)) if component.kind == Kind::Function => Ok(component),
+            Some((component, _)) if component.kind == Kind::Function => {
+                let token = caller.authorize(&self.catalog.read(), &component)?;
+                Ok((component, token))
+            }
             Some(_) => Err(unknown(format!("component {name} is not a function"))),
             None => Err(unknown(format!("there is no function {name}"))),
         }
@@ -289,11 +340,15 @@ impl InvokeApi {
     async fn call(
         &self,
         function: &Component,
+        token: Option<Token>,
         headers: &HeaderMap,
         id: &str,
         body: Bytes,
     ) -> Result<Response, LambdaError> {
         let mut event_headers = HeaderMap::new();
+        if let Some(token) = token {
+            token.revisions().write(&mut event_headers);
+        }
         event_headers.insert(EVENT, HeaderValue::from_static("call"));
         event_headers.extend(HeaderValue::from_str(id).ok().map(|id| (RUN_ID, id)));
         let passed = [CLIENT_CONTEXT, LOG_TYPE, CONTENT_TYPE].into_iter();
@@ -325,6 +380,7 @@ impl InvokeApi {
     async fn call_later(
         &self,
         function: &Component,
+        token: Option<Token>,
         headers: &HeaderMap,
         id: &str,
         body: &str,
@@ -347,11 +403,16 @@ impl InvokeApi {
             .map_err(|invalid| LambdaError::too_large(invalid.to_string()))?;
         let stored = self
             .registry_writer
-            .edit(sources::put(source, WritePrecondition::Absent))
+            .edit(
+                sources::put(source, WritePrecondition::Absent)
+                    .by(token.map_or(Principal::System, Principal::Token)),
+            )
             .await;
-        stored
-            .map(drop)
-            .map_err(|error| LambdaError::service(error.to_string()))
+        match stored {
+            Ok(_) => Ok(()),
+            Err(EditError::Denied(denied)) => Err(denied.into()),
+            Err(error) => Err(LambdaError::service(error.to_string())),
+        }
     }
 }
 

@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use axum::Router;
+use axum::{Extension, Router};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{self, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use super::accept;
+use super::{accept, lambda};
 use crate::admin::server as admin;
 use crate::base::clock::Clock;
 use crate::base::connections::{Connections, Limits, Server};
@@ -32,9 +32,12 @@ use crate::base::telemetry;
 use crate::daemon::agent::Services;
 use crate::model::failure::Failure;
 use crate::proxy::components::ComponentLookup as _;
-use crate::proxy::ingress::{self, MeshRoute};
-use crate::proxy::{ConnectionInfo, Scheme, tcp};
+use crate::proxy::ingress::{self, CallPolicy, MeshRoute};
+use crate::proxy::{AllowedRevisions, ConnectionInfo, Scheme, tcp};
+use crate::registry::access::CallingInstance;
+use crate::registry::catalog::Catalog;
 use crate::runtime::mesh_names::{CALL_PORT, MeshNames};
+use crate::supervisor::peer;
 
 /// Maximum open mesh connections per node; further ones wait in the listen backlog. Each uses two
 /// file descriptors.
@@ -72,6 +75,23 @@ struct MeshState {
 enum MeshDestination {
     Component(ComponentName),
     InvokeApi,
+}
+
+/// What the sockets of one instance share.
+#[derive(Debug)]
+struct MeshClient {
+    id: InstanceId,
+    identity: CallingInstance,
+    is_on_host: bool,
+}
+
+#[derive(Debug)]
+struct InstancePolicy(Arc<Catalog>, CallingInstance);
+
+impl CallPolicy for InstancePolicy {
+    fn revisions(&self, callee: &ComponentName) -> AllowedRevisions {
+        self.1.mesh_revisions(&self.0.read(), callee)
+    }
 }
 
 impl MeshServer {
@@ -167,10 +187,16 @@ impl MeshState {
     async fn listen(
         self: Arc<Self>,
         socket: TcpListener,
-        caller: InstanceId,
+        caller: Arc<MeshClient>,
         target: MeshDestination,
         is_redirected: bool,
     ) {
+        // Every local process can connect to a socket on the host network.
+        let checks_user = caller.is_on_host && socket.local_addr().is_ok_and(peer::is_supported);
+        // A container creates its sockets as its own user, a host process before it changes user.
+        let creator = rustix::fs::fstat(&socket).map_or(0, |stat| stat.st_uid);
+        let owner = self.services.runtime.uid(&caller.id).unwrap_or(creator);
+        let trusted = [0, rustix::process::geteuid().as_raw(), owner];
         let serve = |stream: TcpStream, client, permit| {
             // Clear `SO_LINGER`, which the stream inherits from the listener and which could make
             // `close` block.
@@ -190,7 +216,21 @@ impl MeshState {
                 local,
                 scheme,
             };
-            self.serve(stream, connection_info, &caller, &target, permit);
+            let identity = if checks_user
+                && !peer::user_of(client, local).is_ok_and(|user| trusted.contains(&user))
+            {
+                caller.identity.anonymous()
+            } else {
+                caller.identity.clone()
+            };
+            self.serve(
+                stream,
+                connection_info,
+                &caller.id,
+                identity,
+                &target,
+                permit,
+            );
         };
         accept(&socket, &self.connection_limit, serve).await;
     }
@@ -200,13 +240,15 @@ impl MeshState {
         stream: TcpStream,
         connection_info: ConnectionInfo,
         caller: &InstanceId,
+        identity: CallingInstance,
         target: &MeshDestination,
         permit: OwnedSemaphorePermit,
     ) {
         let (this, requests) = (Arc::clone(self), Arc::clone(&self.requests));
         let MeshDestination::Component(callee) = target else {
             return self.requests.serve(async move {
-                admin::serve_public(stream, this.invoke_api.clone(), requests).await;
+                let caller = Extension(lambda::Caller::Instance(identity));
+                admin::serve_public(stream, this.invoke_api.clone().layer(caller), requests).await;
                 drop(permit);
             });
         };
@@ -216,10 +258,12 @@ impl MeshState {
         };
         let requested_port = Some(connection_info.local.port()).filter(|port| *port != CALL_PORT);
         let port = requested_port.and_then(|port| live.0.port_for_caller(port));
+        let policy = InstancePolicy(Arc::clone(&self.services.catalog), identity);
         if port.is_none() && live.0.speaks_http() {
             let call = MeshRoute {
                 caller: caller.component(),
                 callee: callee.clone(),
+                policy: Box::new(policy),
                 components: Arc::clone(&self.services.catalog) as Arc<_>,
             };
             return self.requests.serve(async move {
@@ -235,10 +279,17 @@ impl MeshState {
                 drop(permit);
             });
         }
+        let revisions = policy.revisions(callee);
         let (caller, mut stream) = (caller.clone(), stream);
         telemetry::spawn("call", async move {
-            let result =
-                super::proxy_connection(&this.services.forwarder, &mut stream, live, port).await;
+            let result = super::proxy_connection(
+                &this.services.forwarder,
+                &mut stream,
+                live,
+                port,
+                revisions,
+            )
+            .await;
             if let Err(failure) = result {
                 this.failed(
                     &stream,

@@ -19,6 +19,7 @@ use crate::model::event_kind::EventKind;
 use crate::model::failure::Failure;
 use crate::model::source::Trigger;
 use crate::observe::events::Subject;
+use crate::proxy::AllowedRevisions;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::tcp;
 use crate::runtime::mesh_names;
@@ -100,7 +101,16 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
         let (name, has_logged) = (source.name.clone(), Arc::clone(&has_logged));
         telemetry::spawn("tcp connection", async move {
             let result = match services.catalog.live(&component) {
-                Some(live) => proxy_connection(&services.forwarder, &mut stream, live, port).await,
+                Some(live) => {
+                    proxy_connection(
+                        &services.forwarder,
+                        &mut stream,
+                        live,
+                        port,
+                        AllowedRevisions::Any,
+                    )
+                    .await
+                }
                 None => Err(Failure::NoComponent(component)),
             };
             // Log only the first of consecutive failures, so that arbitrary clients cannot flood

@@ -76,9 +76,7 @@ impl Forwarder {
         delivery.held = REQUEST_MEMORY + request.body().held();
         // The event header identifies internal events, because it is stripped from client requests.
         delivery.is_internal = request.headers().contains_key(headers::EVENT);
-        if delivery.is_internal {
-            delivery.revisions = AllowedRevisions::read(request.headers());
-        }
+        delivery.revisions = AllowedRevisions::read(request.headers());
         delivery.client = dispatch.instance().map(|_| {
             let (proxies, unknown) = (&self.options.trusted_proxies, [0; 4].into());
             ClientKey::from(proxies.client_behind(unknown, request.headers())).address()

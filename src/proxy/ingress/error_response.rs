@@ -43,6 +43,10 @@ pub enum RequestRejection {
     /// The source does not allow the client's network.
     #[error("this address is not allowed here")]
     Forbidden,
+    #[error(
+        "the caller may not run a privileged job or function; an admin must add it to the caller's `uses`"
+    )]
+    PrivilegedCallee,
     /// Authentication required. Holds the `WWW-Authenticate` value.
     #[error("a valid login is required")]
     Unauthorized(&'static str),
@@ -76,7 +80,7 @@ impl RequestRejection {
             }
             Self::Coding => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
             Self::Connect => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
-            Self::Forbidden => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::Forbidden | Self::PrivilegedCallee => (StatusCode::FORBIDDEN, "forbidden"),
             Self::Unauthorized(_) => (StatusCode::UNAUTHORIZED, "unauthorized"),
             Self::RateLimited(_) => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
             Self::Held => (StatusCode::SERVICE_UNAVAILABLE, "held"),

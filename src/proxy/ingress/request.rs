@@ -12,7 +12,8 @@ use hyper::body::Incoming;
 use super::access_log::AccessLogEntry;
 use super::connection::Connection;
 use super::stream::{self, ClientStreamState};
-use super::{CHALLENGE, ClientLimits, HEALTH, policy};
+use super::{CHALLENGE, ClientLimits, HEALTH, Routes, policy};
+use crate::model::component::PrivilegeClass;
 use crate::model::failure::Failure;
 use crate::observe::metrics::StatusClass;
 use crate::proxy::ingress::error_response::{self, ErrorFormat, RequestRejection};
@@ -64,6 +65,17 @@ pub(super) async fn handle_request(
         .as_ref()
         .map(|edge| (edge, connection.client(&request)));
     let mut admitted = Ok(());
+    let mut restricted = None;
+    if let Routes::Mesh(route) = &server.routes {
+        let revisions = route.policy.revisions(&route.callee);
+        if !revisions.is_any() {
+            restricted = Some(Box::new(connection.origin.restricted(revisions)));
+            // Reject early, so that a denied call starts no instance.
+            if component.is_some_and(|one| !revisions.allows(PrivilegeClass::of(one))) {
+                admitted = Err(RequestRejection::PrivilegedCallee);
+            }
+        }
+    }
     if let Some((edge, client)) = edge {
         let others = server
             .routes
@@ -90,7 +102,11 @@ pub(super) async fn handle_request(
             }
             let forwarded = server
                 .forwarder
-                .forward(&target, request, &connection.origin)
+                .forward(
+                    &target,
+                    request,
+                    restricted.as_deref().unwrap_or(&connection.origin),
+                )
                 .await;
             forwarded.unwrap_or_else(|failure| server.failed(&failure, &format))
         }

@@ -16,12 +16,13 @@ use tokio::net::TcpListener;
 use tokio_util::sync::DropGuard;
 
 use super::socket_holder::{self, SocketHolderClient};
-use super::{MeshDestination, MeshState, redirect};
+use super::{MeshClient, MeshDestination, MeshState, redirect};
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::daemon::lifecycle::listeners::BACKLOG;
 use crate::model::component::{PORT, Workload};
 use crate::proxy::components::ComponentLookup as _;
+use crate::registry::access::CallingInstance;
 use crate::runtime::mesh_names::{CALL_PORT, Callee, MeshNames};
 
 /// Interval for polling instance exit and retrying failures.
@@ -40,7 +41,7 @@ const HOLDER_KILLED_MESSAGE: &str = "its process maelstrom-keeper was killed, so
 
 struct CallerSockets {
     shared: Arc<MeshState>,
-    id: InstanceId,
+    client: Arc<MeshClient>,
     dir: PathBuf,
     names: MeshNames,
     holder: Option<SocketHolderClient>,
@@ -60,7 +61,11 @@ pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, 
     let mut caller = CallerSockets {
         is_redirected: dir.join(REDIRECTED).exists(),
         shared,
-        id,
+        client: Arc::new(MeshClient {
+            identity: CallingInstance::new(id.component(), &names.authors),
+            is_on_host: names.is_on_host,
+            id,
+        }),
         dir,
         names,
         holder: None,
@@ -287,7 +292,12 @@ impl CallerSockets {
         Ok(listen(socket).map(|listener| {
             let (shared, cancel) = (Arc::clone(&self.shared), self.shared.stop.child_token());
             *task = Some(cancel.clone().drop_guard());
-            let serve = shared.listen(listener, self.id.clone(), target, self.is_redirected);
+            let serve = shared.listen(
+                listener,
+                Arc::clone(&self.client),
+                target,
+                self.is_redirected,
+            );
             telemetry::spawn_supervised("calls", cancel.run_until_cancelled_owned(serve));
         }))
     }
@@ -295,7 +305,7 @@ impl CallerSockets {
     /// Writes a message to the instance log, suppressing duplicates.
     fn log_once(&mut self, text: String) {
         if self.dir.exists() && self.logged.insert(text.clone()) {
-            self.shared.note(&self.id, text);
+            self.shared.note(&self.client.id, text);
         }
     }
 }
