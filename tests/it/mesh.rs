@@ -396,3 +396,33 @@ fn a_container_reaches_any_port_of_its_callees_by_name_and_no_other_container() 
     let (_, text) = code_and_text(&node, &["run", "thief"]);
     assert!(text.contains("not connected"), "{text}");
 }
+
+#[test]
+#[ignore = "requires Python"]
+fn one_instance_cannot_take_all_mesh_connections() {
+    let node = Daemon::start("process");
+    program(&node, "web", json!({"protocol": "http"}));
+    // Health requests keep each connection open without loading the callee.
+    let script = r#"
+import contextlib, os, resource, socket, time
+resource.setrlimit(resource.RLIMIT_NOFILE, (9000, 9000))
+sockets, held = [socket.socket() for _ in range(8200)], 0
+for one in sockets:
+    with contextlib.suppress(OSError):
+        one.connect((os.environ["WEB_HOST"], int(os.environ["WEB_PORT"])))
+        one.sendall(b"GET /.well-known/maelstrom/health HTTP/1.1\r\nHost: x\r\n\r\n")
+for one in sockets:
+    with contextlib.suppress(OSError):
+        held += bool(one.recv(4096))
+print("holds", held, flush=True)
+time.sleep(1000)
+"#;
+    let greedy = json!({"kind": "worker", "command": ["python3", "-c", script], "uses": ["web"]});
+    node.put("components", "greedy", &greedy.to_string());
+    node.until("it reaches its limit", || {
+        std::thread::sleep(Duration::from_millis(200));
+        logs(&node, "greedy").contains("holds 8192")
+    });
+    let [web] = caller(&node, ["web"], json!({}));
+    assert_eq!(exchange(connect(web), GET).0, 200);
+}

@@ -43,6 +43,9 @@ use crate::supervisor::peer;
 /// file descriptors.
 const CONNECTIONS_MAX: usize = 30_000;
 
+/// Maximum open mesh connections per instance; further ones are reset.
+const INSTANCE_CONNECTIONS_MAX: usize = 8192;
+
 /// Retry interval after an instance's thread fails to spawn.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -83,6 +86,7 @@ struct MeshClient {
     id: InstanceId,
     identity: CallingInstance,
     is_on_host: bool,
+    connection_limit: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
@@ -210,6 +214,12 @@ impl MeshState {
             let Ok(local) = original.map_or_else(|| stream.local_addr(), |at| Ok(at.into())) else {
                 return;
             };
+            let Ok(own) = Arc::clone(&caller.connection_limit).try_acquire_owned() else {
+                let reason =
+                    format!("an instance may have {INSTANCE_CONNECTIONS_MAX} open connections");
+                return self.failed(&stream, local, &caller.id, &reason);
+            };
+            let permit = [permit, own];
             let scheme = Scheme::Http;
             let connection_info = ConnectionInfo {
                 client,
@@ -242,7 +252,7 @@ impl MeshState {
         caller: &InstanceId,
         identity: CallingInstance,
         target: &MeshDestination,
-        permit: OwnedSemaphorePermit,
+        permit: [OwnedSemaphorePermit; 2],
     ) {
         let (this, requests) = (Arc::clone(self), Arc::clone(&self.requests));
         let MeshDestination::Component(callee) = target else {

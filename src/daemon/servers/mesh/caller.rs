@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use rustix::net::{self, Shutdown, sockopt};
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
 
 use super::socket_holder::{self, SocketHolderClient};
-use super::{MeshClient, MeshDestination, MeshState, redirect};
+use super::{INSTANCE_CONNECTIONS_MAX, MeshClient, MeshDestination, MeshState, redirect};
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::daemon::lifecycle::listeners::BACKLOG;
@@ -64,6 +65,7 @@ pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, 
         client: Arc::new(MeshClient {
             identity: CallingInstance::new(id.component(), &names.authors),
             is_on_host: names.is_on_host,
+            connection_limit: Arc::new(Semaphore::new(INSTANCE_CONNECTIONS_MAX)),
             id,
         }),
         dir,
