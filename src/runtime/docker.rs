@@ -399,10 +399,14 @@ impl Runtime for DockerRuntime {
                 .filter(|one| one.is_on_host() && self.0.client.is_local());
             // Inspecting a container's sockets requires root and the same PID namespace as the
             // engine.
-            let pid = instance.and_then(|one| i32::try_from(one.pid()).ok());
-            let Some(pid) =
-                pid.filter(|pid| tree::instance_env(*pid).is_some_and(|(found, _)| found == *id))
-            else {
+            let pid = instance.and_then(|one| {
+                let (pid, container) = (i32::try_from(one.pid()).ok()?, one.container()?);
+                // Unlike its environment, a process cannot change its cgroup.
+                let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+                let is_inspectable = std::fs::read_link(format!("/proc/{pid}/ns/net")).is_ok();
+                (groups.contains(container) && is_inspectable).then_some(pid)
+            });
+            let Some(pid) = pid else {
                 return Ok(());
             };
             let pids = move || {

@@ -91,7 +91,7 @@ pub(super) fn boot_id() -> String {
 
 /// The instance and owner that the environment of a process names. `None` if the variables are
 /// missing or we may not read them.
-pub(in crate::runtime) fn instance_env(pid: i32) -> Option<(InstanceId, InstanceOwner)> {
+pub(super) fn instance_env(pid: i32) -> Option<(InstanceId, InstanceOwner)> {
     let environ = fs::read(format!("/proc/{pid}/environ")).ok()?;
     let get = |name: &[u8]| {
         let value = environ

@@ -12,6 +12,7 @@ use crate::support::assert_root;
 use crate::support::cluster::dir;
 use crate::support::daemon::{Daemon, free_port};
 use crate::support::engine::{Engine, IMAGE};
+use crate::support::image::TestImage;
 use crate::support::maelctl::{code_and_text, expect};
 use crate::support::netns::Hosts;
 use crate::support::workstation::assert_has;
@@ -149,4 +150,34 @@ fn default_network_blocks_the_metadata_service_except_dns() {
             &[expected, "53 open"],
         );
     }
+}
+
+#[test]
+#[ignore = "requires root and Docker"]
+fn container_without_environment_still_has_its_port_checked() {
+    assert_root();
+    let (image, node, port) = (TestImage::get(), Daemon::start("docker"), free_port());
+    let script = "exec env -i /bin/sh -c 'echo cleared$((1+1)); while :; do sleep 1; done'";
+    let victim = json!({
+        "kind": "service", "image": image.name, "pull": "never", "entrypoint": ["/bin/sh", "-c", script],
+        "init": false, "network": "host", "port": port, "min": 1, "start_timeout": "10s", "stop": {"grace": "1s"},
+    });
+    node.put("components", "no-env", &victim.to_string());
+    let logs = || code_and_text(&node, &["logs", "no-env"]).1;
+    node.until("the victim runs", || logs().contains("cleared2"));
+    let mut thief = Command::new("busybox");
+    thief.args(["httpd", "-f", "-p", &format!("127.0.0.1:{port}")]);
+    let mut thief = thief.current_dir("/").uid(1).spawn().expect("busybox");
+
+    let is_detected = || {
+        node.api("GET", "/v1/events", "")
+            .1
+            .contains("it is not this instance")
+    };
+    node.until("the start ends", || {
+        is_detected() || node.states() == ["ready"]
+    });
+    thief.kill().expect("it is killed");
+    thief.wait().expect("a status");
+    assert!(is_detected(), "{}", logs());
 }
