@@ -69,6 +69,17 @@ pub(crate) enum SnapshotError {
         "the dump command failed: {cause}; change it with `maelctl volume set {volume} --command`"
     )]
     Dump { volume: String, cause: String },
+    #[error(
+        "sparse files and hard links expand volume {volume} to {}, above the limit of {}; remove \
+         them, or set a dump command with `maelctl volume set {volume} --command`",
+        round_bytes(*bytes),
+        round_bytes(*limit)
+    )]
+    Expanded {
+        volume: String,
+        bytes: u64,
+        limit: u64,
+    },
     #[error("the snapshot could not be stored: {0}")]
     NotStored(String),
     #[error("snapshot {id} is stored only on the volume's own node: {causes}")]

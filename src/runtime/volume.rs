@@ -54,6 +54,8 @@ pub struct Usage {
     pub bytes: u64,
     /// The total length of the regular files, including holes.
     pub apparent_bytes: u64,
+    /// Like `apparent_bytes`, except that every hard link counts. restic reads this much.
+    pub expanded_bytes: u64,
     /// The number of entries other than directories.
     pub files: u64,
 }

@@ -21,6 +21,9 @@ use crate::transport::token::Secret;
 /// Number of nodes tried per snapshot, which bounds the time lost if the fault is local.
 const NODES_TRIED_MAX: usize = REPLICAS + 3;
 
+/// Bytes by which holes and hard links may expand a volume beyond the size of its disk.
+const EXPANSION_MAX: u64 = 1 << 40;
+
 /// The record and the staging directory of each volume of a snapshot.
 type Captured = BTreeMap<String, (Snapshot, PathBuf)>;
 
@@ -155,6 +158,9 @@ async fn capture(
         epochs.insert(volume.clone(), observe(services, volume).await?);
     }
     let staged = stage(services, lock, progress).await?;
+    for (volume, staged) in &staged {
+        check_expansion(services, volume, staged.usage.expanded_bytes).await?;
+    }
 
     let (definitions, now) = (services.catalog.read(), Clock::wall());
     let key = definitions.snapshot_keys.current();
@@ -198,6 +204,25 @@ async fn capture(
         return Ok(unchanged);
     }
     Ok(new)
+}
+
+/// Holes and hard links cost a container nothing, but restic reads all of them. That could take
+/// years, during which the snapshot before a restore would hold the node's move lock.
+async fn check_expansion(
+    services: &Services,
+    volume: &str,
+    bytes: u64,
+) -> Result<(), SnapshotError> {
+    let disk = super::copier(services)?.disk_space(volume).await?;
+    let limit = disk.total.saturating_add(EXPANSION_MAX);
+    if bytes > limit {
+        return Err(SnapshotError::Expanded {
+            volume: volume.to_owned(),
+            bytes,
+            limit,
+        });
+    }
+    Ok(())
 }
 
 /// The result of storing at least one replica.

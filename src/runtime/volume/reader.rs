@@ -280,8 +280,11 @@ impl Walk {
                     .entry(stat.id)
                     .or_insert_with(|| path.clone());
             }
+            let usage = &mut self.usage;
+            if stat.kind == FileType::RegularFile {
+                usage.expanded_bytes = usage.expanded_bytes.saturating_add(stat.size);
+            }
             if first_link.is_none() {
-                let usage = &mut self.usage;
                 usage.bytes = usage.bytes.saturating_add(stat.allocated);
                 usage.files += u64::from(stat.kind != FileType::Directory);
                 if stat.kind == FileType::RegularFile {

@@ -350,6 +350,28 @@ fn a_slow_dump_or_upload_does_not_block_other_volumes() {
     waiting.wait().expect("a status");
 }
 
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn sparse_files_and_hard_links_cannot_hold_the_restore_lock() {
+    let fleet = Fleet::start("snap-holes", 1);
+    fleet.deploy("data", "data");
+    fleet.write(0, "data", "first");
+    snapshot(&fleet, 0, "data");
+
+    // The file alone is within the limit.
+    let dir = fleet.volume_dir(0, "data");
+    let file = fs::File::create(dir.join("sparse")).expect("a file");
+    file.set_len(1 << 40).expect("a hole");
+    for link in 0..500 {
+        fs::hard_link(dir.join("sparse"), dir.join(link.to_string())).expect("a link");
+    }
+    fleet.fails(0, "volume snapshot data", "sparse files and hard links");
+    fleet.fails(0, "volume restore data --yes", "--no-snapshot");
+    fleet.ok(0, "volume restore data --yes --no-snapshot");
+    assert_eq!(fleet.read(0, "data"), "first");
+    snapshot(&fleet, 0, "data");
+}
+
 /// Takes a snapshot, and waits until every node knows of all its replicas.
 fn snapshot(fleet: &Fleet, owner: usize, volume: &str) {
     fleet.ok(owner, &format!("volume snapshot {volume}"));
