@@ -27,7 +27,7 @@ mod tests;
 
 pub(crate) use calls::{CallingInstance, instance_authors};
 pub(crate) use change::Change;
-pub(crate) use inputs::check_input;
+pub(crate) use inputs::{check_all_inputs, check_input, may_deliver};
 
 /// On whose behalf an edit is made.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
-use super::access::{Denied, check_input};
+use super::access::{Denied, check_all_inputs, check_input, may_deliver};
 use super::edit::EditError;
 use super::rows::authors::Input;
 use super::rows::nodes::NodeModes;
@@ -162,7 +162,8 @@ impl Catalog {
     /// Decrypts a component's settings for a starting instance.
     ///
     /// # Errors
-    /// A user-facing message if a setting is missing or cannot be decrypted.
+    /// A user-facing message if a setting is missing or cannot be decrypted, or if the component is
+    /// privileged and has an untrusted input.
     pub(crate) fn decrypted_settings(
         &self,
         component: &Component,
@@ -195,10 +196,10 @@ impl Catalog {
         definitions: &Definitions,
         component: &Component,
     ) -> Result<Vec<SettingValue>, SettingError> {
+        check_all_inputs(definitions, component)?;
         let mut values = Vec::new();
         for one in definitions.settings.resolve(component) {
             let key = || one.key.clone();
-            check_input(definitions, component, &Input::Setting(key()))?;
             let row = one.setting.and_then(Setting::row);
             let row = row.ok_or_else(|| SettingError::Missing {
                 key: key(),
@@ -251,7 +252,9 @@ impl Catalog {
     pub(crate) fn route(&self) {
         let definitions = self.read();
         let table = Table::build(definitions.sources.values().map(|source| {
-            let component = definitions.component(&source.value.component);
+            let component = definitions
+                .component(&source.value.component)
+                .filter(|_| may_deliver(&definitions, &source.value));
             let live = component.map(|entry| {
                 (
                     Arc::clone(&entry.value),

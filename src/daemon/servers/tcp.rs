@@ -22,6 +22,7 @@ use crate::observe::events::Subject;
 use crate::proxy::AllowedRevisions;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::tcp;
+use crate::registry::access::may_deliver;
 use crate::runtime::mesh_names;
 
 /// Maximum open connections per source and node, as for HTTP; further ones wait in the backlog.
@@ -35,7 +36,8 @@ pub(super) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: Can
     let mut changes = services.catalog.changes();
     let mut serving: BTreeMap<u16, (Arc<Source>, DropGuard)> = BTreeMap::new();
     loop {
-        let wanted = services.catalog.read().sources.tcp();
+        let mut wanted = services.catalog.read().sources.tcp();
+        wanted.retain(|_, source| may_deliver(&services.catalog.read(), source));
         serving.retain(|port, (source, _)| wanted.get(port) == Some(source));
         ports.retain(|port| wanted.contains_key(&port));
         let mut problems = BTreeMap::new();

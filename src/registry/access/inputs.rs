@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::change::{callees, credentials, receivers};
 use super::{Change, Denied, Principal, Token};
 use crate::base::id::ComponentName;
-use crate::model::Component;
 use crate::model::component::Kind;
+use crate::model::{Component, Source};
 use crate::registry::rows::Definitions;
 use crate::registry::rows::authors::Input;
 
@@ -21,6 +21,40 @@ pub(crate) fn check_input(
         .authors
         .of(input)
         .map_or(Ok(()), |author| check_author(component, input, author))
+}
+
+/// Checks every input before a process of the component starts: an instance, a health check, an
+/// `exec` or a dump command.
+pub(crate) fn check_all_inputs(
+    definitions: &Definitions,
+    component: &Component,
+) -> Result<(), Denied> {
+    let mut authors = definitions.authors.0.values();
+    if authors.len() == 0
+        || component.privilege(false).is_none()
+        || component
+            .privilege(authors.all(|author| author.token.has_users))
+            .is_none()
+    {
+        return Ok(());
+    }
+    let mut inputs = Change::new(definitions, &Principal::System).inputs(component);
+    // Only admins write privileged definitions, so this author wrote another revision.
+    inputs.remove(&Input::Definition(component.name.clone()));
+    inputs
+        .iter()
+        .try_for_each(|input| check_input(definitions, component, input))
+}
+
+/// Whether a source may deliver events, which also reach instances that started before a merge.
+pub(crate) fn may_deliver(definitions: &Definitions, source: &Source) -> bool {
+    let author = definitions.authors.of(&Input::Source(source.name.clone()));
+    author.is_none_or(|author| {
+        receivers(source)
+            .into_iter()
+            .filter_map(|name| definitions.component(name))
+            .all(|entry| entry.value.privilege(author.has_users).is_none())
+    })
 }
 
 fn check_author(component: &Component, input: &Input, author: &Token) -> Result<(), Denied> {

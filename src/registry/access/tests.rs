@@ -23,7 +23,8 @@ use crate::registry::edit::{Edit, EditError};
 use crate::registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
 use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 use crate::registry::rows::{
-    Definitions, components, image_volumes, owners, revisions, settings, sources,
+    Definitions, ParsedRow, components, image_volumes, owners, revisions, settings,
+    snapshot_policies, sources,
 };
 use crate::registry::secrets::{self, ClusterKey};
 use crate::registry::store::Store;
@@ -73,6 +74,42 @@ fn catalog(registry: &Registry) -> Catalog {
         Definitions::of(registry),
         ClusterKey::new(ClusterId(1), &Secret::from_bytes([1; 32])),
     )
+}
+
+/// A registry that authorizes and applies edits like the writer, without its thread and its disk.
+struct Model {
+    registry: Registry,
+    definitions: Definitions,
+    now: Wall,
+}
+
+impl Model {
+    fn new(node: u64) -> Self {
+        Self {
+            registry: Registry::restore(NodeId(node), Hlc::default(), []),
+            definitions: Definitions::default(),
+            now: Wall(1),
+        }
+    }
+
+    fn edit(&mut self, edit: Edit) -> Result<(), EditError> {
+        self.now.0 += 1;
+        let writes = edit.authorized(&self.definitions, self.now)?.writes;
+        let keys = Vec::from_iter(writes.iter().map(|write| write.key.clone()));
+        self.registry.write(writes, self.now)?;
+        for key in &keys {
+            self.definitions
+                .set(ParsedRow::read(key, self.registry.register(key)).unwrap());
+        }
+        Ok(())
+    }
+
+    fn merge(&mut self, other: &Self) {
+        for (key, register) in other.registry.registers() {
+            self.registry.merge(key.clone(), register.clone());
+        }
+        self.definitions = Definitions::of(&self.registry);
+    }
 }
 
 struct Node {
@@ -456,29 +493,62 @@ async fn release_rollback_restores_authors() {
     .await;
 }
 
+/// Merges a token's edit with an admin's concurrent, later edit that makes `shop` privileged.
+fn merge_with_privileged(edit: Edit) -> Catalog {
+    let shop = |network: Value| {
+        put(
+            "shop",
+            json!({"network": network, "volumes": ["shop-data:/data"]}),
+        )
+    };
+    let [mut ours, mut theirs] = [1, 2].map(Model::new);
+    ours.edit(shop(Value::Null)).unwrap();
+    theirs.merge(&ours);
+    theirs.edit(edit.by(principal("shop"))).unwrap();
+    ours.now = Wall(1000);
+    ours.edit(shop(json!("host")).by(Principal::Admin)).unwrap();
+    ours.merge(&theirs);
+    catalog(&ours.registry)
+}
+
+fn route(path: &str) -> Source {
+    let doc = json!({"component": "shop", "http": {"host": "shop.test", "path": path}});
+    Source::parse(&"shop".parse().unwrap(), &doc).unwrap()
+}
+
 #[test]
-fn setting_written_during_a_partition_is_withheld_from_a_privileged_instance() {
-    let sides = [
-        (1, "admin", put("shop", json!({"network": "host"}))),
-        (2, "shop", put_setting("shop/KEY", "x")),
-    ];
-    let [mut merged, other] = sides.map(|(node, actor, edit)| {
-        let mut registry = Registry::restore(NodeId(node), Hlc::default(), []);
-        let outcome = edit
-            .by(principal(actor))
-            .authorized(&Definitions::default(), Wall(1))
-            .unwrap();
-        registry.write(outcome.writes, Wall(1)).unwrap();
-        registry
-    });
-    for (key, register) in other.registers() {
-        merged.merge(key.clone(), register.clone());
+fn input_written_during_a_partition_is_withheld_from_a_privileged_instance() {
+    let start = |edit| {
+        let catalog = merge_with_privileged(edit);
+        let component = Arc::clone(&catalog.read().component(&name("shop")).unwrap().value);
+        assert!(component.network.is_some());
+        catalog.decrypted_settings(&component).map(drop)
+    };
+    let dump = serde_json::from_value(json!({"command": "id"})).unwrap();
+    for (edit, input) in [
+        (put_setting("shop/KEY", "x"), "setting shop/KEY"),
+        (sources::put(route("/"), Any), "event source shop"),
+        (owners::fill_volume("shop-data".into()), "volume shop-data"),
+        (
+            snapshot_policies::put("shop-data".into(), dump),
+            "dump command of shop-data",
+        ),
+        (
+            put("shop-db", json!({"volumes": ["shop-data:/data"]})),
+            "component shop-db",
+        ),
+    ] {
+        let error = start(edit).unwrap_err().to_string();
+        assert!(
+            error.contains(&format!("{input}, which token shop wrote")),
+            "{error}"
+        );
     }
-    let catalog = catalog(&merged);
-    let component = Arc::clone(&catalog.read().component(&name("shop")).unwrap().value);
-    assert!(
-        catalog
-            .decrypted_settings(&component)
-            .is_err_and(|error| error.to_string().contains("token shop wrote"))
-    );
+    start(put("shop", json!({}))).expect("the token's definition lost the merge");
+}
+
+#[test]
+fn source_written_during_a_partition_does_not_deliver_to_a_privileged_component() {
+    let catalog = merge_with_privileged(sources::put(route("/"), Any));
+    assert!(!super::may_deliver(&catalog.read(), &route("/")));
 }
