@@ -240,6 +240,22 @@ impl Config {
         Some((self.https?.ip(), self.redirect_port?).into())
     }
 
+    /// The ports of the node's own listeners.
+    pub(crate) fn ports(&self) -> impl Iterator<Item = u16> {
+        let optional = [
+            self.https,
+            self.redirect(),
+            self.api,
+            self.lambda_api,
+            self.metrics,
+        ];
+        optional
+            .into_iter()
+            .flatten()
+            .chain([self.http, self.peer])
+            .map(|address| address.port())
+    }
+
     /// Returns the ACME configuration, or `None` if ACME is disabled on this node.
     pub fn acme(&self) -> Option<AcmeConfig> {
         (self.https.is_some() && self.acme_ca != "none" && !self.alone).then(|| AcmeConfig {

@@ -216,6 +216,7 @@ mod tests {
                     orders_certificates: false,
                     secret_id: None,
                     shares_user: false,
+                    ports: BTreeSet::new(),
                     exposed: BTreeSet::new(),
                     ran: BTreeMap::new(),
                     snapshots: Default::default(),

@@ -89,6 +89,9 @@ pub struct NodeInfo {
     /// Whether processes without an explicit user run as the daemon's user.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shares_user: bool,
+    /// The ports of the node's own listeners.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub ports: BTreeSet<u16>,
     /// The last run of each global job on this node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ran: BTreeMap<ComponentName, GlobalJobRun>,
@@ -947,6 +950,7 @@ mod tests {
             orders_certificates: false,
             secret_id: None,
             shares_user: false,
+            ports: BTreeSet::new(),
             exposed: BTreeSet::new(),
             ran: BTreeMap::new(),
             snapshots: Default::default(),

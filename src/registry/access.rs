@@ -4,7 +4,7 @@
 //! - `policy`: a token changes only unprivileged components in its scope, and resources they own.
 //! - `inputs`: whoever makes the edit, a privileged component has no input that a non-admin wrote.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +51,9 @@ pub(crate) struct Token {
     /// The argument of `Component::privilege` at the time of the request. Stored so that every node
     /// reaches the same decision.
     pub(crate) has_users: bool,
+    /// The listener ports of all nodes. Not stored: a release is checked against them when planned.
+    #[serde(skip)]
+    pub(crate) node_ports: BTreeSet<u16>,
 }
 
 impl Token {

@@ -145,6 +145,7 @@ impl Process {
                 orders_certificates: false,
                 secret_id: None,
                 shares_user: false,
+                ports: Default::default(),
                 ran: BTreeMap::new(),
                 snapshots: Default::default(),
                 problems: Vec::new(),

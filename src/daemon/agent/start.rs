@@ -265,6 +265,7 @@ fn new_node(
             labels: config.labels.iter().cloned().collect(),
             orders_certificates: config.acme().is_some(),
             shares_user: runtime.name() == "process" && !config.has_users(),
+            ports: config.ports().collect(),
             ..NodeInfo::default()
         },
         starts_max: std::thread::available_parallelism().map_or(1, NonZeroUsize::get),

@@ -415,6 +415,8 @@ impl Change<'_> {
             .any(|owner| token.may_use(self.before, owner).is_err())
         {
             "has another owner"
+        } else if token.node_ports.contains(&port) {
+            "is reserved for a listener of a node"
         } else if owners.is_empty()
             && (port < FIRST_UNPRIVILEGED_PORT || RESERVED_PORTS.contains(&port))
         {

@@ -40,6 +40,7 @@ fn principal(actor: &str) -> Principal {
             name: actor.to_owned(),
             only: Vec::from_iter((actor != "all").then(|| format!("{actor}*"))),
             has_users: true,
+            node_ports: BTreeSet::new(),
         }),
     }
 }

@@ -69,6 +69,15 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
         "host bank.test",
     );
     denied("comp set shop --port 6379", "port 6379");
+    let ingress = node.http.port();
+    denied(
+        &format!("comp set shop --port {ingress}"),
+        "listener of a node",
+    );
+    denied(
+        &format!("es put raw -c shop --tcp {ingress}"),
+        "listener of a node",
+    );
     expect(0, &node, "es put bank -c bank --http-path /");
     denied(
         "es put login -c shop --http-host other.test",

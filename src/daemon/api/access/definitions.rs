@@ -93,6 +93,7 @@ impl ApiContext {
     }
 
     pub(super) fn token(&self, caller: &Caller) -> Token {
+        let status = self.view.status();
         Token {
             name: caller
                 .token
@@ -100,12 +101,13 @@ impl ApiContext {
                 .map(|(name, _)| name.clone())
                 .unwrap_or_default(),
             only: caller.patterns().to_vec(),
-            has_users: self
-                .view
-                .status()
+            has_users: status.nodes.values().all(|node| !node.shares_user),
+            node_ports: status
                 .nodes
                 .values()
-                .all(|node| !node.shares_user),
+                .flat_map(|node| &node.ports)
+                .copied()
+                .collect(),
         }
     }
 
