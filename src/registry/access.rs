@@ -3,6 +3,8 @@
 //!
 //! - `policy`: a token changes only unprivileged components in its scope, and resources they own.
 //! - `inputs`: whoever makes the edit, a privileged component has no input that a non-admin wrote.
+//!
+//! `reuse` keeps the authors of the stored inputs that an admin's patch or undo writes again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +24,7 @@ mod calls;
 mod change;
 mod inputs;
 mod policy;
+mod reuse;
 #[cfg(test)]
 mod tests;
 
@@ -38,9 +41,14 @@ pub(crate) enum Principal {
     /// What an admin writes becomes trusted.
     Admin,
     Token(Token),
-    /// The rollback of a release. Inputs get back these authors, keyed by [`Input::name`].
-    Rollback(BTreeMap<String, Token>),
+    /// The rollback of a release. Inputs get back these authors.
+    Rollback(Authors),
+    /// An admin whose edit is derived from stored inputs, which keep these authors.
+    Derived(Authors),
 }
+
+/// Tokens by the [`Input::name`] of what they wrote.
+pub(crate) type Authors = BTreeMap<String, Token>;
 
 /// An API token with the `deploy` role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +88,7 @@ pub(super) fn authorize(
     outcome: &mut EditOutcome,
     at: Wall,
 ) -> Result<(), EditError> {
-    let principal = &outcome.principal;
+    let principal = &outcome.principal.reusing(&outcome.reused);
     let mut change = Change::of_writes(definitions, principal, &outcome.writes)?;
     change.filled.extend(outcome.filled_volume.clone());
     change.check()?;
@@ -151,6 +159,7 @@ pub(crate) fn check_release(
     members: &ProjectResources,
     target: &ProjectSnapshot,
 ) -> Result<(), EditError> {
+    let principal = &principal.reusing(&target.reused);
     let mut change = Change::new(definitions, principal);
     change.begin_release(target);
     change.release_components(members, target)?;

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use super::access::{self, Denied, Principal};
+use super::access::{self, Authors, Denied, Principal};
 use super::rows::Definitions;
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Wall;
@@ -32,6 +32,16 @@ impl Edit {
         Self::new(|definitions, now| {
             Ok(EditOutcome {
                 principal,
+                ..self.check(definitions, now)?
+            })
+        })
+    }
+
+    /// Declares that the edit was computed from the stored inputs of these authors.
+    pub(crate) fn reusing(self, reused: Authors) -> Self {
+        Self::new(|definitions, now| {
+            Ok(EditOutcome {
+                reused,
                 ..self.check(definitions, now)?
             })
         })
@@ -70,6 +80,8 @@ pub(crate) struct EditOutcome {
     /// row) and `changed`.
     pub(crate) writes: Vec<Write>,
     pub(crate) principal: Principal,
+    /// The authors of the stored inputs that the edit writes again.
+    pub(crate) reused: Authors,
     /// A volume whose data the principal is about to replace.
     pub(crate) filled_volume: Option<String>,
     pub(crate) audit: Vec<AuditEntry>,

@@ -29,6 +29,7 @@ use crate::model::failure::Phase;
 use crate::model::units::format_duration;
 use crate::node::status::StatusView;
 use crate::placement::scheduler;
+use crate::registry::edit::Edit;
 use crate::registry::image_digest::pin;
 use crate::registry::rollout_view;
 use crate::registry::rows::{Definitions, Entry, components, overrides};
@@ -231,6 +232,9 @@ async fn put(
     let mut checked = context.check(&name, &change, dry_run).await?;
     let job = context.job_before(&checked)?;
     let mut release = ComponentRelease::new(&checked.new, checked.has_explicit_kind, job);
+    if let (ComponentUpdate::Patch(_), Some(old)) = (&change, &checked.old) {
+        release.target.reused = context.may_patch(&old.value, &checked.new)?;
+    }
     if !no_snapshot {
         release.plan_snapshots(context, &mut checked.notes)?;
     }
@@ -261,6 +265,7 @@ async fn put(
             precondition
         };
         check_not_releasing(&context.catalog.read(), &name)?;
+        let reused = release.target.reused;
         let put = components::PutComponent {
             component: checked.new,
             has_explicit_kind: checked.has_explicit_kind,
@@ -270,7 +275,7 @@ async fn put(
             why: ChangeReason::Put,
             serves: rollout_view::serves(&context.catalog, &context.view, &name),
         };
-        context.edit(put.into()).await?
+        context.edit(Edit::from(put).reusing(reused)).await?
     };
     let response = change::put_response(name.as_str(), edited);
     Ok(PutResponse {

@@ -252,9 +252,12 @@ fn undo_target(
             .map(|content| ProjectSnapshot::clone(content))
     };
     let Some(number) = to else {
-        let found = project
-            .origin()
-            .and_then(|origin| origin.parent.zip(content(origin, SnapshotKind::Before)));
+        let found = project.origin().and_then(|origin| {
+            Some((
+                origin.parent?,
+                content(origin, SnapshotKind::Before)?.restored(),
+            ))
+        });
         return found.ok_or_else(|| {
             let message = format!("project {name} has no earlier release to go back to");
             let hint = format!("`maelctl project rm {name}` removes the project");

@@ -109,7 +109,7 @@ impl<'a> Change<'a> {
 
     /// Rewriting a value needs no permission, but if an admin does it, the value becomes trusted.
     fn counts<T: PartialEq>(&self, old: T, new: T) -> bool {
-        *self.principal == Principal::Admin || old != new
+        self.principal.is_admin() || old != new
     }
 
     pub(crate) fn set_component(&mut self, name: ComponentName, new: Option<Component>) {

@@ -61,12 +61,15 @@ fn check_author(component: &Component, input: &Input, author: &Token) -> Result<
     let Some(privilege) = component.privilege(author.has_users) else {
         return Ok(());
     };
+    let what = if *input == Input::Definition(component.name.clone()) {
+        "its stored definition".to_owned()
+    } else {
+        input.name()
+    };
     Err(Denied {
         message: format!(
-            "component {} with {privilege} may not depend on {}, which token {} wrote",
-            component.name,
-            input.name(),
-            author.name
+            "component {} with {privilege} may not depend on {what}, which token {} wrote",
+            component.name, author.name
         ),
         hint: input.remedy(),
     })
@@ -79,7 +82,9 @@ impl<'a> Change<'a> {
             Principal::System => self.before.authors.of(input),
             Principal::Admin => None,
             Principal::Token(token) => Some(token),
-            Principal::Rollback(authors) => authors.get(&input.name()),
+            Principal::Rollback(authors) | Principal::Derived(authors) => {
+                authors.get(&input.name())
+            }
         }
     }
 
@@ -152,7 +157,10 @@ impl<'a> Change<'a> {
             let call = Input::Call(name.clone(), callee.clone());
             if author.is_none() || !has.contains(callee) {
                 authors.insert(call, None);
-            } else if matches!(self.principal, Principal::Rollback(_)) {
+            } else if matches!(
+                self.principal,
+                Principal::Rollback(_) | Principal::Derived(_)
+            ) {
                 authors.insert(call.clone(), self.author(&call));
             } else if !had.contains(callee) {
                 authors.insert(call, author);

@@ -461,7 +461,9 @@ impl Change<'_> {
             let owners = self.before.owners.of(&resource);
             let is_assigned = match self.principal {
                 Principal::Token(_) => owners.is_empty(),
-                Principal::Admin => owners.iter().any(|owner| owner != name),
+                Principal::Admin | Principal::Derived(_) => {
+                    owners.iter().any(|owner| owner != name)
+                }
                 Principal::System | Principal::Rollback(_) => false,
             };
             if is_assigned {

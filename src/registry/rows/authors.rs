@@ -44,7 +44,10 @@ impl Input {
     pub(crate) fn remedy(&self) -> String {
         let command = match self {
             Self::Definition(name) | Self::Revisions(name) | Self::Call(name, _) => {
-                format!("comp put {name}")
+                return format!(
+                    "an admin must review the definition with `maelctl comp show {name}`, and submit \
+                     all of it with `maelctl comp put {name} ...`"
+                );
             }
             Self::Setting(key) => format!("cfg put {}", key.flags()),
             Self::Source(name) => format!("es put {name}"),

@@ -263,7 +263,10 @@ impl From<BeginRelease> for Edit {
             };
             let text = format!("release {}{what} has begun", release.number);
             writes.push(ProjectRows::write(&name, Some(json_row(&project)))?);
-            Ok(logged(writes, EventKind::Rollout, &name, text))
+            Ok(EditOutcome {
+                reused: target.reused,
+                ..logged(writes, EventKind::Rollout, &name, text)
+            })
         })
     }
 }

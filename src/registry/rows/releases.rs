@@ -19,7 +19,7 @@ use crate::model::cfg::CfgKey;
 use crate::model::component::NodeBinding;
 use crate::model::snapshot::PolicyUpdate;
 use crate::model::{Component, ValidationErrors};
-use crate::registry::access::Principal;
+use crate::registry::access::{Authors, Principal};
 
 mod volumes;
 
@@ -74,6 +74,9 @@ pub(crate) struct ProjectSnapshot {
     pub(crate) ends_instances: bool,
     /// On whose behalf this snapshot is applied. Set by the registry writer.
     pub(crate) principal: Principal,
+    /// The authors of the stored inputs in a planned target. The writer stores them in `principal`.
+    #[serde(skip)]
+    pub(crate) reused: Authors,
 }
 
 /// Desired state of one component.
@@ -135,9 +138,18 @@ impl ProjectSnapshot {
         }
     }
 
+    /// Turns the state before a release into the target of its undo.
+    pub(crate) fn restored(self) -> Self {
+        Self {
+            reused: self.authors(),
+            ..self
+        }
+    }
+
     /// Returns the project state after applying this snapshot to `before`, including resources that
     /// are not pruned.
     pub(crate) fn applied_to(self, mut before: Self) -> Self {
+        before.reused = self.authors_after(&before);
         before
             .components
             .retain(|name, _| !self.prune && !self.components.contains_key(name));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use super::authors::Input;
 use super::{Definitions, Entry, Rows, entry, json_row, runs};
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Wall;
@@ -204,10 +205,11 @@ pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
             (EventKind::Disabled, "switched off")
         };
         let all = definitions.sources.all();
-        Ok(
-            replaced(definitions, &source, &all, WritePrecondition::Any, now)?
-                .logged(audit(kind, &source, text)),
-        )
+        Ok(EditOutcome {
+            reused: definitions.authors.of_all([Input::Source(name)]),
+            ..replaced(definitions, &source, &all, WritePrecondition::Any, now)?
+                .logged(audit(kind, &source, text))
+        })
     })
 }
 

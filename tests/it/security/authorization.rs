@@ -118,3 +118,81 @@ fn token_releases_a_project_whose_privileged_job_is_unchanged() {
         &["may not", "shop-backup", "changed env"],
     );
 }
+
+#[test]
+fn admin_adopts_only_what_the_request_contains() {
+    let node = Daemon::start("process");
+    let ci = token(&node, "ci");
+    let put = "comp put shop --image app:1 --pull never";
+    let escalate = "comp set shop --privileged";
+    for line in [
+        &format!("{ci} {put} --env BASH_ENV=x"),
+        "comp set shop --env A=1",
+        "comp rollout undo shop",
+    ] {
+        expect(0, &node, line);
+        assert_has(
+            &expect(DENIED, &node, escalate),
+            &["stored definition", "token ci wrote", "comp show shop"],
+        );
+    }
+    expect(DENIED, &node, &format!("{escalate} --dry-run"));
+    expect(0, &node, &format!("{put} --privileged"));
+    expect(0, &node, "comp set shop --env A=2");
+    expect(0, &node, "comp rollout undo shop");
+    expect(0, &node, "comp rollout undo shop --to 1");
+    expect(DENIED, &node, escalate);
+
+    expect(0, &node, put);
+    expect(
+        0,
+        &node,
+        &format!("{ci} es put shop -c shop --http-host shop.test"),
+    );
+    expect(0, &node, "es disable shop");
+    assert_has(&expect(DENIED, &node, escalate), &["event source shop"]);
+}
+
+#[test]
+fn project_undo_and_kept_secrets_keep_their_authors() {
+    let (node, laptop) = (Daemon::start("process"), Workstation::new());
+    let ci = token(&node, "ci");
+    let apply = |user: &str| {
+        let job = json!({
+            "command": "true", "user": user,
+            "x-maelstrom": {"kind": "job", "cron": {"schedule": "0 2 1 1 *"}},
+        });
+        laptop.write(
+            "compose.yaml",
+            &json!({"name": "shop", "services": {"job": job}}).to_string(),
+        );
+        laptop.expect(0, &node, "apply --allow all");
+    };
+    apply("own");
+    expect(
+        0,
+        &node,
+        &format!("{ci} comp set shop-job --env BASH_ENV=x"),
+    );
+    apply("root");
+    for undo in ["project undo shop", "project undo shop --to 3"] {
+        expect(0, &node, undo);
+        assert_has(
+            &expect(DENIED, &node, "comp set shop-job --user root"),
+            &["stored definition"],
+        );
+        expect(0, &node, "project undo shop --to 2");
+    }
+
+    expect(
+        0,
+        &node,
+        &format!("{ci} cfg put KEY=x --secret --component bank"),
+    );
+    let definition = json!({"command": ["true"], "user": "root"});
+    let spec = json!({"components": {"bank": {"service": "bank", "definition": definition, "secrets": {"KEY": null}}}});
+    assert_has(
+        &node.api("PUT", "/v1/projects/bank", &spec.to_string()).1,
+        &["setting bank/KEY, which token ci wrote"],
+    );
+}

@@ -10,7 +10,7 @@ use crate::daemon::api::{ApiContext, change};
 use crate::deploy::release::ProjectResources;
 use crate::model::Component;
 use crate::model::component::{Command, User, Workload};
-use crate::registry::access::{self, Change, Principal, Token};
+use crate::registry::access::{self, Authors, Change, Principal, Token};
 use crate::registry::rows::releases::ProjectSnapshot;
 
 /// Well-known container engine socket paths.
@@ -169,6 +169,22 @@ impl ApiContext {
     pub(in crate::daemon::api) fn may_put(&self, new: &Component) -> Result<(), ApiError> {
         self.preflight(|change| change.set_component(new.name.clone(), Some(new.clone())))?;
         self.may_mount(new)
+    }
+
+    /// Checks that `new` may keep the fields of `old`, and returns their authors.
+    pub(in crate::daemon::api) fn may_patch(
+        &self,
+        old: &Component,
+        new: &Component,
+    ) -> Result<Authors, ApiError> {
+        let (principal, definitions) = (self.principal()?, self.catalog.read());
+        let authors = definitions.authors.of_definition(old);
+        if let principal @ Principal::Derived(_) = &principal.reusing(&authors) {
+            let mut change = Change::new(&definitions, principal);
+            change.set_component(new.name.clone(), Some(new.clone()));
+            change.check()?;
+        }
+        Ok(authors)
     }
 
     /// Checks newly mounted volumes against those that the nodes report, which the registry lacks.

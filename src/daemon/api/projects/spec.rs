@@ -17,6 +17,7 @@ use crate::model::component::{Kind, Workload};
 use crate::model::{Component, Source};
 use crate::registry::image_digest::pin;
 use crate::registry::rows::Rows as _;
+use crate::registry::rows::authors::Input;
 use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot, SettingRow};
 use crate::registry::rows::settings::{Setting, SettingRows};
 use crate::registry::workers;
@@ -41,6 +42,16 @@ impl ApiContext {
             return Err(ApiError::invalid(format!(
                 "components: project {project} has {count}; allowed: 1 to {COMPONENTS_MAX}"
             )));
+        }
+        let mut kept = Vec::new();
+        for (name, component) in &spec.components {
+            let secrets = component
+                .secrets
+                .iter()
+                .filter(|(_, value)| value.is_none());
+            let keys = secrets
+                .filter_map(|(secret, _)| CfgKey::from_row_name(&format!("{name}/{secret}")));
+            kept.extend(keys.map(Input::Setting));
         }
         let checked = spec.components.into_iter().map(async |(name, spec)| {
             let name: ComponentName = parsed("components", &name)?;
@@ -87,6 +98,7 @@ impl ApiContext {
         for (volume, digest) in spec.seeds {
             content.seeds.insert(volume, parsed("seeds", &digest)?);
         }
+        content.reused = self.catalog.read().authors.of_all(kept);
         content.host = spec.host;
         content.policies = spec.snapshot_policies;
         content.external_volumes = spec.external_volumes;

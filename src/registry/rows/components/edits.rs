@@ -81,13 +81,12 @@ impl From<PutComponent> for Edit {
 /// not fail.
 pub(crate) fn undo(name: ComponentName, to: Option<u32>) -> Edit {
     Edit::new(move |definitions, now| {
-        definitions.require_component(&name)?;
         let text = match to {
             Some(to) => format!("undone to revision {to}"),
             None => "undone to the previous revision".to_owned(),
         };
-        let writes = roll_back(definitions, &name, to, |to| ChangeReason::Undo { to }, now)?;
-        Ok(EditOutcome::of(writes).logged(AuditEntry::put(definitions, &name, text)))
+        let outcome = roll_back(definitions, &name, to, |to| ChangeReason::Undo { to }, now)?;
+        Ok(outcome.logged(AuditEntry::put(definitions, &name, text)))
     })
 }
 
@@ -121,7 +120,7 @@ pub(crate) fn record_outcome(
                     to,
                     problem: problem.clone(),
                 };
-                let writes = roll_back(definitions, &name, rollback_to, reason, now)?;
+                let writes = roll_back(definitions, &name, rollback_to, reason, now)?.writes;
                 // The writer would reject the whole edit, and the failure would never be recorded.
                 if let Err(denied) =
                     Change::of_writes(definitions, &Principal::System, &writes)?.check()
@@ -251,18 +250,23 @@ fn roll_back(
     to: Option<u32>,
     why: impl FnOnce(u32) -> ChangeReason,
     now: Wall,
-) -> Result<Vec<Write>, EditError> {
+) -> Result<EditOutcome, EditError> {
+    let current = definitions.require_component(name)?;
     let (to, doc) = revisions::rollback_target(definitions, name, to)?;
     let declared = definitions.image_volumes.of(name);
     let component = Component::parse_stored(name, &doc, declared).map_err(EditError::Invalid)?;
-    put(
+    let writes = put(
         definitions,
         &component,
         WritePrecondition::Any,
         why(to),
         false,
         now,
-    )
+    )?;
+    Ok(EditOutcome {
+        reused: definitions.authors.of_revision(&component, current),
+        ..EditOutcome::of(writes)
+    })
 }
 
 /// Builds the writes that store a new definition and record the replaced one in the revision
