@@ -14,14 +14,14 @@ use crate::base::time::Wall;
 use crate::crdt::WritePrecondition::Any;
 use crate::crdt::replica::{Options, Replica, SyncState};
 use crate::crdt::{Hlc, Registry};
-use crate::deploy::release::{Release, ReleaseFailure, Stage};
+use crate::deploy::release::{Project, Release, ReleaseFailure, Stage};
 use crate::deploy::{ChangeReason, Outcome};
 use crate::model::cfg::CfgKey;
 use crate::model::{Component, Source};
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError};
 use crate::registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
-use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
+use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
 use crate::registry::rows::{
     Definitions, ParsedRow, components, image_volumes, owners, revisions, settings,
     snapshot_policies, sources,
@@ -192,9 +192,11 @@ impl Node {
         let project = Arc::clone(self.catalog.read().projects.of(&name).unwrap());
         ObservedRelease { name, project }
     }
+}
 
+impl Model {
     fn observe(&self) -> BTreeMap<String, Observed> {
-        let definitions = self.catalog.read();
+        let definitions = &self.definitions;
         let value = |key: &str| {
             let row = definitions
                 .settings
@@ -252,89 +254,232 @@ fn pick<T: Copy>(rng: &mut Rng, items: &[T]) -> T {
     items[rng.below(items.len() as u64) as usize]
 }
 
-/// Returns an actor, its edit, and the volume that the edit fills.
-fn operation(rng: &mut Rng, node: &Node) -> (&'static str, Edit, Option<&'static str>) {
+const VOLUMES: [&str; 3] = ["shop-data", "shop-files", "bank-data"];
+
+fn random_definition(rng: &mut Rng, actor: &str) -> Value {
+    let mut doc = json!({"image": "app:1", "env": {"BY": actor}});
+    for (field, value) in [
+        ("network", json!("host")),
+        ("cfg", json!(["KEY"])),
+        ("volumes", json!([format!("{}:/data", pick(rng, &VOLUMES))])),
+    ] {
+        if rng.below(3) == 0 {
+            doc[field] = value;
+        }
+    }
+    doc
+}
+
+fn random_source(rng: &mut Rng, actor: &str, component: &str) -> Source {
+    let mut doc = json!({"component": component});
+    if rng.below(3) == 0 {
+        doc["tcp"] = json!({"listen": pick(rng, &[5432, 6379])});
+    } else {
+        doc["http"] =
+            json!({"host": pick(rng, &["a.test", "b.test"]), "path": format!("/{actor}")});
+        if rng.below(3) == 0 {
+            doc["http"]["basic_auth"] = json!("KEY");
+        }
+    }
+    Source::parse(&pick(rng, &["a", "b", "c"]).parse().unwrap(), &doc).unwrap()
+}
+
+/// An actor, its edit, and the volume that the edit fills.
+type Step = (&'static str, Edit, Option<&'static str>);
+
+/// The steps of an apply or an undo of a project with one component. No plan precedes them, and a
+/// denied step does not stop the rest, so the writer alone has to uphold the invariants.
+fn release(
+    rng: &mut Rng,
+    model: &Model,
+    actor: &'static str,
+    component: &'static str,
+    by: Principal,
+) -> Vec<Step> {
+    let (definitions, owner) = (
+        &model.definitions,
+        component.parse::<ReleaseOwner>().unwrap(),
+    );
+    let project = definitions.projects.of(&owner).cloned();
+    let stored = |side| {
+        let snapshot = definitions
+            .releases
+            .get(&owner, project.as_ref()?.current()?.id, side)?;
+        Some(ProjectSnapshot::clone(snapshot))
+    };
+    let target = match (
+        rng.below(4),
+        stored(SnapshotKind::Target),
+        stored(SnapshotKind::Before),
+    ) {
+        (0, _, Some(before)) => before.restored(),
+        (1, Some(target), Some(before)) => target.applied_to(before),
+        _ => {
+            let source = random_source(rng, actor, component);
+            let setting = ("KEY".to_owned(), (&secrets::plain(actor.as_bytes())).into());
+            let wanted = DesiredComponent {
+                doc: random_definition(rng, actor),
+                settings: BTreeMap::from_iter((rng.below(2) == 0).then_some(setting)),
+                ..DesiredComponent::default()
+            };
+            ProjectSnapshot {
+                components: [(name(component), wanted)].into(),
+                sources: [(source.name.clone(), source.to_doc())].into(),
+                ..ProjectSnapshot::default()
+            }
+        }
+    };
+    let mut members = target.members();
+    members.extend(
+        project
+            .as_ref()
+            .map(|one| one.members.clone())
+            .unwrap_or_default(),
+    );
+    let before = definitions.snapshot(&members, &[]);
+    let release = Release::new(project.as_deref(), model.now.0, model.now, NodeId(1));
+    let mut observed = ObservedRelease {
+        name: owner.clone(),
+        project: Arc::new(Project::begin(None, release.clone(), members)),
+    };
+    let apply = |actor, observed: &ObservedRelease, content: &ProjectSnapshot| {
+        let member = match content.components.get(&name(component)) {
+            Some(wanted) => observed.put(
+                name(component),
+                wanted.clone(),
+                put(component, wanted.doc.clone()),
+            ),
+            None => observed.with(Some(components::remove(name(component), Any)), |_, _| {}),
+        };
+        let wanted = content
+            .sources
+            .iter()
+            .map(|(name, doc)| Source::parse(name, doc).unwrap());
+        let sources = observed.with(
+            Some(sources::apply(wanted.collect(), Vec::new())),
+            |_, _| {},
+        );
+        [(actor, member, None), (actor, sources, None)]
+    };
+    let mut steps = Vec::from(apply(actor, &observed, &target));
+    let fails = rng.below(3) == 0;
+    let failure = ReleaseFailure {
+        component: None,
+        text: String::new(),
+    };
+    if fails {
+        let stage = Stage::GoingBack(failure.clone());
+        steps.push(("node", observed.enter(stage.clone()), None));
+        Arc::make_mut(&mut observed.project).release.stage = stage;
+        steps.extend(apply("node", &observed, &before));
+    }
+    let wanted = target.components.clone();
+    let finish = observed.with(None, move |definitions, project| {
+        let is_applied = wanted
+            .iter()
+            .all(|(name, one)| !definitions.differs(name, one, &project.members));
+        project.release.stage = if is_applied && !fails {
+            Stage::Done
+        } else {
+            Stage::Failed(failure)
+        };
+    });
+    steps.push(("node", finish, None));
+    let begin = BeginRelease {
+        name: owner,
+        release,
+        target,
+        base: (project, before),
+    };
+    steps.insert(0, (actor, Edit::from(begin).by(by), None));
+    steps
+}
+
+fn operation(rng: &mut Rng, model: &Model, is_enforced: bool) -> Vec<Step> {
+    let definitions = &model.definitions;
     let actor = pick(rng, &["admin", "admin", "all", "shop", "bank"]);
+    // Without principals, the writer has nothing to enforce.
+    let by = principal(if is_enforced { actor } else { "node" });
     let component = pick(rng, &["shop", "shop-db", "bank"]);
-    let volume = pick(rng, &["shop-data", "shop-files", "bank-data"]);
     let source = pick(rng, &["a", "b", "c"]).parse().unwrap();
     let key = if rng.below(2) == 0 {
         "KEY".to_owned()
     } else {
         format!("{component}/KEY")
     };
-    let current = revisions::current_revision(&node.catalog.read(), &name(component))
-        .map_or(1, |one| one.number);
-    let earlier = Some(current.saturating_sub(pick(rng, &[1, 2, 3])));
-    let edit = match rng.below(18) {
-        0..=4 => {
-            let mut doc = json!({"env": {"BY": actor}});
-            for (field, value) in [
-                ("network", json!("host")),
-                ("cfg", json!(["KEY"])),
-                ("volumes", json!([format!("{volume}:/data")])),
-            ] {
-                if rng.below(3) == 0 {
-                    doc[field] = value;
-                }
-            }
-            put(component, doc)
-        }
-        5..=8 => {
-            let mut doc = json!({"component": component});
-            if rng.below(3) == 0 {
-                doc["tcp"] = json!({"listen": pick(rng, &[5432, 6379])});
-            } else {
-                doc["http"] =
-                    json!({"host": pick(rng, &["a.test", "b.test"]), "path": format!("/{actor}")});
-                if rng.below(3) == 0 {
-                    doc["http"]["basic_auth"] = json!("KEY");
-                }
-            }
-            sources::put(Source::parse(&source, &doc).unwrap(), Any)
-        }
+    let current =
+        || revisions::current_revision(definitions, &name(component)).map_or(1, |one| one.number);
+    let back = pick(rng, &[1, 2, 3]);
+    let edit = match rng.below(23) {
+        0..=4 => put(component, random_definition(rng, actor)),
+        5..=8 => sources::put(random_source(rng, actor, component), Any),
         9 | 10 => put_setting(&key, actor),
         11 => settings::remove(CfgKey::from_row_name(&key).unwrap(), true, Any),
         12 => sources::remove(source, Any),
         13 => components::remove(name(component), Any),
-        14 => components::undo(name(component), earlier),
-        15 => return (actor, owners::fill_volume(volume.to_owned()), Some(volume)),
-        _ => {
-            let failed = Outcome::Failed {
-                problem: "crashed".to_owned(),
+        14 => components::undo(name(component), Some(current().saturating_sub(back))),
+        15 => {
+            let volume = pick(rng, &VOLUMES);
+            return vec![(
+                actor,
+                owners::fill_volume(volume.to_owned()).by(by),
+                Some(volume),
+            )];
+        }
+        16 => sources::enable(source, rng.below(2) == 0),
+        17 | 18 => {
+            let Some(old) = definitions.component(&name(component)) else {
+                return Vec::new();
             };
-            return (
-                "node",
-                components::record_outcome(name(component), current, failed, earlier),
-                None,
+            let patch = json!({"network": pick(rng, &[Some("host"), None])});
+            put(component, old.value.merged(&patch))
+                .reusing(definitions.authors.of_definition(&old.value))
+        }
+        19 | 20 => return release(rng, model, actor, component, by),
+        _ => {
+            let (current, problem) = (current(), "crashed".to_owned());
+            let earlier = Some(current.saturating_sub(back));
+            let edit = components::record_outcome(
+                name(component),
+                current,
+                Outcome::Failed { problem },
+                earlier,
             );
+            return vec![("node", edit, None)];
         }
     };
-    (actor, edit, None)
+    vec![(actor, edit.by(by), None)]
 }
 
+const VIOLATION_KINDS: usize = 5;
+
 /// Returns each kind of violation with the first seed and step that showed it.
-async fn violations(is_enforced: bool) -> BTreeMap<&'static str, (u64, u32)> {
-    let (mut found, mut accepted) = (BTreeMap::new(), 0);
+fn violations(is_enforced: bool) -> BTreeMap<&'static str, (u64, u32)> {
+    let (mut found, mut accepted, mut releases) = (BTreeMap::new(), 0, 0);
     for seed in 0..20 {
-        let (node, mut rng, mut untrusted) = (Node::start(), Rng::from_seed(seed), BTreeSet::new());
-        for step in 0..150 {
+        let (mut model, mut rng, mut untrusted) =
+            (Model::new(1), Rng::from_seed(seed), BTreeSet::new());
+        let (mut pending, mut after, mut step) =
+            (Vec::<Step>::new().into_iter(), model.observe(), 0);
+        while step <= 192 {
+            if found.len() == VIOLATION_KINDS {
+                return found;
+            }
+            let Some((actor, edit, filled)) = pending.next() else {
+                pending = operation(&mut rng, &model, is_enforced).into_iter();
+                step += 1;
+                continue;
+            };
             let mut check = |holds: bool, violation| {
                 if !holds {
                     found.entry(violation).or_insert((seed, step));
                 }
             };
-            let (before, (actor, edit, filled)) = (node.observe(), operation(&mut rng, &node));
-            // Without principals, the writer has nothing to enforce.
-            let edit = if is_enforced {
-                edit.by(principal(actor))
-            } else {
-                edit
-            };
-            if node.writer.edit(edit).await.is_err() {
+            if model.edit(edit).is_err() {
                 continue;
             }
-            let after = node.observe();
+            let before = std::mem::replace(&mut after, model.observe());
+            releases += u32::from(pending.len() > 0 && before != after);
             if !["admin", "node"].contains(&actor) {
                 accepted += 1;
                 untrusted.extend(filled.map(str::to_owned));
@@ -383,18 +528,19 @@ async fn violations(is_enforced: bool) -> BTreeMap<&'static str, (u64, u32)> {
         }
     }
     assert!(accepted > 150, "tokens made only {accepted} edits");
+    assert!(releases > 100, "releases made only {releases} changes");
     found
 }
 
-#[tokio::test]
-async fn random_edits_never_escalate_privileges_or_cross_scopes() {
-    assert_eq!(violations(true).await, BTreeMap::new());
+#[test]
+fn random_edits_never_escalate_privileges_or_cross_scopes() {
+    assert_eq!(violations(true), BTreeMap::new());
 }
 
-#[tokio::test]
-async fn model_finds_every_violation_without_authorization() {
-    let found = violations(false).await;
-    assert_eq!(found.len(), 5, "{found:?}");
+#[test]
+fn model_finds_every_violation_without_authorization() {
+    let found = violations(false);
+    assert_eq!(found.len(), VIOLATION_KINDS, "{found:?}");
 }
 
 #[tokio::test]
