@@ -73,7 +73,7 @@ fn place_session(
 ) -> Result<(NodeId, ExecRequest), ApiError> {
     let (component, wanted) = component_or_instance(&context.catalog, name)?;
     let name = &component.name;
-    let revisions = context.authorize_run(&component.name)?;
+    let revisions = context.authorize_exec(&component)?;
     let found = best_instance(&context.view, name, wanted.as_ref());
     let (node, instance) = match (found, wanted) {
         // Use the instance's node, which has the image and that instance's volumes.
