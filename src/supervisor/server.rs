@@ -24,7 +24,7 @@ const CONNECTIONS_MAX: usize = 512;
 const HEAD_MAX: usize = 2 * 1024 * 1024;
 
 /// Maximum headers per message; matches the node's limit.
-const FIELDS_MAX: usize = 512;
+pub(super) const FIELDS_MAX: usize = 512;
 
 /// Backoff after an accept error such as `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);

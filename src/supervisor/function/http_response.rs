@@ -12,6 +12,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::supervisor::body::ResponseBody;
 use crate::supervisor::log;
+use crate::supervisor::server::FIELDS_MAX;
 use crate::supervisor::settings::EventFormat;
 
 use super::invocation::InvocationOutcome;
@@ -38,6 +39,8 @@ enum InvalidResponse {
     Status(Json),
     #[error("the header {0}: {1} is not valid")]
     Header(String, Json),
+    #[error("it has more than {FIELDS_MAX} headers and cookies")]
+    TooManyHeaders,
 }
 
 pub(super) fn response(
@@ -241,6 +244,10 @@ fn insert(
     } else {
         headers.insert(header, value);
     }
+    // `HeaderMap` panics when it is full, and the search for duplicate cookies is linear.
+    if headers.len() > FIELDS_MAX {
+        return Err(InvalidResponse::TooManyHeaders);
+    }
     Ok(())
 }
 
@@ -362,6 +369,20 @@ mod tests {
                 (502, &b"Internal Server Error"[..]),
                 "{result}"
             );
+        }
+    }
+
+    #[test]
+    fn too_many_headers_or_cookies_are_bad_gateway() {
+        for (count, status) in [(300, 200), (40_000, 502)] {
+            let names = (0..count).map(|number| format!("x-{number}"));
+            let headers = Json::from_iter(names.clone().map(|name| (name, "1")));
+            for result in [
+                json!({"statusCode": 200, "headers": headers}),
+                json!({"statusCode": 200, "cookies": Json::from_iter(names)}),
+            ] {
+                assert_eq!(response_parts(EventFormat::V2, &result).0, status);
+            }
         }
     }
 }
