@@ -270,6 +270,9 @@ impl Forwarder {
             upgrade: protocol,
         };
         headers::to_instance(&mut parts, &info);
+        if component.kind == Kind::Function {
+            headers::set_client_ip(&mut parts.headers, &self.options.trusted_proxies);
+        }
         headers::trace(&mut parts.headers, trace);
         let mut sticky = StickySession::of(&mut parts, component);
         // A session must not keep its client on a broken instance.

@@ -11,7 +11,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Version, request, response};
 
 use crate::base::id::ComponentName;
-use crate::proxy::origin::{HeaderKind, Origin, header_kind};
+use crate::proxy::origin::{HeaderKind, Origin, TrustedProxies, header_kind};
 
 /// The id of the request, sent to the instance and back to the client.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("maelstrom-request-id");
@@ -34,6 +34,8 @@ pub const DELIVERY_ID: HeaderName = HeaderName::from_static("maelstrom-delivery-
 
 /// The addresses of the client and of the proxies on the way.
 pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+/// The client address behind all trusted proxies, which becomes a function's `sourceIp`.
+const CLIENT_IP: HeaderName = HeaderName::from_static("maelstrom-client-ip");
 /// The client's original scheme: `https` or `http`.
 pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
@@ -141,6 +143,15 @@ pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>)
         headers.insert(COMPONENT, component);
     }
     headers.insert(REQUEST_ID, info.request_id.clone());
+}
+
+/// Sets the client address header. Call after [`to_instance`], which appends the peer's address to
+/// `X-Forwarded-For`.
+pub(crate) fn set_client_ip(headers: &mut HeaderMap, proxies: &TrustedProxies) {
+    let client = proxies.client_behind([127, 0, 0, 1].into(), headers);
+    if let Ok(client) = HeaderValue::try_from(client.to_string()) {
+        headers.insert(CLIENT_IP, client);
+    }
 }
 
 /// Generates a request ID and a `traceparent` whose trace ID ends with the request ID. Both share
@@ -306,14 +317,14 @@ fn is_hop_by_hop(name: &str) -> bool {
     )
 }
 
-/// Whether only Maelstrom may set this header. `_` and `.` count as `-`: handlers behind CGI or
-/// WSGI cannot tell them apart.
+/// Whether only Maelstrom may set this header. All punctuation counts as `-`: handlers behind CGI
+/// or WSGI cannot tell the difference.
 fn is_reserved(name: &str) -> bool {
     let (name, prefix) = (name.as_bytes(), b"maelstrom-");
     name.len() >= prefix.len()
         && name[0] == prefix[0]
         && name.iter().zip(prefix).all(|(&found, &wanted)| {
-            found == wanted || (matches!(found, b'_' | b'.') && wanted == b'-')
+            found == wanted || (found.is_ascii_punctuation() && wanted == b'-')
         })
 }
 
@@ -474,5 +485,11 @@ mod tests {
                 "{kind}"
             );
         }
+    }
+
+    #[test]
+    fn reserved_headers_are_recognized_with_any_punctuation() {
+        assert!(is_reserved("maelstrom~caller") && is_reserved("maelstrom+event"));
+        assert!(!is_reserved("maelstroms"));
     }
 }

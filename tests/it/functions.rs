@@ -86,6 +86,18 @@ fn each_instance_has_a_private_tmp_or_logs_a_warning() {
 }
 
 #[test]
+fn a_client_behind_a_trusted_proxy_cannot_choose_its_source_ip() {
+    let (daemon, _) = start("process");
+    put(&daemon, "echo", &json!({}));
+    let request = "GET /event HTTP/1.1\r\nHost: echo.localhost\r\nConnection: close\r\n\
+                   X-Forwarded-For: 6.6.6.6, 192.0.2.7\r\nMaelstrom-Client-Ip: 6.6.6.6\r\n\r\n";
+    let mut stream = TcpStream::connect(daemon.http).expect("accepted");
+    std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
+    let response = std::io::read_to_string(stream).expect("a response");
+    assert!(response.contains(r#""sourceIp":"192.0.2.7""#), "{response}");
+}
+
+#[test]
 fn rest_api_event_preserves_header_name_case() {
     let (daemon, _) = start("process");
     put(&daemon, "rest", &json!({"events": "1.0"}));

@@ -1,8 +1,6 @@
 //! Turns an HTTP request into the event that a function gets on AWS: from a function URL or an HTTP
 //! API (2.0), a REST API (1.0), or a load balancer.
 
-use std::net::SocketAddr;
-
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -270,15 +268,12 @@ fn first(headers: &HeaderMap, name: &str) -> Option<String> {
     Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
 }
 
-/// Returns the client IP from `X-Forwarded-For`. The node strips values from untrusted senders.
+/// Returns the client IP as resolved by the node, which knows the trusted proxies. Otherwise only
+/// the last entry of `X-Forwarded-For` is reliable.
 fn source_ip(headers: &HeaderMap) -> String {
-    let chain = first(headers, "x-forwarded-for").unwrap_or_default();
-    let client = chain.split(',').next().unwrap_or_default().trim();
-    match client.parse::<SocketAddr>() {
-        Ok(address) => address.ip().to_string(),
-        Err(_) if client.is_empty() => "127.0.0.1".to_owned(),
-        Err(_) => client.to_owned(),
-    }
+    let chain = first(headers, "maelstrom-client-ip").or_else(|| first(headers, "x-forwarded-for"));
+    let client = chain.as_deref().and_then(|chain| chain.rsplit(',').next());
+    client.unwrap_or("127.0.0.1").trim().to_owned()
 }
 
 fn is_text(headers: &HeaderMap) -> bool {
@@ -314,6 +309,7 @@ mod tests {
         let request = Request::post(uri)
             .header("host", "shop.example.com:8080")
             .header("x-forwarded-for", "192.0.2.7, 10.0.0.1")
+            .header("maelstrom-client-ip", "192.0.2.7")
             .header("accept", "a")
             .header("accept", "b")
             .header("cookie", "a=1; b=2")
