@@ -132,10 +132,16 @@ fn build_context(service: &Service<'_>, files: &ComposeFiles) -> Option<PathBuf>
         .map(Node::entries)
         .unwrap_or_default();
     let builds_it = |(name, other): &(String, Node)| {
-        let other = files.variables.interpolated(other, &Diagnostics::default());
+        // Interpolates only two keys, because this runs for every pair of mount and service.
+        let interpolated = |node| files.variables.interpolated(node, &Diagnostics::default());
+        let build = other.get("build")?;
+        let image = other.get("image").map(interpolated);
+        let image = image
+            .as_ref()
+            .and_then(Node::text)
+            .filter(|image| !image.is_empty());
         let fallback = format!("{}-{name}", files.name);
-        let is_same = service.node.get_text("image") == other.get_text("image").or(Some(&fallback));
-        other.get("build").filter(|_| is_same).cloned()
+        (service.node.get_text("image") == image.or(Some(&fallback))).then(|| interpolated(build))
     };
     let build = service.node.get("build").cloned();
     let build = build.or_else(|| all.iter().find_map(builds_it))?;

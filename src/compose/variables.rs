@@ -30,7 +30,7 @@ pub(super) fn argument_setting(name: &str, value: &str) -> Option<String> {
 }
 
 /// The variables of the shell and of `.env`.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Variables(BTreeMap<String, String>);
 
 impl Variables {
@@ -109,13 +109,18 @@ impl Variables {
                 .split('.')
                 .try_fold(&mut filled, |node, key| node.get_mut(key));
             if let Some((written, location)) = service.get(path).zip(location) {
-                let mut hiding = self.clone();
-                for (name, value) in self.secrets_in(written) {
-                    if let Some(setting) = argument_setting(&name, value) {
-                        hiding.0.insert(name, format!("$({setting})"));
-                    }
-                }
-                *location = hiding.interpolated(written, &Diagnostics::default());
+                let reference = |(name, value): (String, &str)| {
+                    let setting = argument_setting(&name, value)?;
+                    Some((name, format!("$({setting})")))
+                };
+                let hidden = Self(
+                    self.secrets_in(written)
+                        .into_iter()
+                        .filter_map(reference)
+                        .collect(),
+                );
+                let lookup = |name: &str| hidden.get(name).or_else(|| self.get(name));
+                *location = interpolate_tree(written, &lookup, &Diagnostics::default());
             }
         }
         filled
@@ -123,27 +128,7 @@ impl Variables {
 
     /// Returns a copy of the tree with variables interpolated.
     pub(super) fn interpolated(&self, node: &Node, diagnostics: &Diagnostics) -> Node {
-        node.with(match &node.value {
-            Value::Null => Value::Null,
-            Value::Text(text) => Value::Text(interpolate(
-                text,
-                &|name| self.get(name),
-                (diagnostics, &node.location),
-                0,
-            )),
-            Value::List(items) => Value::List(
-                items
-                    .iter()
-                    .map(|one| self.interpolated(one, diagnostics))
-                    .collect(),
-            ),
-            Value::Map(entries) => Value::Map(
-                entries
-                    .iter()
-                    .map(|(key, one)| (key.clone(), self.interpolated(one, diagnostics)))
-                    .collect(),
-            ),
-        })
+        interpolate_tree(node, &|name| self.get(name), diagnostics)
     }
 
     /// Parses a `.env` file. Values may reference variables from `self` and from earlier lines.
@@ -262,6 +247,27 @@ fn quoted(text: &str) -> Option<Result<(String, &str), ()>> {
 }
 
 type VariableLookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
+
+fn interpolate_tree(
+    node: &Node,
+    lookup: VariableLookup<'_, '_>,
+    diagnostics: &Diagnostics,
+) -> Node {
+    let child = |node| interpolate_tree(node, lookup, diagnostics);
+    node.with(match &node.value {
+        Value::Null => Value::Null,
+        Value::Text(text) => {
+            Value::Text(interpolate(text, lookup, (diagnostics, &node.location), 0))
+        }
+        Value::List(items) => Value::List(items.iter().map(child).collect()),
+        Value::Map(entries) => Value::Map(
+            entries
+                .iter()
+                .map(|(key, one)| (key.clone(), child(one)))
+                .collect(),
+        ),
+    })
+}
 
 /// Interpolates variables into a string.
 fn interpolate(
