@@ -81,8 +81,9 @@ pub fn may_cover(prefix: &str, path: &str) -> bool {
     let mut rest = rest.chars();
     match rest.next() {
         None => common == prefix,
-        // An empty segment is dropped, or starts an authority as in `//host/admin`.
-        Some('/') => common == prefix || common.ends_with('/'),
+        // An empty segment is dropped, or starts an authority as in `//host/admin`. A dot segment
+        // is dropped even if its dot matched the prefix, as in `/./.git`.
+        Some('/') => common == prefix || common.ends_with('/') || common.ends_with("/."),
         // Dot segments and trailing dots are dropped, unlike the dot in `.well-known`.
         Some('.') => !rest.next().is_some_and(is_literal),
         Some(char) => !is_literal(char),
@@ -104,10 +105,13 @@ pub fn has_traversal(path: &str) -> bool {
         return false;
     }
     // A proxy, a server and a framework inside the instance may each decode the path.
-    let decode = |path: &str| percent_decode_str(path).decode_utf8_lossy().into_owned();
-    let mut path = decode(&decode(&decode(path)));
-    // The WHATWG URL parser removes these.
-    path.retain(|char| !matches!(char, '\t' | '\r' | '\n'));
+    let decode = |path: &str| {
+        let mut path = percent_decode_str(path).decode_utf8_lossy().into_owned();
+        // The WHATWG URL parser removes these, even from the middle of an escape.
+        path.retain(|char| !matches!(char, '\t' | '\r' | '\n'));
+        path
+    };
+    let path = decode(&decode(&decode(path)));
     path.split(['/', '\\'])
         .filter_map(|segment| segment.split([';', '?', '#', '\0']).next())
         .any(|name| name.trim_matches(|char| char <= ' ') == "..")
@@ -166,6 +170,7 @@ mod tests {
             "/..",
             "/pub/%252e%252e/x",
             "/pub/.%09./x",
+            "/pub/.%252%09e/x",
             "/pub/..%3bx/y",
             "/pub\\..\\x",
         ] {
@@ -188,6 +193,13 @@ mod tests {
         for path in outside.split(' ') {
             assert!(!may_cover("/admin", &fold(path)), "{path}");
         }
+    }
+
+    #[test]
+    fn a_dot_segment_does_not_bypass_a_prefix_that_starts_with_a_dot() {
+        assert!(may_cover("/.git", "/./.git/config"));
+        assert!(may_cover("/app/.env", &fold("/app/%2e/.env")));
+        assert!(!may_cover("/.git", "/.well-known/x"));
     }
 
     #[test]
