@@ -79,7 +79,9 @@ pub(super) async fn proxied(
             return Ok(None);
         }
         let header = HeaderResult::parse(read);
-        if !header.is_incomplete() {
+        // `ppp` reports some incomplete version 1 headers as invalid.
+        let is_cut_off = read.starts_with(b"PROXY ") && !read.contains(&b'\n');
+        if !header.is_incomplete() && !is_cut_off {
             let (length, ends) = proxy_header_addresses(&header)?;
             read.drain(..length);
             return Ok(ends);
@@ -260,7 +262,8 @@ impl ClientStreamState {
 /// two disagree about where the request ends (request smuggling).
 pub(super) fn has_two_lengths(head: &[u8]) -> bool {
     let (mut length, mut encoding) = (false, false);
-    for line in head.split(|&byte| byte == b'\n') {
+    // hyper skips empty lines before the request line.
+    for line in head.trim_ascii_start().split(|&byte| byte == b'\n') {
         if line.is_empty() || line == b"\r" {
             break;
         }
@@ -429,9 +432,24 @@ mod tests {
                 "POST / HTTP/1.1\r\nx: content-length\r\ntransfer-encoding: chunked\r\n\r\n",
                 false,
             ),
+            (
+                "\r\nPOST / HTTP/1.1\r\ntransfer-encoding: chunked\r\ncontent-length: 1\r\n\r\n",
+                true,
+            ),
             ("", false),
         ] {
             assert_eq!(has_two_lengths(head.as_bytes()), expected, "{head}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_proxy_header_may_be_split_anywhere() {
+        let header = b"PROXY TCP4 192.0.2.7 192.0.2.1 4711 80\r\n";
+        for at in 0..header.len() {
+            let (first, second) = header.split_at(at);
+            let mut client = tokio::io::join(second, tokio::io::sink());
+            let addresses = proxied(&mut client, &mut first.to_vec()).await;
+            assert!(matches!(addresses, Ok(Some(_))), "split at {at}");
         }
     }
 }
