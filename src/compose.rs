@@ -15,6 +15,8 @@ mod call_graph;
 mod diagnostics;
 mod docker;
 mod export;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod keys;
 mod mounts;
 mod permissions;

@@ -14,6 +14,8 @@
 
 mod congestion;
 mod detector;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod mass_failure;
 mod member_list;
 mod packet;

@@ -27,6 +27,8 @@ pub mod admin;
 pub mod compose;
 #[cfg(feature = "daemon")]
 pub mod daemon;
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
 #[cfg(feature = "daemon")]
 pub mod registry;
 #[cfg(feature = "daemon")]

@@ -29,6 +29,8 @@ use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 pub use function::NOT_STARTED;
+#[cfg(feature = "fuzz")]
+pub(crate) use function::fuzz;
 pub use settings::VARIABLE;
 use settings::{MeshSettings, Settings, SupervisorMode};
 

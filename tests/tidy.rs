@@ -18,6 +18,7 @@ const LIBRARY: &[&[&str]] = &[
     &["admin", "node"],
     &["compose", "registry"],
     &["daemon"],
+    &["fuzz"],
 ];
 
 /// Forbidden imports, as pairs of a source path and an import prefix that files under that path

@@ -9,6 +9,8 @@ pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod cron;
 pub(crate) mod fencing;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 pub(crate) mod instances;
 pub(crate) mod logs;
 pub(crate) mod monitor;

@@ -4,7 +4,7 @@
 
 pub(crate) mod join;
 mod lambda;
-mod mesh;
+pub(super) mod mesh;
 mod metrics;
 mod tcp;
 mod tls;

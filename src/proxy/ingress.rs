@@ -9,6 +9,8 @@ mod access_log;
 mod buffers;
 mod connection;
 pub mod error_response;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod htpasswd;
 pub mod log_sink;
 mod policy;

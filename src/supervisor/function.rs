@@ -4,6 +4,8 @@
 mod environment;
 mod events;
 mod extensions;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod header_names;
 mod http_event;
 mod http_response;

@@ -8,6 +8,8 @@
 //! can make `accept` or `close` block indefinitely. That must not stall calls from other instances.
 
 mod caller;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 mod redirect;
 mod socket_holder;
 
