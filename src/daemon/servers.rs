@@ -26,6 +26,7 @@ use super::monitor::Monitor;
 use crate::activation::endpoints::EndpointSet;
 use crate::admin::server as admin;
 use crate::base::connections::{DescriptorClass, Server, accept_failed, proxied_connections_max};
+use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::daemon::config::Config;
 use crate::model::Component;
@@ -179,9 +180,11 @@ async fn proxy_connection(
     live: (Arc<Component>, Arc<EndpointSet>),
     port: Option<u16>,
     revisions: AllowedRevisions,
+    instance: Option<InstanceId>,
 ) -> Result<(), Failure> {
     proxy::tcp::set_reset(client, true);
-    let connected = Box::pin(async move { forwarder.connect(&live, port, revisions).await });
+    let connected =
+        Box::pin(async move { forwarder.connect(&live, port, revisions, instance).await });
     let callee = tokio::select! {
         biased;
         callee = connected => callee?,

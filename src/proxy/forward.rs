@@ -291,7 +291,10 @@ impl Forwarder {
         let request = Request::from_parts(parts, payload);
         let limit = limit.unwrap_or(component.request_timeout);
         let dispatch = &mut if origin.is_call() {
-            DispatchState::call(component).returning_to(sticky.instance.clone())
+            // The service mesh names the replica whose address the caller used.
+            let replica = request.extensions().get::<InstanceId>();
+            DispatchState::call(component)
+                .returning_to(replica.or(sticky.instance.as_ref()).cloned())
         } else {
             DispatchState::new(DispatchScope::Cluster, sticky.instance.clone())
         };

@@ -34,7 +34,7 @@ use crate::base::connections::{
     self, ClientKey, ConnectionActivity, ConnectionSlot, ConnectionSlots, Connections,
     DescriptorClass, Limits,
 };
-use crate::base::id::ComponentName;
+use crate::base::id::{ComponentName, InstanceId};
 use crate::model::failure::Failure;
 use crate::proxy::components::ComponentLookup;
 use crate::proxy::ingress::log_sink::LogSink;
@@ -187,6 +187,8 @@ pub trait CallPolicy: std::fmt::Debug + Send + Sync {
 pub struct MeshRoute {
     pub caller: ComponentName,
     pub callee: ComponentName,
+    /// The replica that the caller addressed.
+    pub instance: Option<InstanceId>,
     pub policy: Box<dyn CallPolicy>,
     pub components: Arc<dyn ComponentLookup>,
 }

@@ -418,15 +418,15 @@ impl ApiContext {
                 .catalog
                 .read()
                 .component(component)
-                .map(|one| one.value.kind);
+                .map(|one| (one.value.kind, one.value.accepts_connections()));
             notes.extend(match kind {
                 None => Some(format!(
                     "component {component} does not exist yet, so calls to it fail"
                 )),
-                Some(Kind::Worker) => Some(format!(
+                Some((Kind::Worker, false)) => Some(format!(
                     "component {component} is a worker, so calls to it fail"
                 )),
-                Some(Kind::Service | Kind::Job | Kind::Function) => None,
+                Some(_) => None,
             });
         }
         let (placement, needs) = (self.view.placement(), scheduler::needs(new));

@@ -39,7 +39,10 @@ pub(super) async fn connect_to_component(
     let port = port.and_then(|port| live.0.port_for_caller(port));
     let revisions = context.authorize_run(&live.0.name)?;
     let serve = async move |pending: PendingUpgrade| {
-        let connected = context.forwarder.connect(&live, port, revisions).await;
+        let connected = context
+            .forwarder
+            .connect(&live, port, revisions, None)
+            .await;
         match connected {
             Ok(callee) => {
                 if let Some(client) = pending.accept().await

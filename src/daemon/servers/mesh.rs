@@ -275,6 +275,7 @@ impl MeshState {
             let call = MeshRoute {
                 caller: caller.component(),
                 callee: callee.clone(),
+                instance: None,
                 policy: Box::new(policy),
                 components: Arc::clone(&self.services.catalog) as Arc<_>,
             };
@@ -300,6 +301,7 @@ impl MeshState {
                 live,
                 port,
                 revisions,
+                None,
             )
             .await;
             if let Err(failure) = result {

@@ -110,6 +110,7 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
                         live,
                         port,
                         AllowedRevisions::Any,
+                        None,
                     )
                     .await
                 }

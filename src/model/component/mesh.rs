@@ -74,6 +74,16 @@ impl Component {
         matches!(self.workload, Workload::Command(_)) || self.network.as_deref() == Some("host")
     }
 
+    /// Whether TCP connections are proxied to instances. A worker on the host network has no ports
+    /// of its own.
+    pub fn accepts_connections(&self) -> bool {
+        match self.kind {
+            Kind::Service => true,
+            Kind::Worker => !self.uses_host_network() && self.min_instances > 0,
+            Kind::Job | Kind::Function => false,
+        }
+    }
+
     /// Returns the fixed host port that instances listen on, if any.
     pub fn host_port(&self) -> Option<NonZeroU16> {
         fixed_port(&self.workload, self.named_port(), &self.network)

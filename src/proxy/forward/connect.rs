@@ -44,6 +44,8 @@ const SECONDARY_PORT_GRACE: Duration = Duration::from_secs(10);
 /// Backoff after a refused connection.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
+const REPLICA_UNAVAILABLE: &str = "the addressed replica is unavailable";
+
 /// A connection that an instance has accepted.
 #[derive(Debug)]
 pub struct UpstreamConnection<'a> {
@@ -90,7 +92,7 @@ impl UpstreamConnection<'_> {
 
 impl Forwarder {
     /// Connects to a component's port; `None` is the main port. Waits up to `request_timeout` while
-    /// the component starts or its node is unavailable.
+    /// the component starts or its node is unavailable. `instance` selects one replica.
     ///
     /// # Errors
     /// No instance accepted the connection.
@@ -99,10 +101,15 @@ impl Forwarder {
         live: &(Arc<Component>, Arc<EndpointSet>),
         port: Option<u16>,
         revisions: AllowedRevisions,
+        instance: Option<InstanceId>,
     ) -> Result<UpstreamConnection<'_>, Failure> {
         let component = &live.0;
         let tracked = RequestOutcome::begin(&*self.admission, live, None);
-        let (dispatch, limit) = (DispatchState::call(component), component.request_timeout);
+        let dispatch = match instance {
+            Some(_) => DispatchState::new(DispatchScope::Instance, instance),
+            None => DispatchState::call(component),
+        };
+        let limit = component.request_timeout;
         let result = if component.overrides.is_stopped {
             Err(Failure::Stopped(component.name.clone()))
         } else {
@@ -115,7 +122,9 @@ impl Forwarder {
         }
         match result? {
             DeliveryOutcome::Responded(upstream) => Ok(self.callee(upstream)),
-            DeliveryOutcome::Redirect(_) => unreachable!("no instance is outside of the cluster"),
+            DeliveryOutcome::Redirect(_) => {
+                Err(not_accepted(component, REPLICA_UNAVAILABLE.to_owned()))
+            }
         }
     }
 
@@ -128,7 +137,7 @@ impl Forwarder {
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,
     ) -> Option<AcceptedConnection> {
         let connected = async {
-            let dispatch = DispatchState::new(DispatchScope::Node, None);
+            let dispatch = DispatchState::new(DispatchScope::Node, head.instance.clone());
             let revisions = AllowedRevisions::read(&head.headers);
             (self.deliver_connection(&live?, head.port, revisions, dispatch, head.remaining)).await
         };
@@ -184,8 +193,8 @@ impl Forwarder {
         mut dispatch: DispatchState,
         limit: Duration,
     ) -> Result<DeliveryOutcome<TcpUpstream>, Failure> {
-        if live.0.kind != Kind::Service {
-            let reason = "only a service accepts connections, and this component is none";
+        if !live.0.accepts_connections() {
+            let reason = "only a service or a running worker container accepts connections";
             return Err(not_accepted(&live.0, reason.to_owned()));
         }
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
@@ -193,7 +202,11 @@ impl Forwarder {
         delivery.revisions = revisions;
         delivery.queue_lock = Some(self.tcp.connect_lock(&live.0.name));
         let forwarder = self;
-        let sender = &mut TcpSender { forwarder, port };
+        let sender = &mut TcpSender {
+            forwarder,
+            port,
+            replica: dispatch.instance().cloned(),
+        };
         // Boxed so that an open connection does not retain the memory of the delivery future.
         Box::pin(delivery.run(sender, &mut dispatch, ())).await
     }
@@ -214,6 +227,8 @@ fn not_accepted(component: &Component, reason: String) -> Failure {
 struct TcpSender<'a> {
     forwarder: &'a Forwarder,
     port: Option<u16>,
+    /// The only instance that may accept the connection.
+    replica: Option<InstanceId>,
 }
 
 impl ProtocolSender for TcpSender<'_> {
@@ -226,6 +241,16 @@ impl ProtocolSender for TcpSender<'_> {
         mut permit: Permit,
         (): (),
     ) -> Result<AttemptOutcome<Self>, Failure> {
+        if self
+            .replica
+            .as_ref()
+            .is_some_and(|id| *id != permit.endpoint().instance)
+        {
+            return Err(not_accepted(
+                delivery.component,
+                REPLICA_UNAVAILABLE.to_owned(),
+            ));
+        }
         // Exchange the request permit for a connection slot. If no slot is free, the connection
         // keeps the permit.
         permit.become_connection(delivery.component.connections.get());
@@ -240,7 +265,8 @@ impl ProtocolSender for TcpSender<'_> {
             }
             Err(error) => with_causes(&error),
         };
-        let is_main = to.is_main;
+        // A worker need not listen on any port.
+        let is_main = to.is_main && delivery.component.kind == Kind::Service;
         if is_main {
             admission.suspect(&endpoint.instance, &reason);
         }

@@ -67,6 +67,9 @@ pub(super) async fn handle_request(
     let mut admitted = Ok(());
     let mut restricted = None;
     if let Routes::Mesh(route) = &server.routes {
+        if let Some(instance) = &route.instance {
+            request.extensions_mut().insert(instance.clone());
+        }
         let revisions = route.policy.revisions(&route.callee);
         if !revisions.is_any() {
             restricted = Some(Box::new(connection.origin.restricted(revisions)));
