@@ -3,22 +3,48 @@
 //!
 //! They are closed after a grace period once the instance stops accepting requests; browsers
 //! reconnect to its replacement. Other responses may run until the node's drain timeout.
+//!
+//! TCP connections are never closed, because only the program knows whether they are idle. They
+//! stop counting as use of the instance, which then gets its stop signal and closes them itself.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::activation::endpoints::{Endpoint, GracePeriod};
 use crate::base::time::Mono;
+use crate::proxy::admission::Permit;
+
+/// Age until which a TCP connection delays the stop signal. Even a server that shuts down
+/// gracefully drops the connections whose first request it has not read yet.
+const NEW_CONNECTION_GRACE: Duration = Duration::from_secs(1);
 
 /// Tracks open long-lived connections by ID. Bounded by `concurrency.connections`.
 #[derive(Debug, Default)]
 pub(crate) struct LongLivedTracker {
     next: AtomicU64,
     open: Mutex<BTreeMap<u64, TrackedConnection>>,
+    tcp: Mutex<BTreeMap<u64, HeldPermit>>,
+}
+
+/// The permit of a TCP connection.
+#[derive(Debug)]
+struct HeldPermit {
+    permit: Permit,
+    since: Mono,
+}
+
+/// Releases a [`HeldPermit`] on drop.
+struct HoldGuard<'a>(&'a LongLivedTracker, u64);
+
+impl Drop for HoldGuard<'_> {
+    fn drop(&mut self) {
+        self.0.tcp.lock().remove(&self.1);
+    }
 }
 
 #[derive(Debug)]
@@ -66,6 +92,17 @@ impl LongLivedTracker {
         self.register(endpoint, Some(Arc::default()))
     }
 
+    /// Holds a TCP connection's permit until the future is dropped or the instance drains. Never
+    /// completes: the socket closes when the instance exits, or is killed after its grace period.
+    pub(crate) async fn hold(self: &Arc<Self>, permit: Permit) {
+        let guard = HoldGuard(self, self.next.fetch_add(1, Ordering::Relaxed));
+        let since = permit.now();
+        self.tcp
+            .lock()
+            .insert(guard.1, HeldPermit { permit, since });
+        std::future::pending().await
+    }
+
     fn register(
         self: &Arc<Self>,
         endpoint: &Arc<Endpoint>,
@@ -92,6 +129,9 @@ impl LongLivedTracker {
 
     /// Closes connections whose grace period has expired. Call about once per second.
     pub(crate) fn sweep(&self, now: Mono) {
+        self.tcp.lock().retain(|_, HeldPermit { permit, since }| {
+            !permit.endpoint().is_ending() || permit.now().since(*since) < NEW_CONNECTION_GRACE
+        });
         for open in self.open.lock().values_mut() {
             let frames = open.frames.as_ref().map(|all| all.load(Ordering::Relaxed));
             if open.grace.is_over(&open.endpoint, frames, now) {

@@ -15,6 +15,7 @@ use crate::support::daemon::{Daemon, exchange, free_port, try_exchange};
 use crate::support::image::TestImage;
 use crate::support::maelctl::code_and_text;
 use crate::support::successor::SuccessorProcess;
+use crate::support::workstation::Workstation;
 
 const GET: &str = "GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
 
@@ -116,7 +117,7 @@ fn five_thousand_connections_wake_a_callee_on_another_node_and_stay_half_open() 
     }
     assert_eq!(code_and_text(node, &["stop", "db"]).0, 0);
     let cut = (&all[10]).read(&mut [0]).map_err(|error| error.kind());
-    assert_eq!(cut, Err(ErrorKind::ConnectionReset));
+    assert_eq!(cut, Ok(0), "the instance's exit closes the connection");
 }
 
 #[test]
@@ -230,6 +231,31 @@ fn upgrade_closes_idle_connections_and_refuses_no_new_one() {
     node.until("the port is closed", || {
         TcpStream::connect(outside).is_err()
     });
+}
+
+#[test]
+fn a_replaced_instance_is_signaled_and_keeps_its_connections_until_it_exits() {
+    for restart in ["start-first", "stop-first"] {
+        let (node, files) = (Daemon::start("process"), Workstation::new());
+        // The server ignores SIGTERM. Its parent records the signal, and ends it on demand.
+        let script = r#"cd "$1"; trap 'touch signaled' TERM; IGNORE_TERM=1 ECHO=1 "$0" &
+            until [ -e signaled ] && [ -e exit ]; do sleep 0.05; done; kill -9 $!"#;
+        let command = json!(["sh", "-c", script, testapp(), files.path("")]);
+        let more = json!({"restart": restart, "min": 1, "max": 1, "stop": {"grace": "30s"}});
+        put(&node, "db", json!({"command": command}), more.clone());
+        let [db] = caller(&node, ["db"], json!({}));
+        let mut old = connect(db);
+        ping(&old).expect("a response");
+
+        echo(&node, "db", more);
+        node.until("it is signaled", || files.path("signaled").exists());
+        let new = connect(db);
+        ping(&old).expect(restart);
+
+        files.write("exit", "");
+        assert_eq!(old.read(&mut [0]).expect("an orderly close"), 0);
+        ping(&new).expect("a response from the replacement");
+    }
 }
 
 #[test]
