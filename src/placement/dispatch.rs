@@ -176,6 +176,13 @@ impl DispatchState {
         Self { instance, ..self }
     }
 
+    /// Sets the node that a mesh call tries last, unless the callee is bound to one.
+    pub fn fall_back_to(&mut self, node: impl FnOnce() -> Option<NodeId>) {
+        if let Some(call) = &mut self.call {
+            call.home = call.home.or_else(node);
+        }
+    }
+
     /// Makes a mesh call fail like an ordinary request, once its deadline has passed.
     pub fn stop_waiting(&mut self) {
         self.call = None;

@@ -89,6 +89,12 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// A peer that is draining for a restart, and still has a ready instance of the component.
+    fn restarting_host(&self, component: &ComponentName) -> Option<NodeId> {
+        let _ = component;
+        None
+    }
+
     /// Routes an event that found no free local permit. `avoid` lists the nodes already tried.
     fn destination(&self, component: &ComponentName, avoid: &[NodeId]) -> Destination {
         let _ = (component, avoid);

@@ -177,9 +177,13 @@ impl<'a> Delivery<'a> {
                                 self.forwarding = Some(guard);
                                 dispatch.redirected();
                             }
-                            Err(failure) => dispatch
-                                .handle_rejection(self.admission.node(), failure)
-                                .map_err(|failure| self.explain(failure))?,
+                            Err(failure) => {
+                                let name = &self.component.name;
+                                dispatch.fall_back_to(|| self.admission.restarting_host(name));
+                                dispatch
+                                    .handle_rejection(self.admission.node(), failure)
+                                    .map_err(|failure| self.explain(failure))?;
+                            }
                         }
                     }
                     Some(DispatchAction::Backoff) => {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 use crate::support::cluster::sample::testapp;
-use crate::support::daemon::{Daemon, exchange, free_port, try_exchange};
+use crate::support::daemon::{Daemon, consistently, exchange, free_port, try_exchange};
 use crate::support::image::TestImage;
 use crate::support::maelctl::code_and_text;
 use crate::support::successor::SuccessorProcess;
@@ -256,6 +256,36 @@ fn a_replaced_instance_is_signaled_and_keeps_its_connections_until_it_exits() {
         assert_eq!(old.read(&mut [0]).expect("an orderly close"), 0);
         ping(&new).expect("a response from the replacement");
     }
+}
+
+#[test]
+fn calls_reach_a_pinned_service_while_its_reloading_node_waits_for_a_request() {
+    let cluster = Cluster::start_with("calls-reload", 2, &["--drain-timeout", "80s"]);
+    let (node, reloading) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let on = |node: &str| json!({"constraints": [format!("node={node}")], "max": 1});
+    echo(node, "db", on("n1"));
+    program(node, "web", on("n1"));
+    route(node, "web");
+    cluster.routed_everywhere("web");
+    let [db] = caller(node, ["db"], on("n0"));
+    ping(&connect(db)).expect("a response");
+    let arrived = node.dir.join("arrived");
+    let mut slow = connect(node.http);
+    let path = format!("/record?path={}&ms=80000", arrived.display());
+    write!(slow, "GET {path} HTTP/1.1\r\nHost: web\r\n\r\n").expect("a request");
+    node.until("the request arrives", || arrived.exists());
+
+    reloading.signal("USR2");
+    reloading.until("it drains", || {
+        reloading.log().contains("preparing the handover")
+    });
+    consistently(Duration::from_secs(3), "calls are served", || {
+        ping(&connect(db)).is_ok()
+    });
+
+    drop(slow);
+    let _successor = SuccessorProcess::of(reloading);
+    assert_eq!(node.get("web"), 200);
 }
 
 #[test]

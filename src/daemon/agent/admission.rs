@@ -249,6 +249,16 @@ impl Admission for AdmissionHandle {
         self.restart_waiters.try_acquire().ok()
     }
 
+    fn restarting_host(&self, component: &ComponentName) -> Option<NodeId> {
+        let mut restarting = self.cluster.restarting(self.now()).into_keys();
+        let status = self.view.status();
+        restarting.find(|node| {
+            status
+                .load(component, *node)
+                .is_some_and(|load| load.ready > 0)
+        })
+    }
+
     fn is_drained(&self) -> bool {
         let status = self.view.status();
         let info = status.nodes.get(&self.view.me());
