@@ -18,8 +18,6 @@ mod snapshots;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-
 use crate::admin::server as admin;
 use crate::base::connections::Server;
 use crate::base::disk::on_disk;
@@ -46,10 +44,11 @@ pub use snapshots::offsite::recovery::restore_offsite;
 pub(crate) use {rpc::fuzz as fuzz_rpc, servers::mesh::fuzz as fuzz_mesh};
 
 use crate::base::clock::Clock;
-use agent::task::{Message, NodeInfoUpdate};
+use agent::task::{Message, NodeInfoUpdate, StopScope};
 use cluster::saved_state::SavedState;
 use lifecycle::listeners::Sockets;
 use lifecycle::shutdown::Shutdown;
+use lifecycle::stop_order;
 use servers::{MeshServer, ServerSockets, Servers};
 
 /// Grace period for remaining service mesh connections when leaving the cluster and when exiting.
@@ -231,13 +230,16 @@ impl Daemon {
     /// the cluster and closes the store.
     async fn end(&mut self, instances: OnShutdown) {
         self.node.services.sessions.close().await;
+        let scope = if instances == OnShutdown::Stop {
+            stop_order::stop_in_order(&self.node.services).await;
+            // Others may have started meanwhile.
+            StopScope::All
+        } else {
+            // No daemon would renew their leases.
+            StopScope::StrictSingletons
+        };
         self.send(Message::Drain).await;
-        // Stop strict singletons even if other instances keep running, because no daemon would
-        // renew their leases.
-        let (done, stopped) = oneshot::channel();
-        let only_strict = instances != OnShutdown::Stop;
-        self.send(Message::StopAll { done, only_strict }).await;
-        let _ = stopped.await;
+        stop_order::stop(&self.node.services, scope).await;
         // Reject peer requests only now, because instances may use the service mesh until they
         // stop.
         self.node.services.forwarder.reject_peer_requests();

@@ -7,5 +7,6 @@ pub(crate) mod serve;
 pub(crate) mod shutdown;
 pub(crate) mod signals;
 pub(crate) mod standalone;
+pub(crate) mod stop_order;
 pub(crate) mod successor;
 pub(crate) mod systemd;

@@ -289,6 +289,31 @@ fn calls_reach_a_pinned_service_while_its_reloading_node_waits_for_a_request() {
 }
 
 #[test]
+fn shutdown_stops_a_client_before_the_service_that_it_uses() {
+    let (mut node, files) = (Daemon::start("process"), Workstation::new());
+    echo(&node, "db", json!({}));
+    let script = r#"cd "$1"; trap 'touch signaled' TERM; "$0" &
+        until [ -e exit ]; do sleep 0.05; done"#;
+    let command = json!(["sh", "-c", script, testapp(), files.path("")]);
+    let [db] = caller(
+        &node,
+        ["db"],
+        json!({"command": command, "stop": {"grace": "30s"}}),
+    );
+    let pooled = connect(db);
+    ping(&pooled).expect("a response");
+
+    node.request_stop();
+    node.until("the client is signaled", || files.path("signaled").exists());
+    consistently(Duration::from_secs(1), "the service responds", || {
+        ping(&pooled).is_ok() && ping(&connect(db)).is_ok()
+    });
+
+    files.write("exit", "");
+    assert_eq!(node.wait(), Some(0));
+}
+
+#[test]
 fn wildcard_listener_starts_beside_its_callers_and_is_reported() {
     let node = Daemon::start("process");
     let port = free_port();

@@ -106,13 +106,21 @@ pub(crate) enum Message {
     KeepInstances,
     /// Stops starting instances and rejects all events.
     Drain,
-    /// Stops all instances, or only strict singletons. Signals `done` once all have exited.
-    StopAll {
+    /// Stops instances for shutdown. Signals `done` once all have exited.
+    Stop {
         done: oneshot::Sender<()>,
-        only_strict: bool,
+        scope: StopScope,
     },
     /// Leaves the cluster and exits the task, abandoning in-progress instance operations.
     Leave,
+}
+
+/// The instances that [`Message::Stop`] stops.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum StopScope {
+    All,
+    StrictSingletons,
+    Component(ComponentName),
 }
 
 pub(crate) type AdmissionReplySender = oneshot::Sender<WaitResult>;
@@ -435,7 +443,7 @@ impl NodeTask {
                 self.set_mode();
             }
             Message::Drain => self.node.drain(now),
-            Message::StopAll { done, only_strict } => self.stop_all(done, only_strict),
+            Message::Stop { done, scope } => self.stop_instances(done, &scope),
             Message::Leave => return false,
         }
         true

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::NodeTask;
+use super::{NodeTask, StopScope};
 use crate::activation::endpoints::Endpoint;
 use crate::activation::{ActivationInput, Effect, WaiterId};
 use crate::base::id::{ComponentName, InstanceId};
@@ -116,10 +116,18 @@ impl NodeTask {
         worker.send(command);
     }
 
-    /// Stops all instances, or only strict singletons. The node is draining by now and starts none.
-    pub(crate) fn stop_all(&mut self, done: oneshot::Sender<()>, only_strict: bool) {
-        let all = self.node.instances().iter();
-        let all = all.filter(|one| !only_strict || one.component().singleton == Singleton::Strict);
+    /// Stops instances without replacing them. Except for a single component, the node must be
+    /// draining.
+    pub(crate) fn stop_instances(&mut self, done: oneshot::Sender<()>, scope: &StopScope) {
+        if let StopScope::Component(name) = scope {
+            let now = self.context.clock.now();
+            self.node.handle_input(name, ActivationInput::Drain, now);
+        }
+        let all = self.node.instances().iter().filter(|one| match scope {
+            StopScope::All => true,
+            StopScope::StrictSingletons => one.component().singleton == Singleton::Strict,
+            StopScope::Component(name) => one.component().name == *name,
+        });
         let instances = all.flat_map(|one| {
             let component = one.component();
             one.instances()
@@ -134,7 +142,7 @@ impl NodeTask {
             self.send_command(&id, WorkerCommand::Stop(Some(component)));
             stopped.extend(self.workers.remove(&id));
         }
-        if !only_strict {
+        if *scope == StopScope::All {
             // Also wait for the remaining workers, including those of instances that are already
             // stopping.
             self.workers.values().for_each(InstanceWorker::abandon);

@@ -1,0 +1,136 @@
+//! Stops a node's instances in reverse dependency order, so that a client can use its services
+//! during its grace period.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+use crate::base::id::ComponentName;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::task::{ComponentStatus, Message, StopScope};
+use crate::model::component::Kind;
+use crate::registry::rows::Definitions;
+
+/// Time after which all remaining components stop together. Covers a worker's default grace period,
+/// and is part of `TimeoutStopSec` in the systemd unit.
+const ORDERING_TIMEOUT: Duration = Duration::from_secs(70);
+
+/// Stops each running component once its clients have exited. Until then it serves as usual.
+pub(crate) async fn stop_in_order(services: &Services) {
+    let all = ComponentStatus::query(&services.messages, None).await;
+    let running = all
+        .into_iter()
+        .flatten()
+        .filter(|one| !one.instances.is_empty());
+    let running = Vec::from_iter(running.map(|one| one.component));
+    let clients = clients_in(&services.catalog.read(), &running);
+    let stopped = &Vec::from_iter(running.iter().map(|_| CancellationToken::new()));
+    let stops = running.into_iter().zip(clients).enumerate();
+    let stops = stops.map(|(index, (component, clients))| async move {
+        let clients_stopped = async {
+            for client in clients {
+                stopped[client].cancelled().await;
+            }
+        };
+        if tokio::time::timeout(ORDERING_TIMEOUT, clients_stopped)
+            .await
+            .is_err()
+        {
+            tracing::info!(%component, "stopping although its clients are still running");
+        }
+        stop(services, StopScope::Component(component)).await;
+        stopped[index].cancel();
+    });
+    join_all(stops).await;
+}
+
+/// Stops instances and waits until they have exited.
+pub(crate) async fn stop(services: &Services, scope: StopScope) {
+    let (done, stopped) = oneshot::channel();
+    // Both fail only once the node task has exited.
+    let _ = services.messages.send(Message::Stop { done, scope }).await;
+    let _ = stopped.await;
+}
+
+fn clients_in(definitions: &Definitions, running: &[ComponentName]) -> Vec<Vec<usize>> {
+    let projects = definitions.projects.keys();
+    let projects = projects.filter_map(|name| definitions.current_content(name));
+    let members = BTreeMap::from_iter(projects.flat_map(|project| &project.components));
+    let depends_on = |name: &ComponentName| {
+        let member = members.get(name).into_iter();
+        member.flat_map(|one| one.after.iter().cloned()).collect()
+    };
+    let uses = |name: &ComponentName| {
+        let uses = definitions
+            .component(name)
+            .into_iter()
+            .flat_map(|one| &one.value.uses);
+        uses.filter_map(|used| definitions.component(&used.component))
+            .filter(|used| used.value.kind != Kind::Worker)
+            .map(|used| used.value.name.clone())
+            .collect()
+    };
+    clients(running, depends_on, uses)
+}
+
+/// For each of `running`, the indices of those that must stop before it. Within a cycle of `uses`,
+/// which is common in compose projects, only the acyclic `depends_on` counts.
+fn clients<T: Ord + Clone>(
+    running: &[T],
+    depends_on: impl Fn(&T) -> Vec<T>,
+    uses: impl Fn(&T) -> Vec<T>,
+) -> Vec<Vec<usize>> {
+    let both = |one: &T| [depends_on(one), uses(one)].concat();
+    let declared = Vec::from_iter(running.iter().map(|one| reachable(one, &depends_on)));
+    let used = Vec::from_iter(running.iter().map(|one| reachable(one, both)));
+    let precedes = |client: usize, server: usize| {
+        declared[client].contains(&running[server])
+            || (used[client].contains(&running[server]) && !used[server].contains(&running[client]))
+    };
+    let all = || 0..running.len();
+    all()
+        .map(|server| all().filter(|client| precedes(*client, server)).collect())
+        .collect()
+}
+
+fn reachable<T: Ord + Clone>(from: &T, edges: impl Fn(&T) -> Vec<T>) -> BTreeSet<T> {
+    let (mut seen, mut pending) = (BTreeSet::new(), edges(from));
+    while let Some(next) = pending.pop() {
+        if seen.insert(next.clone()) {
+            pending.extend(edges(&next));
+        }
+    }
+    seen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn edges(all: &[(u8, u8)]) -> impl Fn(&u8) -> Vec<u8> {
+        move |from| {
+            all.iter()
+                .filter(|edge| edge.0 == *from)
+                .map(|edge| edge.1)
+                .collect()
+        }
+    }
+
+    #[test]
+    fn order_holds_through_components_on_other_nodes() {
+        let found = clients(&[0, 1, 2], edges(&[]), edges(&[(0, 9), (9, 1)]));
+        assert_eq!(found, [vec![], vec![0], vec![]]);
+    }
+
+    #[test]
+    fn a_cycle_stops_together_unless_depends_on_orders_it() {
+        let uses = [(0, 0), (0, 1), (1, 0), (1, 2)];
+        let found = clients(&[0, 1, 2], edges(&[]), edges(&uses));
+        assert_eq!(found, [vec![], vec![], vec![0, 1]]);
+        let found = clients(&[0, 1, 2], edges(&[(1, 0)]), edges(&uses));
+        assert_eq!(found, [vec![1], vec![], vec![0, 1]]);
+    }
+}
