@@ -196,8 +196,8 @@ fn calls_wait_while_either_daemon_is_down() {
 }
 
 #[test]
-fn upgrade_closes_idle_connections_and_refuses_no_new_one() {
-    let node = Daemon::start("process");
+fn upgrade_keeps_open_connections_and_refuses_no_new_one() {
+    let mut node = Daemon::start("process");
     let port = free_port();
     echo(&node, "db", json!({}));
     let put = ["es", "put", "db", "-c", "db", "--tcp", &port.to_string()];
@@ -205,7 +205,8 @@ fn upgrade_closes_idle_connections_and_refuses_no_new_one() {
     let outside = SocketAddr::from(([127, 0, 0, 1], port));
     node.until("the port is open", || TcpStream::connect(outside).is_ok());
     let [db] = caller(&node, ["db"], json!({}));
-    let (mut silent, mut asking) = (connect(db), connect(db));
+    let (silent, external, mut asking) = (connect(db), connect(outside), connect(db));
+    ping(&external).expect("an answer");
     ping(&silent).expect("an answer");
     asking.write_all(b"a slow ").expect("room");
 
@@ -218,15 +219,14 @@ fn upgrade_closes_idle_connections_and_refuses_no_new_one() {
     });
     let _successor = SuccessorProcess::of(&node);
 
-    assert_eq!(silent.read(&mut [0]).expect("an orderly end"), 0);
+    assert_eq!(node.wait(), Some(0), "the old daemon exits");
     let mut response = [0; 16];
     asking.write_all(b"question\n").expect("room");
     asking.read_exact(&mut response).expect("an answer");
     assert_eq!(&response, b"a slow question\n");
-    assert!(
-        !matches!(asking.read(&mut [0]), Ok(1..)),
-        "then it is closed"
-    );
+    for stream in [&silent, &external, &asking] {
+        ping(stream).expect("an open connection");
+    }
     assert_eq!(code_and_text(&node, &["es", "rm", "db"]).0, 0);
     node.until("the port is closed", || {
         TcpStream::connect(outside).is_err()

@@ -1,5 +1,6 @@
 //! Two shops with identical service names on three nodes: Django, Postgres, Redis and two workers.
-//! Under load, each daemon and node is killed once and upgraded once.
+//! Under load, each daemon and node is killed once and upgraded once. Database sessions survive the
+//! upgrades and a network outage.
 //!
 //! Uses Debian's packages, both as processes with dedicated users and in containers that mount the
 //! host's `/usr`.
@@ -19,13 +20,14 @@ use crate::support::cluster::{Cluster, count, dir};
 use crate::support::daemon::{free_port, try_exchange};
 use crate::support::engine::IMAGE;
 use crate::support::machines::DockerHosts;
+use crate::support::netns::Hosts;
 use crate::support::successor::SuccessorProcess;
 
 const SHOPS: [&str; 2] = ["books", "music"];
 
 /// The whole application. The web server stores an order and queues it; a worker marks it as handled.
 const APPLICATION: &str = r#"
-import os, sys, time, redis, django
+import os, sys, time, psycopg2, redis, django
 from django.conf import settings
 settings.configure(ALLOWED_HOSTS=["*"], ROOT_URLCONF="shop", SECRET_KEY="x", DATABASES={"default": {
     "ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "postgres",
@@ -50,7 +52,21 @@ def order(request):
 def orders(request):
     sql("create table if not exists orders (id text, handled bool)")
     return HttpResponse("".join(f"<{id} {handled}>" for id, handled in sql("select * from orders")))
-urlpatterns = [path("order", order), path("orders", orders)]
+held = []
+def session(request):
+    """Uses an open transaction and a LISTEN, and never reconnects."""
+    if not held:
+        held.extend(psycopg2.connect(**connection.get_connection_params()).cursor() for _ in "12")
+        held[1].connection.autocommit = True
+        held[1].execute("listen news")
+    transaction, listener = held
+    transaction.execute("select txid_current()")
+    sql("notify news")
+    while not listener.connection.notifies:
+        listener.execute("select 1")
+    listener.connection.notifies.clear()
+    return HttpResponse(f"transaction {transaction.fetchone()[0]}")
+urlpatterns = [path("order", order), path("orders", orders), path("session", session)]
 application = get_wsgi_application()
 
 if __name__ == "__main__":
@@ -151,11 +167,21 @@ fn deploy(cluster: &Cluster, shop: &str, db_node: usize, directory: &Path, is_do
         "exec redis-server --bind $BIND --port $PORT --protected-mode no --save ''",
         json!({"port": redis, "max": 1, "constraints": on(db_node + 1)}),
     );
+    let web =
+        "exec python3 -m gunicorn --bind $BIND:$PORT --threads 8 --worker-tmp-dir /dev/shm shop";
     put(
         "web",
-        "exec python3 -m gunicorn --bind $BIND:$PORT --threads 8 --worker-tmp-dir /dev/shm shop",
+        web,
         json!({"uses": uses, "min": 2, "max": 2, "concurrency": 8, "stop": {"grace": "1s"}}),
     );
+    put(
+        "admin",
+        web,
+        json!({"uses": uses, "max": 1, "constraints": on(db_node + 1), "stop": {"grace": "1s"}}),
+    );
+    let admin = format!("{shop}-admin");
+    let source = json!({"component": admin, "http": {"host": admin}});
+    cluster.nodes[0].put("sources", &admin, &source.to_string());
     let worker = json!({"kind": "worker", "uses": uses, "min": 2, "stop": {"grace": "1s"}});
     put("worker", "exec python3 -m shop", worker);
     let source = json!({"component": format!("{shop}-web"), "http": {"host": shop}});
@@ -163,11 +189,21 @@ fn deploy(cluster: &Cluster, shop: &str, db_node: usize, directory: &Path, is_do
     cluster.routed_everywhere(shop);
 }
 
+/// Uses each shop's database sessions, which cross nodes, and returns the IDs of their transactions.
+fn transactions(cluster: &Cluster) -> [String; 2] {
+    [0, 1].map(|db_node| {
+        let host = format!("{}-admin", SHOPS[db_node]);
+        let (status, text) = cluster.nodes[db_node + 1].ask(&host, "/session");
+        assert_eq!(status, 200, "{text}\n{}", cluster.logs());
+        text
+    })
+}
+
 #[derive(Default)]
 struct CustomerLoad {
     accepted: Mutex<BTreeSet<String>>,
     failed: Mutex<Vec<String>>,
-    /// Incremented before and after each kill, so odd while one is in progress.
+    /// Incremented before and after each kill or outage, so odd while one is in progress.
     kills: AtomicU32,
     is_over: AtomicBool,
 }
@@ -250,7 +286,12 @@ fn kill(
     customers.are_served(cluster);
 }
 
-fn run_scenario(mut cluster: Cluster, directory: &AppDir, kill_instances: KillInstances<'_>) {
+fn run_scenario(
+    mut cluster: Cluster,
+    directory: &AppDir,
+    network: Option<&Hosts>,
+    kill_instances: KillInstances<'_>,
+) {
     std::fs::create_dir_all(&directory.0).expect("a directory");
     std::fs::write(directory.0.join("shop.py"), APPLICATION).expect("a file");
     for (db_node, shop) in SHOPS.into_iter().enumerate() {
@@ -279,12 +320,29 @@ fn run_scenario(mut cluster: Cluster, directory: &AppDir, kill_instances: KillIn
             kill(&mut cluster, index, customers, None);
             kill(&mut cluster, index, customers, Some(kill_instances));
         }
+        let open = transactions(&cluster);
         for node in &cluster.nodes {
             node.signal("USR2");
             successors.push(SuccessorProcess::of(node));
             node.until("it answers", || node.is_responsive());
             cluster.all_alive();
             customers.are_served(&cluster);
+            assert_eq!(transactions(&cluster), open);
+        }
+        if let Some(network) = network {
+            customers.kills.fetch_add(1, Ordering::SeqCst);
+            network.split(&[1], &[0, 2]);
+            thread::scope(|outage| {
+                outage.spawn(|| {
+                    thread::sleep(Duration::from_secs(10));
+                    network.heal();
+                });
+                // The first shop has a query in flight throughout, and the second one is idle.
+                assert_eq!(transactions(&cluster), open);
+            });
+            cluster.all_alive();
+            customers.are_served(&cluster);
+            assert_eq!(transactions(&cluster), open);
         }
     });
     let accepted = customers.accepted.into_inner().expect("no panic");
@@ -317,9 +375,12 @@ fn run_scenario(mut cluster: Cluster, directory: &AppDir, kill_instances: KillIn
 fn two_shops_in_containers_lose_no_order_and_no_call_while_nodes_die_and_are_upgraded() {
     let machines = DockerHosts::start("shop", 3);
     let directory = AppDir(dir("shop-in-containers"));
-    run_scenario(machines.cluster(), &directory, &|index, _| {
-        machines.engines[index].clear()
-    });
+    run_scenario(
+        machines.cluster(),
+        &directory,
+        Some(&machines.hosts),
+        &|index, _| machines.engines[index].clear(),
+    );
 }
 
 #[test]
@@ -329,6 +390,7 @@ fn two_shops_of_programs_lose_no_order_and_no_call_while_nodes_die_and_are_upgra
     run_scenario(
         Cluster::start_with("shop-programs", 3, &["--run-as", "auto"]),
         &directory,
+        None,
         &|_, instances| {
             let groups = instances.iter().filter_map(|one| one["handle"].as_str());
             let groups = groups.map(|pid| format!("-{pid}"));
