@@ -87,7 +87,7 @@ impl Service<'_> {
             .chain([self.name])
             .filter(|_| !shared.is_empty());
         all.map(str::to_ascii_lowercase)
-            .filter(|name| name != "localhost" && name.bytes().any(|b| b.is_ascii_lowercase()))
+            .filter(|name| ServiceDependency::is_valid_name(name))
             .collect()
     }
 
@@ -264,11 +264,24 @@ impl<'n> CallGraph<'_, 'n> {
         seen.contains(other)
     }
 
-    /// Maps the host names that `caller` may use to their components.
-    ///
-    /// Adding a name restarts the caller's instances, so the map is kept small: a database can
-    /// resolve only the services that it references, and any service can resolve its dependents
-    /// only if its configuration mentions them.
+    /// Maps all host names on the networks of `caller`, including its own, to their components.
+    pub(super) fn peers(&self, caller: &Service<'n>) -> BTreeMap<String, String> {
+        let mut peers = BTreeMap::new();
+        // An alias that the caller shares with another service refers to the other one.
+        for callee in self.others(caller).chain([caller]) {
+            for name in callee.names_for(caller) {
+                // A service name takes precedence over another service's alias.
+                if name == callee.name || !peers.contains_key(&name) {
+                    peers.insert(name, callee.component.clone());
+                }
+            }
+        }
+        peers
+    }
+
+    /// The subset of [`Self::peers`] that `caller` probably depends on: the servers, except that a
+    /// database depends only on those that it references, and no service on a dependent that it
+    /// does not mention.
     pub(super) fn uses(
         &self,
         caller: &Service<'n>,
@@ -292,6 +305,10 @@ impl<'n> CallGraph<'_, 'n> {
                 }
             }
         }
+        uses.retain(|name, component| {
+            let mut named = self.services.iter().filter(|one| one.name == name.as_str());
+            named.all(|one| one.component == *component || one.names_for(caller).is_empty())
+        });
         uses
     }
 }

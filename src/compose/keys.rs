@@ -35,7 +35,7 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("secrets secrets[].source secrets[].target", Supported("Mounts a secret as a file")),
     ("configs configs[].source configs[].target", Supported("Mounts a file that is uploaded with the release")),
     ("depends_on depends_on.*.condition depends_on.*.required", Supported("Determines the order in which services are deployed")),
-    ("networks networks.*.aliases container_name links", Supported("Sets the component field `uses`, which defines the hostnames for service discovery")),
+    ("networks networks.*.aliases container_name links", Supported("Sets the component fields `peers` and `uses`, which define the hostnames for service discovery")),
     ("healthcheck healthcheck.test healthcheck.interval healthcheck.timeout healthcheck.retries healthcheck.start_period healthcheck.disable", Supported("Sets the component field `health`")),
     ("restart deploy.restart_policy deploy.restart_policy.condition", Supported("Maelstrom uses the restart policy only to tell one-off jobs from long-running services. A long-running service is always restarted when it exits")),
     ("deploy deploy.mode deploy.replicas scale", Supported("Sets the component field `instances`")),

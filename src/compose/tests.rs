@@ -331,7 +331,7 @@ fn service_role_is_inferred_from_references() {
     assert_eq!(
         doc(&project, "redis").get("uses"),
         None,
-        "a new service does not restart a store"
+        "a store depends only on what it references"
     );
 }
 

@@ -21,7 +21,7 @@ use crate::model::{Component, Source, ValidationErrors};
 
 /// Keys of `x-maelstrom` whose lists are appended to the translated definition's lists. All other
 /// keys override the translated value.
-const APPENDED_LIST_KEYS: [&str; 4] = ["volumes", "uses", "cfg", "constraints"];
+const APPENDED_LIST_KEYS: [&str; 5] = ["volumes", "uses", "peers", "cfg", "constraints"];
 
 impl ComposeFiles {
     /// Translates the project. `host` overrides the host name in the file; `builds` is whether
@@ -101,6 +101,12 @@ impl ComposeFiles {
                 .iter()
                 .map(|one| (calls.uses(one, &roles), calls.called_ports(one)));
             let found = Vec::from_iter(found);
+            let peers = Vec::from_iter(services.iter().map(|one| calls.peers(one)));
+            for ((service, mut peers), (uses, _)) in services.iter_mut().zip(peers).zip(&found) {
+                // An alias that a server shares with a worker refers to the server.
+                peers.extend(uses.clone());
+                service.set_peers(&peers);
+            }
             project.spec.sources = ports::route(&mut services, &host);
             for ((service, role), (uses, ports)) in services.iter_mut().zip(&roles).zip(found) {
                 service.infer(*role, uses, ports);
@@ -298,6 +304,16 @@ fn check_networks(services: &[Service<'_>], top: &Node, diagnostics: &Diagnostic
 }
 
 impl Service<'_> {
+    fn set_peers(&mut self, peers: &BTreeMap<String, String>) {
+        if self.doc.get("image").is_some() {
+            let node = self.node.clone();
+            let peers = peers
+                .iter()
+                .map(|(name, component)| format!("{name}={component}"));
+            self.set("peers", &node, Json::from_iter(peers));
+        }
+    }
+
     /// Applies Docker Compose's implicit defaults where Maelstrom's differ.
     fn infer(&mut self, role: ServiceRole, uses: BTreeMap<String, String>, called: BTreeSet<u16>) {
         let node = self.node.clone();

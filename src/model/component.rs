@@ -94,6 +94,9 @@ pub struct Component {
     pub protocol: Option<Protocol>,
     /// The components that this component may call, ordered by name.
     pub uses: Vec<ServiceDependency>,
+    /// The names on a container's networks, ordered by name. Unlike `uses`, they imply no dependency
+    /// and no permission to run a job, and changes apply to running instances.
+    pub peers: Vec<ServiceDependency>,
     /// Environment variables. The `MAELSTROM_` prefix is reserved.
     pub env: BTreeMap<String, String>,
     /// The settings that each instance gets. The component's own settings are given to it without

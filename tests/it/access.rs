@@ -157,6 +157,7 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         (put, image("privileged", json!(true)), "privileged"),
         (put, image("cap_add", json!(["SYS_ADMIN"])), "cap_add"),
         (put, image("uses", json!(["bank"])), "component bank"),
+        (put, image("peers", json!(["bank"])), "component bank"),
         (
             put,
             image("cfg", json!(["SHARED"])),

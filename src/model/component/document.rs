@@ -119,7 +119,7 @@ impl Component {
     pub fn redacted(&self) -> Value {
         let mut doc = self.part(FieldSet::All);
         if matches!(self.workload, Workload::Command(_)) {
-            for field in ["volumes", "network", "log", "port_variable"] {
+            for field in ["volumes", "network", "log", "peers", "port_variable"] {
                 doc.remove(field);
             }
         }
@@ -189,6 +189,15 @@ impl Component {
     pub fn fingerprint(&self, settings: Option<&str>) -> String {
         let mut doc = self.part(FieldSet::Instance);
         doc.extend(settings.map(|mark| ("cfg".to_owned(), mark.into())));
+        if self.has_peers() {
+            // Running instances follow changes of their peers, including those that they use.
+            let fixed = self
+                .uses
+                .iter()
+                .filter(|one| self.peers.binary_search(one).is_err());
+            doc.insert("uses".to_owned(), fixed.map(|one| one.written()).collect());
+            doc.insert("peers".to_owned(), true.into());
+        }
         if self.kind == Kind::Worker {
             // Hash workers like services, because a running service may be reclassified as a
             // worker.

@@ -112,6 +112,11 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// --expose
     #[flag(Common, 8, "[NAME=]COMPONENT", delimiter = ',')]
     uses: "uses" with(mesh::read_uses) = Vec::new(),
+    /// Make a component reachable from the container by DNS name, like a service on the same Docker
+    /// Compose network (repeatable). Unlike --uses, a change applies to running instances, and the
+    /// node must run as root
+    #[flag(Networking, 7, "[NAME=]COMPONENT", delimiter = ',')]
+    peers: live "peers" with(mesh::read_peers) = Vec::new(),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),

@@ -1,7 +1,7 @@
 //! Service mesh configuration: a component's dependencies, their host names, and port mapping to
 //! callees.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
 use serde_json::Value;
@@ -16,6 +16,9 @@ use crate::model::validation::ValueError;
 
 /// Maximum dependencies per component. The largest of 98 real Compose files has 57 services.
 const USES_MAX: usize = 100;
+
+/// Maximum names in `peers`. A service often has several.
+const PEERS_MAX: usize = 1000;
 
 /// Maximum ports in `expose`. Each may need a socket in every caller.
 const EXPOSE_MAX: usize = 32;
@@ -43,6 +46,17 @@ pub enum Protocol {
 impl NamedEnum for Protocol {}
 
 impl ServiceDependency {
+    /// Whether `name` can be the host name of a component.
+    pub fn is_valid_name(name: &str) -> bool {
+        let is_inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
+        // Require at least one letter, because resolvers parse an all-numeric name as an IP address.
+        name.len() <= 253
+            && name.bytes().all(is_inner)
+            && name.bytes().any(|b| b.is_ascii_lowercase())
+            && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && name != "localhost"
+    }
+
     /// Returns the prefix of the `_HOST` and `_PORT` variables: `DB` for `db`, `MY_API` for
     /// `my-api`.
     pub fn variable_prefix(&self) -> String {
@@ -72,6 +86,19 @@ impl Component {
     /// Whether instances use host networking rather than their own network namespace.
     pub fn uses_host_network(&self) -> bool {
         matches!(self.workload, Workload::Command(_)) || self.network.as_deref() == Some("host")
+    }
+
+    /// Whether `peers` is in effect. As in Docker, the host network has no service names.
+    pub fn has_peers(&self) -> bool {
+        !self.peers.is_empty() && !self.uses_host_network()
+    }
+
+    /// The effective `peers`, by name.
+    pub fn peer_names(&self) -> BTreeMap<String, ComponentName> {
+        let peers = self.peers.iter().filter(|_| self.has_peers());
+        peers
+            .map(|one| (one.name.clone(), one.component.clone()))
+            .collect()
     }
 
     /// Whether TCP connections are proxied to instances. A worker on the host network has no ports
@@ -117,6 +144,15 @@ impl Component {
 
 /// Reads `uses`, ordered by name.
 pub(super) fn read_uses(field: &Field<'_>, e: &mut Errors) -> Vec<ServiceDependency> {
+    read_names(field, e, USES_MAX)
+}
+
+/// Reads `peers`, ordered by name.
+pub(super) fn read_peers(field: &Field<'_>, e: &mut Errors) -> Vec<ServiceDependency> {
+    read_names(field, e, PEERS_MAX)
+}
+
+fn read_names(field: &Field<'_>, e: &mut Errors, max: usize) -> Vec<ServiceDependency> {
     let items = field.items(e, "a list of [NAME=]COMPONENT[:PORT]");
     let all: BTreeSet<ServiceDependency> = items
         .iter()
@@ -127,8 +163,8 @@ pub(super) fn read_uses(field: &Field<'_>, e: &mut Errors) -> Vec<ServiceDepende
         let problem = format!("has the name {} twice", pair[0].name);
         field.reject(e, problem, "one component for each name");
     }
-    if all.len() > USES_MAX {
-        field.reject(e, "has too many names", format!("at most {USES_MAX}"));
+    if all.len() > max {
+        field.reject(e, "has too many names", format!("at most {max}"));
     }
     all
 }
@@ -146,13 +182,7 @@ fn parse(text: &str) -> Result<ServiceDependency, ValueError> {
     };
     let (name, component) = text.split_once('=').unwrap_or((text, text));
     let component = component_name(component)?;
-    let is_inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
-    // Require at least one letter, because resolvers parse an all-numeric name as an IP address.
-    let is_name = name.len() <= 253
-        && name.bytes().all(is_inner)
-        && name.bytes().any(|b| b.is_ascii_lowercase())
-        && name.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if !is_name || name == "localhost" {
+    if !ServiceDependency::is_valid_name(name) {
         return Err(ValueError::new(
             format!("{name:?} cannot be the host name of a component"),
             "NAME=COMPONENT with a name of a-z, 0-9, -, _ and . that has a letter, such as db=shop-db",

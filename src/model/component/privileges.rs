@@ -288,6 +288,7 @@ impl Component {
             expose: _,
             protocol: _,
             uses: _,
+            peers: _,
             env: _,
             cfg: _,
             memory_reserve: _,

@@ -66,6 +66,7 @@ impl Component {
             ("volumes", !self.volumes.is_empty()),
             ("network", self.network.is_some()),
             ("log", self.log != LogOptions::default()),
+            ("peers", !self.peers.is_empty()),
             ("port_variable", !self.port_variable),
         ] {
             if is_given && is_process {

@@ -110,7 +110,7 @@ fn an_image_alone_gets_every_default() {
         json!({
             "kind": "service", "image": "nginx:latest", "pinned": null, "pull": "missing", "credentials": null, "entrypoint": [], "command": [], "init": false,
             "volumes": [], "network": null, "log": {"driver": null, "options": {}},
-            "port": null, "port_variable": true, "expose": [], "protocol": null, "uses": [], "env": {}, "cfg": [], "memory": {"reserve": "128MiB", "limit": null}, "cpu": null,
+            "port": null, "port_variable": true, "expose": [], "protocol": null, "uses": [], "peers": [], "env": {}, "cfg": [], "memory": {"reserve": "128MiB", "limit": null}, "cpu": null,
             "concurrency": {"connections": 10000, "limit": 80, "target": 56}, "instances": {"global": false, "min": 0, "max": 10, "per_node": 10},
             "idle": {"freeze": "never", "stop": "5m"}, "start_timeout": "5m", "request_timeout": "5m",
             "queue": 4096, "max_body": "64MiB", "access_log": null, "buffer": true,

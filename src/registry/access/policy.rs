@@ -185,6 +185,11 @@ impl Change<'_> {
                 token.require("component", callee.as_str())?;
             }
         }
+        for peer in new.peers.iter().map(|one| &one.component) {
+            if old.is_none_or(|old| old.peers.iter().all(|had| had.component != *peer)) {
+                token.require("component", peer.as_str())?;
+            }
+        }
         new.cfg.iter().try_for_each(|setting| {
             let is_new = old.is_none_or(|old| old.cfg.iter().all(|had| had.name != setting.name));
             self.check_reference(token, name, &setting.name, is_new)

@@ -71,7 +71,18 @@ impl ApiContext {
             migrations(&definitions, target, &changed)?
         };
         drop(definitions);
-        target.jobs = jobs(target, |name| changed.contains_key(name) && !is_undo);
+        // A new service changes the peers of all others, which is no reason to run their jobs again.
+        let needs_jobs = |name: &ComponentName| {
+            let [had, has] =
+                [&before, &*target].map(|one| one.components.get(name).map(|one| &one.settings));
+            changed.get(name).is_some_and(|(old, new)| {
+                had != has
+                    || old
+                        .as_ref()
+                        .is_none_or(|old| !differs_only_in_peers(old, new))
+            })
+        };
+        target.jobs = jobs(target, |name| needs_jobs(name) && !is_undo);
         target.jobs.extend(target.migrations.values().cloned());
         let mut plan = ProjectPlan {
             name: name.to_string(),
@@ -300,6 +311,12 @@ fn starts(component: &Component, runs: bool) -> String {
         (_, 1) => "starts 1 instance".to_owned(),
         (_, count) => format!("starts {count} instances"),
     }
+}
+
+fn differs_only_in_peers(old: &Component, new: &Component) -> bool {
+    let mut rest = new.clone();
+    (rest.peers, rest.uses) = (old.peers.clone(), old.uses.clone());
+    old.peers != new.peers && !new.is_new_version_of(old) && rest.to_doc() == old.to_doc()
 }
 
 /// The jobs to run: those that changed, and direct dependencies of changed components.
