@@ -7,6 +7,7 @@
 
 mod body;
 mod clock;
+pub mod dns;
 pub mod exec;
 mod function;
 mod job;

@@ -263,7 +263,9 @@ impl InstanceFiles {
     pub(super) fn remove(&self, id: &InstanceId) {
         let Some(root) = &self.root else { return };
         let _changing = self.changing.lock();
-        match fs::remove_dir_all(root.join(id.as_str())) {
+        let remove = || fs::remove_dir_all(root.join(id.as_str()));
+        // A concurrent update of the DNS table can add a file, and then rename it.
+        match remove().or_else(|_| remove()).or_else(|_| remove()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
             Err(error) => {
                 tracing::warn!(instance = %id, %error, "could not remove the settings of an instance")

@@ -4,9 +4,11 @@
 //! [`MeshNames`] is stored with the instance's files so that it survives a daemon restart. The
 //! supervisor keeps the listening sockets open, and the daemon serves them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::io::Write as _;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::{fs, io};
 
@@ -16,14 +18,26 @@ use super::InstanceSpec;
 use crate::base::atomic_file::{self, Durability};
 use crate::base::hash::hash64;
 use crate::base::id::ComponentName;
-use crate::model::component::{Kind, ServiceDependency, Workload};
+use crate::model::component::{Component, Kind, ServiceDependency, Workload};
+use crate::supervisor::dns::{DnsTable, TABLE_FILE};
 
 /// Port on each mesh address that maps to the callee's main port. Above Linux's ephemeral range,
 /// which ends at 60999.
 pub const CALL_PORT: u16 = 61_000;
 
-/// Mesh address range in containers with a private network namespace.
-pub const CONTAINER_RANGE: &str = "127.1.0.0/24";
+/// Range of service addresses in containers with a private network namespace. The first 256 are for
+/// `uses`, and the rest for [`dynamic_address`].
+pub const CONTAINER_RANGE: &str = "127.128.0.0/10";
+
+/// The socket to which a NAT rule redirects all of [`CONTAINER_RANGE`].
+pub const REDIRECT_TARGET: SocketAddrV4 =
+    SocketAddrV4::new(Ipv4Addr::new(127, 128, 0, 255), CALL_PORT);
+
+/// The address of the Invoke API in such a container. It has its own socket.
+const CONTAINER_INVOKE_API: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 254);
+
+/// The default Docker network, which all projects share.
+pub(super) const SHARED_NETWORK: &str = "maelstrom";
 
 /// The environment variable from which the AWS SDKs read the Invoke API endpoint.
 const LAMBDA_VARIABLE: &str = "AWS_ENDPOINT_URL_LAMBDA";
@@ -36,8 +50,16 @@ pub(super) const HOSTS: &str = "hosts";
 
 /// Service mesh configuration of one instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct MeshNames {
+    /// The names from `uses`. They are also in the hosts file, so they work without NAT rules.
     pub callees: Vec<Callee>,
+    /// The component's `peers` when the instance started.
+    pub peers: BTreeMap<String, ComponentName>,
+    /// The hostname to restore, if Docker was given only its first label.
+    pub hostname: Option<String>,
+    /// Whether only an admin may define the instance.
+    pub is_privileged: bool,
     /// The address at which a function reaches the Invoke API.
     pub invoke_api: Option<Ipv4Addr>,
     /// Whether the instance uses host networking.
@@ -45,7 +67,6 @@ pub struct MeshNames {
     /// The ports on which the instance is known to listen itself.
     pub own_ports: BTreeSet<u16>,
     /// See [`InstanceSpec::authors`].
-    #[serde(default)]
     pub authors: Vec<serde_json::Value>,
 }
 
@@ -64,7 +85,50 @@ pub fn is_mesh_address(address: &SocketAddr) -> bool {
     matches!(address, SocketAddr::V4(v4) if matches!(v4.ip().octets(), [127, 1..=255, _, _]))
 }
 
+/// Allocates the address of a peer or replica. Hashing gives a replica the same address in every
+/// container, barring collisions, and makes reuse unlikely.
+pub fn dynamic_address(name: &str, taken: &mut BTreeSet<Ipv4Addr>) -> Ipv4Addr {
+    let mut hash = hash64(name.as_bytes());
+    loop {
+        let [a, b, c, ..] = hash.to_le_bytes();
+        let address = Ipv4Addr::new(127, 129 + a % 63, b, 1 + c % 254);
+        if taken.insert(address) {
+            return address;
+        }
+        hash = hash.wrapping_add(1);
+    }
+}
+
+/// Replaces the DNS table in an instance's directory.
+///
+/// # Errors
+/// The instance has exited, or the file system is full.
+pub fn write_dns_table(dir: &Path, table: &DnsTable) -> io::Result<()> {
+    let (path, bytes) = (dir.join(TABLE_FILE), serde_json::to_vec(table)?);
+    let file = atomic_file::stage(&path)?;
+    file.as_file().write_all(&bytes)?;
+    // The container may run as any user.
+    file.as_file()
+        .set_permissions(fs::Permissions::from_mode(0o644))?;
+    atomic_file::commit(file, &path, Durability::Buffered)
+}
+
+/// The hostname of a container on the shared network, if it has a domain. Docker must not be given
+/// it: its resolver would shadow that public name for all projects.
+pub(super) fn qualified_hostname(component: &Component) -> Option<&str> {
+    let Workload::Image(image) = &component.workload else {
+        return None;
+    };
+    let hostname = image.container.hostname.as_deref();
+    hostname.filter(|name| name.contains('.') && component.network.is_none())
+}
+
 impl MeshNames {
+    /// Whether the daemon must set up names before the application starts.
+    pub fn has_names(&self) -> bool {
+        !self.callees.is_empty() || !self.peers.is_empty() || self.hostname.is_some()
+    }
+
     /// Deterministically computes an instance's mesh names. `None` if it calls nothing.
     pub(super) fn of(spec: &InstanceSpec) -> Option<Self> {
         let (component, variables) = (&*spec.component, spec.variables());
@@ -75,7 +139,7 @@ impl MeshNames {
                 let [a, b, c, ..] = hash.to_le_bytes();
                 Ipv4Addr::new(127, 2 + a % 253, b, c)
             } else {
-                Ipv4Addr::new(127, 1, 0, u8::try_from(number).unwrap_or(u8::MAX))
+                Ipv4Addr::new(127, 128, 0, u8::try_from(number).unwrap_or(u8::MAX))
             }
         };
         let words = match &component.workload {
@@ -101,12 +165,21 @@ impl MeshNames {
         let invokes = component.kind == Kind::Function && !variables.contains_key(LAMBDA_VARIABLE);
         let names = Self {
             callees: callees.collect(),
-            invoke_api: invokes.then(|| address(254)),
+            peers: component.peer_names(),
+            hostname: qualified_hostname(component).map(str::to_owned),
+            is_privileged: component.privilege(true).is_some(),
+            invoke_api: invokes.then(|| {
+                if is_on_host {
+                    address(254)
+                } else {
+                    CONTAINER_INVOKE_API
+                }
+            }),
             is_on_host,
             own_ports: component.declared_ports().collect(),
             authors: spec.authors.clone(),
         };
-        (invokes || !component.uses.is_empty()).then_some(names)
+        (invokes || names.has_names() || !component.uses.is_empty()).then_some(names)
     }
 
     /// Iterates over the instance's dependencies and their mesh addresses. A dependency on the
@@ -150,7 +223,7 @@ impl MeshNames {
         all
     }
 
-    /// Writes `names.json` and, for process instances, the hosts file.
+    /// Writes `names.json` and a process's hosts file or a container's empty DNS table.
     ///
     /// # Errors
     /// The file system is full, or a mesh address collides with another instance's. The next start
@@ -176,8 +249,16 @@ impl MeshNames {
                 _ = writeln!(hosts, "{}", words.collect::<Vec<_>>().join(" "));
             }
             fs::write(dir.join(HOSTS), hosts)?;
-            let readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
+            let readable = fs::Permissions::from_mode(0o644);
             fs::set_permissions(dir.join(HOSTS), readable)?;
+        }
+        if self.has_names() && !self.is_on_host {
+            let is_shared = spec.component.network.is_none();
+            let table = DnsTable {
+                shared_network: is_shared.then(|| SHARED_NETWORK.to_owned()),
+                ..DnsTable::default()
+            };
+            write_dns_table(dir, &table)?;
         }
         // Write last and atomically: the daemon serves any directory containing this record.
         let bytes = serde_json::to_vec(self)?;

@@ -99,7 +99,7 @@ pub(super) struct LaunchOptions<'a> {
 /// Builds the supervisor's service mesh configuration. `folder` contains the daemon socket for the
 /// socket holder (`None` for auxiliary commands); `hosts` is the process's hosts file.
 pub(super) fn calls(names: &MeshNames, folder: Option<&Path>, hosts: Option<&Path>) -> Value {
-    let has_names = !names.callees.is_empty();
+    let has_names = names.has_names();
     let invoke_api = names.invoke_api.map(|at| SocketAddr::from((at, CALL_PORT)));
     json!({
         "folder": folder.filter(|_| has_names || invoke_api.is_some()),

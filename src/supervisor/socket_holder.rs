@@ -20,6 +20,7 @@ use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage};
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::dns;
 use super::settings::{MeshSettings, VARIABLE};
 
 /// File name of the Unix socket in the instance's directory.
@@ -63,6 +64,7 @@ pub fn socket_path(dir: &Path) -> io::Result<(PathBuf, OwnedFd)> {
 
 /// Starts the socket holder as a thread. Returns once the command may start.
 pub(super) fn start_thread(dir: &Path, mesh: &MeshSettings) -> io::Result<()> {
+    dns::start(dir)?;
     let invoke_api = mesh.invoke_api.map(TcpListener::bind).transpose()?;
     let held = invoke_api.into_iter().map(OwnedFd::from).collect();
     let (dir, (ready, ready_rx)) = (dir.to_owned(), std::sync::mpsc::sync_channel(1));
@@ -103,6 +105,7 @@ pub(super) fn run_process(dir: &Path, detaches: bool) -> io::Result<()> {
     if detaches {
         return command(dir).spawn().map(drop);
     }
+    dns::start(dir)?;
     // Ignore termination signals, which scripts and init programs send to all processes. The
     // handlers stay installed after their streams are dropped.
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -33,6 +33,7 @@ mod daemon;
 mod dashboard;
 mod deploys;
 mod descriptors;
+mod dns;
 mod drain;
 mod edge;
 mod event_log;

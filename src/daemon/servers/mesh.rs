@@ -1,24 +1,26 @@
 //! Service mesh: discovers local instances that use service names, and proxies connections from
 //! their sockets to the callees.
 //!
-//! Each socket belongs to one name in one instance, which identifies both caller and callee.
+//! The socket identifies the calling instance, and the destination address the callee.
 //! `mesh/caller.rs` obtains an instance's sockets.
 //!
 //! Each instance gets a dedicated thread, because an instance holds duplicates of its sockets and
 //! can make `accept` or `close` block indefinitely. That must not stall calls from other instances.
 
 mod caller;
+mod discovery;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod redirect;
 mod socket_holder;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use axum::{Extension, Router};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{self, Handle};
@@ -32,6 +34,7 @@ use crate::base::connections::{Connections, Limits, Server};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::telemetry;
 use crate::daemon::agent::Services;
+use crate::model::component::Kind;
 use crate::model::failure::Failure;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::ingress::{self, CallPolicy, MeshRoute};
@@ -75,10 +78,16 @@ struct MeshState {
     stop: CancellationToken,
 }
 
-/// The destination of a mesh socket.
+/// The destination of a mesh address.
 #[derive(Debug, Clone)]
 enum MeshDestination {
-    Component(ComponentName),
+    Component {
+        callee: ComponentName,
+        /// Set for the address of one replica.
+        instance: Option<InstanceId>,
+        /// Whether the callee is in the instance's `uses`, and not only in `peers`.
+        is_dependency: bool,
+    },
     InvokeApi,
 }
 
@@ -88,6 +97,7 @@ struct MeshClient {
     id: InstanceId,
     identity: CallingInstance,
     is_on_host: bool,
+    routes: ArcSwap<discovery::Routes>,
     connection_limit: Arc<Semaphore>,
 }
 
@@ -189,12 +199,11 @@ impl MeshState {
     }
 
     /// Serves one socket of an instance. With `is_redirected`, it receives the connections to all
-    /// ports.
+    /// addresses and ports.
     async fn listen(
         self: Arc<Self>,
         socket: TcpListener,
         caller: Arc<MeshClient>,
-        target: MeshDestination,
         is_redirected: bool,
     ) {
         // Every local process can connect to a socket on the host network.
@@ -215,6 +224,14 @@ impl MeshState {
             let original = is_redirected.then(original).flatten();
             let Ok(local) = original.map_or_else(|| stream.local_addr(), |at| Ok(at.into())) else {
                 return;
+            };
+            let target = match local.ip() {
+                IpAddr::V4(address) => caller.routes.load().get(&address).cloned(),
+                IpAddr::V6(_) => None,
+            };
+            let Some(target) = target else {
+                let reason = "no service or replica on its networks has this address";
+                return self.failed(&stream, local, &caller.id, reason);
             };
             let Ok(own) = Arc::clone(&caller.connection_limit).try_acquire_owned() else {
                 let reason =
@@ -257,7 +274,12 @@ impl MeshState {
         permit: [OwnedSemaphorePermit; 2],
     ) {
         let (this, requests) = (Arc::clone(self), Arc::clone(&self.requests));
-        let MeshDestination::Component(callee) = target else {
+        let MeshDestination::Component {
+            callee,
+            instance,
+            is_dependency,
+        } = target
+        else {
             return self.requests.serve(async move {
                 let caller = Extension(lambda::Caller::Instance(identity));
                 admin::serve_public(stream, this.invoke_api.clone().layer(caller), requests).await;
@@ -268,6 +290,12 @@ impl MeshState {
             let failure = format!("component {callee} does not exist");
             return self.failed(&stream, connection_info.local, caller, &failure);
         };
+        // A request would run the job, such as a migration.
+        if live.0.kind == Kind::Job && !is_dependency {
+            let reason = format!("{callee} is a job; add it to `uses` to run it by request");
+            return self.failed(&stream, connection_info.local, caller, &reason);
+        }
+        let instance = instance.clone();
         let requested_port = Some(connection_info.local.port()).filter(|port| *port != CALL_PORT);
         let port = requested_port.and_then(|port| live.0.port_for_caller(port));
         let policy = InstancePolicy(Arc::clone(&self.services.catalog), identity);
@@ -275,7 +303,7 @@ impl MeshState {
             let call = MeshRoute {
                 caller: caller.component(),
                 callee: callee.clone(),
-                instance: None,
+                instance,
                 policy: Box::new(policy),
                 components: Arc::clone(&self.services.catalog) as Arc<_>,
             };
@@ -301,7 +329,7 @@ impl MeshState {
                 live,
                 port,
                 revisions,
-                None,
+                instance,
             )
             .await;
             if let Err(failure) = result {

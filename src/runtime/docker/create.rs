@@ -22,6 +22,7 @@ use crate::model::component::{
 };
 use crate::model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL};
 use crate::model::failure::Phase;
+use crate::runtime::mesh_names::qualified_hostname;
 
 /// The label with the id of the node that started a container.
 pub const LABEL_NODE: &str = "maelstrom.node";
@@ -151,6 +152,10 @@ pub(super) fn body(
         mount(volume, &mut host_config);
     }
     let container = &image.container;
+    let (host, domain) = qualified_hostname(component)
+        .and_then(|name| name.split_once('.'))
+        .unzip();
+    let hostname = host.or(container.hostname.as_deref()).map(str::to_owned);
     Ok(ContainerCreateBody {
         image: Some(image.resolved_reference()),
         cmd: Some(image.command.clone()).filter(|words| !words.is_empty()),
@@ -162,7 +167,8 @@ pub(super) fn body(
         user: container.user.clone(),
         working_dir: container.cwd.clone(),
         // Docker rejects a hostname with host networking.
-        hostname: (container.hostname.clone()).filter(|_| !component.uses_host_network()),
+        hostname: hostname.filter(|_| !component.uses_host_network()),
+        domainname: domain.map(str::to_owned),
         env: Some(env(spec, owner, port)),
         labels: Some(labels(spec, owner, port).collect()),
         // Defaults to the image's stop signal.
@@ -397,6 +403,11 @@ fn env(spec: &InstanceSpec, owner: &InstanceOwner, port: u16) -> Vec<String> {
         .collect();
     if component.port_variable && !component.env.contains_key(PORT_VARIABLE) {
         env.push(format!("{PORT_VARIABLE}={port}"));
+    }
+    if let Some(name) = qualified_hostname(component)
+        && !spec.variables().contains_key("HOSTNAME")
+    {
+        env.push(format!("HOSTNAME={name}"));
     }
     env.push(format!("MAELSTROM_COMPONENT={}", component.name));
     env.push(format!("MAELSTROM_INSTANCE_ID={}", spec.id));

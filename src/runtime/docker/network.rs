@@ -12,8 +12,7 @@ use tokio::sync::Mutex;
 use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::firewall;
 use crate::base::time::Backoff;
-
-const NAME: &str = "maelstrom";
+use crate::runtime::mesh_names::SHARED_NETWORK as NAME;
 
 /// The option of the bridge driver that lets containers of one network reach each other.
 const ICC: &str = "com.docker.network.bridge.enable_icc";

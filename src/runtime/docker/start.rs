@@ -298,7 +298,11 @@ async fn run(
         Kind::Job | Kind::Function => vec![port],
         Kind::Worker => Vec::new(),
     };
-    let settings_files = write_instance_files(shared, spec, &own_ports)?;
+    let mut settings_files = write_instance_files(shared, spec, &own_ports)?;
+    // A container without dependencies also runs where the supervisor is unavailable.
+    settings_files
+        .calls
+        .take_if(|_| spec.component.uses.is_empty() && find_supervisor(shared, spec).is_err());
     create::add_settings(&mut body, &settings_files);
     let mesh_config = create::add_mesh_names(&mut body, spec, &settings_files, port);
     if is_supervised || mesh_config.is_some() {

@@ -1,5 +1,5 @@
 //! Manages one calling instance's mesh sockets: obtains them from its socket holder and listens on
-//! its callees' current ports.
+//! its callees' current ports. Keeps its routes and DNS table up to date.
 //!
 //! The parent module proxies the connections.
 
@@ -11,25 +11,29 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use rustix::net::{self, Shutdown, sockopt};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
 
+use super::discovery::Directory;
+use super::redirect::{self, Namespace};
 use super::socket_holder::{self, SocketHolderClient};
-use super::{INSTANCE_CONNECTIONS_MAX, MeshClient, MeshDestination, MeshState, redirect};
+use super::{INSTANCE_CONNECTIONS_MAX, MeshClient, MeshState};
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::daemon::lifecycle::listeners::BACKLOG;
 use crate::model::component::{PORT, Workload};
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::access::CallingInstance;
-use crate::runtime::mesh_names::{CALL_PORT, Callee, MeshNames};
+use crate::runtime::mesh_names::{CALL_PORT, Callee, MeshNames, REDIRECT_TARGET, write_dns_table};
+use crate::supervisor::dns::DnsTable;
 
-/// Interval for polling instance exit and retrying failures.
+/// Interval for polling instance exit and replicas, and for retrying failures.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Marker file in the instance directory: the [`redirect`] rule is installed in its network
+/// Marker file in the instance directory: the [`redirect`] rules are installed in its network
 /// namespace.
 const REDIRECTED: &str = "redirected";
 
@@ -37,8 +41,8 @@ const REDIRECTED: &str = "redirected";
 /// directory.
 const HOLDER_EXIT_GRACE: Duration = Duration::from_secs(10);
 
-const HOLDER_KILLED_MESSAGE: &str = "its process maelstrom-keeper was killed, so its calls will fail after the next \
-                         restart or upgrade of maelstromd; `maelctl restart` mends that";
+const HOLDER_KILLED_MESSAGE: &str = "its process maelstrom-keeper was killed, so only the names in `uses` resolve, and calls will \
+                         fail after the next restart or upgrade of maelstromd; run `maelctl restart`";
 
 struct CallerSockets {
     shared: Arc<MeshState>,
@@ -47,6 +51,10 @@ struct CallerSockets {
     names: MeshNames,
     holder: Option<SocketHolderClient>,
     is_redirected: bool,
+    /// The network namespace, while its DNS queries are redirected to the holder.
+    network: Option<Namespace>,
+    /// The source of the current routes and DNS table.
+    directory: Option<Directory>,
     /// Bound sockets, each with the drop guard of its accept task while listening.
     bound: BTreeMap<SocketAddrV4, (OwnedFd, Option<DropGuard>)>,
     unbound: Vec<OwnedFd>,
@@ -65,12 +73,15 @@ pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, 
         client: Arc::new(MeshClient {
             identity: CallingInstance::new(id.component(), &names.authors),
             is_on_host: names.is_on_host,
+            routes: ArcSwap::default(),
             connection_limit: Arc::new(Semaphore::new(INSTANCE_CONNECTIONS_MAX)),
             id,
         }),
         dir,
         names,
         holder: None,
+        network: None,
+        directory: None,
         bound: BTreeMap::new(),
         unbound: Vec::new(),
         is_incomplete: false,
@@ -97,6 +108,7 @@ impl CallerSockets {
             services.host_ports.yielded.subscribe(),
         );
         while self.dir.exists() {
+            self.update_names();
             let next_holder = async {
                 match &mut self.holder {
                     Some(holder) => holder.ended().await,
@@ -115,11 +127,15 @@ impl CallerSockets {
                         // wait before logging an error.
                         self.until_gone(HOLDER_EXIT_GRACE).await;
                         self.log_once(HOLDER_KILLED_MESSAGE.to_owned());
+                        // The DNS responder died with the holder. Keep external names working.
+                        if let Some(network) = self.network.take().filter(|_| self.dir.exists()) {
+                            network.remove_dns_rules().await?;
+                        }
                     }
                     continue;
                 }
                 // `changed` cannot fail: the watch senders live as long as the daemon.
-                _ = changes.changed(), if !self.is_redirected => {}
+                _ = changes.changed() => {}
                 _ = yielded.changed(), if self.names.is_on_host => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => if !self.is_incomplete {
                     continue;
@@ -130,6 +146,28 @@ impl CallerSockets {
             }
         }
         Ok(())
+    }
+
+    /// Updates the routes, and then the DNS table, so that every answer has a route.
+    fn update_names(&mut self) {
+        let caller = self.client.id.component();
+        let directory = Directory::read(&self.shared.services, &caller, &self.names);
+        if self.directory.as_ref() == Some(&directory) {
+            return;
+        }
+        let stored = DnsTable::read(&self.dir);
+        let mut table = stored.clone().unwrap_or_default();
+        let routes = directory.assign(&caller, &self.names, &mut table);
+        self.client.routes.store(Arc::new(routes));
+        let written = match stored {
+            _ if self.names.is_on_host || !self.names.has_names() => Ok(()),
+            Some(_) => write_dns_table(&self.dir, &table),
+            None => Err(io::Error::other("the table is unreadable")),
+        };
+        self.directory = written.is_ok().then_some(directory);
+        if let Err(error) = written {
+            tracing::debug!(instance = %self.client.id, %error, "cannot update the DNS table yet");
+        }
     }
 
     async fn until_gone(&self, limit: Duration) {
@@ -153,19 +191,29 @@ impl CallerSockets {
                 None => {}
             }
         }
-        let has_names = !self.names.callees.is_empty();
-        if has_names && !self.names.is_on_host && !self.is_redirected {
-            match redirect::add(holder.pid().unwrap_or(0)).await {
+        let pid = holder.pid().unwrap_or(0);
+        if self.names.has_names() && !self.names.is_on_host && !self.is_redirected {
+            if let Some(name) = self.names.hostname.clone()
+                && let Err(error) = redirect::set_hostname(pid, name).await
+            {
+                self.log_once(format!("only `hostname -f` includes its domain, because maelstromd cannot set its hostname: {error}"));
+            }
+            let added = async { Namespace::open(pid, "net")?.add_rules().await };
+            match added.await {
                 Ok(()) => {
                     self.is_redirected = true;
                     std::fs::write(self.dir.join(REDIRECTED), "")?;
                 }
                 Err(error) => self.log_once(format!(
-                    "it reaches only the known ports of other components, because maelstromd cannot \
-                     add a rule to its network, which needs root: {error}"
+                    "it reaches only the known ports of the components that were in `uses` when it started, \
+                     because maelstromd cannot add NAT rules, which needs root: {error}"
                 )),
             }
         }
+        self.network = Namespace::open(pid, "net")
+            .ok()
+            .filter(|_| self.is_redirected);
+        self.update_names();
         self.holder = Some(holder);
         self.open_ports().await?;
         match &mut self.holder {
@@ -180,21 +228,20 @@ impl CallerSockets {
         let mut wanted = BTreeMap::new();
         let at = |address: Ipv4Addr, port| SocketAddrV4::new(address, port);
         let invoke_api = self.names.invoke_api.map(|address| at(address, CALL_PORT));
-        wanted.extend(
-            invoke_api.map(|address| (address, (MeshDestination::InvokeApi, "lambda".to_owned()))),
-        );
-        for callee in self.names.callees.clone() {
-            let ports = self.ports_of(&callee).await;
-            if !self.is_redirected {
+        wanted.extend(invoke_api.map(|address| (address, "lambda".to_owned())));
+        if self.is_redirected {
+            wanted.insert(REDIRECT_TARGET, REDIRECT_TARGET.ip().to_string());
+        } else {
+            for callee in self.names.callees.clone() {
+                let ports = self.ports_of(&callee).await;
                 let (name, all) = (&callee.name, ports.iter().map(u16::to_string));
                 let all = all.collect::<Vec<_>>().join(", ");
                 self.log_once(format!(
                     "it reaches {name} at port {all}; `--uses {name}:PORT` adds one"
                 ));
-            }
-            for port in ports {
-                let target = MeshDestination::Component(callee.component.clone());
-                wanted.insert(at(callee.address, port), (target, callee.name.clone()));
+                for port in ports {
+                    wanted.insert(at(callee.address, port), name.clone());
+                }
             }
         }
         for (address, (socket, task)) in &mut self.bound {
@@ -205,8 +252,8 @@ impl CallerSockets {
                 let _ = net::shutdown(&*socket, Shutdown::Read);
             }
         }
-        for (address, (target, name)) in wanted {
-            if let Err(error) = self.open(address, target).await? {
+        for (address, name) in wanted {
+            if let Err(error) = self.open(address).await? {
                 self.is_incomplete = true;
                 let port = address.port();
                 self.log_once(format!(
@@ -222,9 +269,6 @@ impl CallerSockets {
     /// Returns the ports on which the instance may call a callee.
     async fn ports_of(&mut self, callee: &Callee) -> BTreeSet<u16> {
         let mut ports = BTreeSet::from([CALL_PORT]);
-        if self.is_redirected {
-            return ports;
-        }
         ports.extend(&callee.ports);
         let services = Arc::clone(&self.shared.services);
         if let Some((component, _)) = services.catalog.live(&callee.component) {
@@ -269,11 +313,7 @@ impl CallerSockets {
 
     /// Listens on one address. The outer error is a socket holder failure; the inner error means
     /// that this address could not be opened.
-    async fn open(
-        &mut self,
-        address: SocketAddrV4,
-        target: MeshDestination,
-    ) -> io::Result<io::Result<()>> {
+    async fn open(&mut self, address: SocketAddrV4) -> io::Result<io::Result<()>> {
         if !self.bound.contains_key(&address) {
             if let (true, Some(holder)) = (self.unbound.is_empty(), &mut self.holder) {
                 self.unbound.extend(holder.new_socket().await?);
@@ -294,12 +334,7 @@ impl CallerSockets {
         Ok(listen(socket).map(|listener| {
             let (shared, cancel) = (Arc::clone(&self.shared), self.shared.stop.child_token());
             *task = Some(cancel.clone().drop_guard());
-            let serve = shared.listen(
-                listener,
-                Arc::clone(&self.client),
-                target,
-                self.is_redirected,
-            );
+            let serve = shared.listen(listener, Arc::clone(&self.client), self.is_redirected);
             telemetry::spawn_supervised("calls", cancel.run_until_cancelled_owned(serve));
         }))
     }

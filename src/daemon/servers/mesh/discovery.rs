@@ -1,0 +1,136 @@
+//! Computes an instance's current names and the destination of each mesh address, from the names
+//! that it started with, its component's `peers`, and the running replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use super::MeshDestination;
+use crate::base::id::{ComponentName, InstanceId};
+use crate::daemon::agent::Services;
+use crate::model::instance::InstanceState;
+use crate::registry::rows::authors::Input;
+use crate::runtime::mesh_names::{MeshNames, dynamic_address};
+use crate::supervisor::dns::{DnsTable, OWN_ADDRESS};
+
+/// Maximum addressable replicas per component.
+const REPLICAS_MAX: usize = 256;
+
+pub(super) type Routes = BTreeMap<Ipv4Addr, MeshDestination>;
+
+/// The services that an instance may call.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Directory {
+    names: BTreeMap<String, ComponentName>,
+    replicas: BTreeMap<ComponentName, BTreeSet<InstanceId>>,
+}
+
+impl Directory {
+    /// Returns the current directory of an instance of `caller`.
+    pub(super) fn read(services: &Services, caller: &ComponentName, mesh: &MeshNames) -> Self {
+        let definitions = services.catalog.read();
+        // A token must not choose the names of a privileged instance of an earlier revision.
+        let is_trusted = !mesh.is_privileged
+            || definitions
+                .authors
+                .of(&Input::Definition(caller.clone()))
+                .is_none();
+        let current = definitions
+            .component(caller)
+            .filter(|_| is_trusted && !mesh.peers.is_empty());
+        let mut names = current
+            .map(|entry| entry.value.peer_names())
+            .unwrap_or_default();
+        drop(definitions);
+        if names.is_empty() {
+            // The instance is being removed or replaced, and needs its names until it exits.
+            names.clone_from(&mesh.peers);
+        }
+        let fixed = mesh
+            .callees
+            .iter()
+            .filter(|one| mesh.peers.get(&one.name) != Some(&one.component));
+        names.extend(fixed.map(|one| (one.name.clone(), one.component.clone())));
+        let status = services.view.status();
+        let replicas = names
+            .values()
+            .filter(|_| !mesh.is_on_host)
+            .map(|component| {
+                let ids = status
+                    .instance_reports(component)
+                    .filter(|one| matches!(one.state, InstanceState::Ready | InstanceState::Frozen))
+                    .filter_map(|one| one.id.parse::<InstanceId>().ok());
+                (
+                    component.clone(),
+                    BTreeSet::from_iter(ids.take(REPLICAS_MAX)),
+                )
+            });
+        let replicas = replicas.collect();
+        Self { names, replicas }
+    }
+
+    /// Updates `table` and returns the matching routes. A name keeps its address, because clients
+    /// cache addresses regardless of the TTL.
+    pub(super) fn assign(
+        &self,
+        caller: &ComponentName,
+        mesh: &MeshNames,
+        table: &mut DnsTable,
+    ) -> Routes {
+        let mut previous = std::mem::take(&mut table.names);
+        previous.extend(
+            mesh.callees
+                .iter()
+                .map(|one| (one.name.clone(), vec![one.address])),
+        );
+        let mut taken = BTreeSet::from_iter(previous.values().flatten().copied());
+        let mut routes =
+            Routes::from_iter(mesh.invoke_api.map(|at| (at, MeshDestination::InvokeApi)));
+        let mut route = |name: &str, callee: &ComponentName, instance: Option<&InstanceId>| {
+            let address = match previous.get(name).map(Vec::as_slice) {
+                Some(&[address]) if address != OWN_ADDRESS && !routes.contains_key(&address) => {
+                    address
+                }
+                _ => dynamic_address(name, &mut taken),
+            };
+            let destination = MeshDestination::Component {
+                callee: callee.clone(),
+                instance: instance.cloned(),
+                is_dependency: mesh.callees.iter().any(|one| one.component == *callee),
+            };
+            routes.insert(address, destination);
+            address
+        };
+        for (name, callee) in &self.names {
+            // As in Docker, so that a server can bind to its own name.
+            let address = if callee == caller {
+                OWN_ADDRESS
+            } else {
+                route(name, callee, None)
+            };
+            table.names.insert(name.clone(), vec![address]);
+        }
+        for (callee, ids) in &self.replicas {
+            let mut addresses = Vec::new();
+            for id in ids {
+                let address = route(id.as_str(), callee, Some(id));
+                table
+                    .names
+                    .entry(id.to_string())
+                    .or_insert_with(|| vec![address]);
+                addresses.push(address);
+            }
+            // Skip qualified names: `tasks.example.com` may exist in public DNS.
+            for (name, _) in self
+                .names
+                .iter()
+                .filter(|(name, of)| *of == callee && !name.contains('.'))
+            {
+                table
+                    .names
+                    .entry(format!("tasks.{name}"))
+                    .or_insert_with(|| addresses.clone());
+            }
+        }
+        routes
+    }
+}
