@@ -8,6 +8,7 @@
 mod access_log;
 mod buffers;
 mod connection;
+mod error_page;
 pub mod error_response;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;

@@ -1,5 +1,5 @@
-//! Maps dispatch failures to HTTP responses: status, `Retry-After`, and a JSON or text body. Admin
-//! API errors are in `admin/api/error.rs`.
+//! Maps dispatch failures to HTTP responses: status, `Retry-After`, and a JSON, HTML or text body.
+//! Admin API errors are in `admin/api/error.rs`.
 //!
 //! hyper itself rejects unparsable requests with an empty 400, 414 or 431.
 
@@ -11,6 +11,7 @@ use http::{Response, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::Serialize;
 
+use super::error_page;
 use crate::base::id::ComponentName;
 use crate::model::failure::{Failure, Phase};
 use crate::proxy::{Body, headers};
@@ -112,14 +113,14 @@ impl ErrorFormat {
         self.grpc
     }
 
-    /// Whether the client accepts text but not JSON, as browsers do.
-    fn wants_text(&self) -> bool {
+    /// Whether the client accepts `media_type` but not JSON.
+    fn prefers(&self, media_type: &str) -> bool {
         let accept = self
             .accept
             .as_ref()
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default();
-        accept.contains("text/") && !accept.contains("application/json")
+        accept.contains(media_type) && !accept.contains("application/json")
     }
 }
 
@@ -340,7 +341,11 @@ fn build(
     if format.grpc {
         return grpc(status, &problem.error);
     }
-    if format.wants_text() {
+    if format.prefers("text/html") {
+        let page = error_page::render(status, &problem.error, problem.id.as_deref());
+        return plain(status, "text/html; charset=utf-8", page.into());
+    }
+    if format.prefers("text/") {
         return plain(
             status,
             "text/plain; charset=utf-8",
@@ -495,13 +500,13 @@ mod tests {
     }
 
     #[test]
-    fn browsers_get_text_and_other_clients_json() {
+    fn browsers_get_html_and_other_clients_json() {
         for (accept, text) in [
             ("text/html,application/xhtml+xml,*/*;q=0.8", true),
             ("*/*", false),
             ("application/json, text/plain, */*", false),
         ] {
-            assert_eq!(format(accept).wants_text(), text, "{accept}");
+            assert_eq!(format(accept).prefers("text/html"), text, "{accept}");
         }
     }
 

@@ -356,6 +356,11 @@ async fn health_path_starts_nothing_and_unknown_hosts_get_a_negotiated_404() {
     let text = harness
         .ask("GET /x HTTP/1.1\r\nHost: b\r\nAccept: text/html\r\n\r\n")
         .await;
+    has(&text, "content-type: text/html");
+    has(&text, "<h1>Not Found</h1>");
+    let text = harness
+        .ask("GET /x HTTP/1.1\r\nHost: b\r\nAccept: text/plain\r\n\r\n")
+        .await;
     has(&text, "content-type: text/plain");
     has(
         &harness
