@@ -44,6 +44,8 @@ pub mod tcp;
 mod upgrade;
 #[cfg(feature = "daemon")]
 mod upstream;
+#[cfg(feature = "daemon")]
+mod upstream_tls;
 
 #[cfg(feature = "daemon")]
 pub use asset_cache::AssetCache;

@@ -27,7 +27,7 @@ pub use access_policy::{AccessPolicy, RateLimit};
 pub use cron::{
     CatchUpPolicy, Cron, DeliveryGuarantee, DstGapPolicy, DstOverlapPolicy, OverlapPolicy,
 };
-pub use http::Http;
+pub use http::{Http, RouteOptions};
 pub use once::Once;
 pub use request::RequestTemplate;
 pub(in crate::model) use request::{header_name, header_value};

@@ -42,6 +42,8 @@ pub enum BodyError {
     /// The peer aborted the body or could not send all of it.
     #[error("the body was lost between nodes")]
     Lost,
+    #[error("cannot compress the body")]
+    Compression(#[source] std::io::Error),
 }
 
 /// State of a streamed request body, shared with the task awaiting the response.

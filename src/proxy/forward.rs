@@ -39,6 +39,7 @@ use crate::proxy::pool::Pool;
 use crate::proxy::router::{RouteTarget, pattern};
 use crate::proxy::tcp::TcpConnections;
 use crate::proxy::upgrade::Tunnels;
+use crate::proxy::upstream_tls;
 pub use connect::{AcceptedConnection, UpstreamConnection};
 use response::UpstreamResponse;
 pub use serve::StreamHandoff;
@@ -270,6 +271,11 @@ impl Forwarder {
             upgrade: protocol,
         };
         headers::to_instance(&mut parts, &info);
+        if let Some(host) = &target.upstream_tls
+            && let Ok(host) = HeaderValue::from_str(host)
+        {
+            parts.headers.insert(upstream_tls::HEADER, host);
+        }
         if component.kind == Kind::Function {
             headers::set_client_ip(&mut parts.headers, &self.options.trusted_proxies);
         }
@@ -385,7 +391,12 @@ fn address(parts: &mut request::Parts, prefix: Option<&str>, http2: bool) {
         let host = parts.headers.remove(http::header::HOST);
         let authority = host.and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
         uri.authority = authority.or_else(|| parts.uri.authority().cloned());
-        uri.scheme = uri.authority.is_some().then_some(http::uri::Scheme::HTTP);
+        let scheme = if parts.headers.contains_key(upstream_tls::HEADER) {
+            http::uri::Scheme::HTTPS
+        } else {
+            http::uri::Scheme::HTTP
+        };
+        uri.scheme = uri.authority.is_some().then_some(scheme);
     }
     if let Ok(uri) = Uri::from_parts(uri) {
         parts.uri = uri;

@@ -110,6 +110,13 @@ pub fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
         })
 }
 
+/// Adds a request header's name to `Vary`.
+pub(crate) fn vary(headers: &mut HeaderMap, name: &'static str) {
+    if !has_token(headers, &header::VARY, name) {
+        headers.append(header::VARY, HeaderValue::from_static(name));
+    }
+}
+
 /// Rewrites the head of a request, from a client or from ourselves, for an instance.
 pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>) {
     // Preserve `TE: trailers` even though `TE` is a hop-by-hop header, because the proxy forwards

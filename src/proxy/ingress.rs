@@ -7,7 +7,9 @@
 
 mod access_log;
 mod buffers;
+mod compression;
 mod connection;
+mod cors;
 mod error_page;
 pub mod error_response;
 #[cfg(feature = "fuzz")]
@@ -15,6 +17,7 @@ pub(crate) mod fuzz;
 mod htpasswd;
 pub mod log_sink;
 mod policy;
+mod redirect;
 mod request;
 mod spool;
 mod stream;
@@ -157,6 +160,7 @@ impl HttpSource {
                 buffers: BodyBuffers::new(&options),
                 rates: RateLimiter::default(),
                 passwords: htpasswd::Verifier::default(),
+                compressor: compression::Compressor::default(),
             }),
             forwarder,
             options,
@@ -227,14 +231,10 @@ impl Routes {
     fn lookup(&self, host: &str, path: &str) -> Option<Arc<RouteTarget>> {
         match self {
             Self::Table(table) => table.load().lookup(host, path).map(Arc::clone),
-            Self::Mesh(call) => Some(Arc::new(RouteTarget {
-                component: call.callee.clone(),
-                live: call.components.live(&call.callee),
-                strip: None,
-                port: None,
-                source: None,
-                guards: None,
-            })),
+            Self::Mesh(call) => Some(Arc::new(RouteTarget::direct(
+                call.callee.clone(),
+                call.components.live(&call.callee),
+            ))),
         }
     }
 
@@ -269,6 +269,7 @@ struct ClientLimits {
     buffers: BodyBuffers,
     rates: RateLimiter,
     passwords: htpasswd::Verifier,
+    compressor: compression::Compressor,
 }
 
 impl Server {

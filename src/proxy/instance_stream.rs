@@ -1,4 +1,4 @@
-//! TCP stream to an instance that tolerates early responses (401, 413). If the instance responds
+//! Stream to an instance that tolerates early responses (401, 413). If the instance responds
 //! and closes before reading the request, writes fail although the response is still readable.
 
 use std::io::{self, ErrorKind, IoSlice};
@@ -6,7 +6,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+
+use crate::proxy::upstream_tls::MaybeTlsStream;
 
 /// Hides a failed write until everything that was received has been read.
 ///
@@ -15,14 +16,14 @@ use tokio::net::TcpStream;
 /// connection is closed in both directions, and then reading reaches the end without waiting.
 #[derive(Debug)]
 pub(crate) struct InstanceStream {
-    stream: TcpStream,
+    stream: MaybeTlsStream,
     failed: Option<ErrorKind>,
     /// Whether the read side has reached EOF or failed.
     ended: bool,
 }
 
 impl InstanceStream {
-    pub(crate) fn new(stream: TcpStream) -> Self {
+    pub(crate) fn new(stream: MaybeTlsStream) -> Self {
         Self {
             stream,
             failed: None,
@@ -30,7 +31,7 @@ impl InstanceStream {
         }
     }
 
-    pub(crate) fn into_inner(self) -> TcpStream {
+    pub(crate) fn into_inner(self) -> MaybeTlsStream {
         self.stream
     }
 
@@ -52,7 +53,11 @@ impl AsyncRead for InstanceStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let (before, remaining) = (buf.filled().len(), buf.remaining());
-        let result = ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
+        let result = match ready!(Pin::new(&mut self.stream).poll_read(cx, buf)) {
+            // Many TLS servers close without `close_notify`.
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(()),
+            result => result,
+        };
         if remaining == 0 || buf.filled().len() > before {
             return Poll::Ready(result);
         }
@@ -91,7 +96,8 @@ impl AsyncWrite for InstanceStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let result = ready!(Pin::new(&mut self.stream).poll_flush(cx));
+        Poll::Ready(self.written(result.map(|()| 0), 0).map(drop))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use http::HeaderValue;
 use hyper::client::conn::http2;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -18,14 +19,15 @@ use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::proxy::body::Payload;
-use crate::proxy::upstream::{ConnectError, Upstream, UpstreamAddress, dial};
+use crate::proxy::upstream::{ConnectError, Upstream, UpstreamAddress};
+use crate::proxy::upstream_tls;
 
 /// Maximum idle time for connection reuse. gunicorn closes idle connections after 2 s, Node.js and
 /// uvicorn after 5 s. A request that races with the close fails with an unknown outcome.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
-/// An instance and one of its ports; `None` is its main port.
-type PoolKey = (InstanceId, Option<u16>);
+/// An instance, one of its ports (`None` is the main port), and the server name if TLS is used.
+type PoolKey = (InstanceId, Option<u16>, Option<HeaderValue>);
 
 /// All connections to instances.
 ///
@@ -78,8 +80,13 @@ impl Pool {
         }
     }
 
-    pub(crate) fn instance(&self, instance: &InstanceId, port: Option<u16>) -> Arc<InstancePool> {
-        let instance = &(instance.clone(), port);
+    pub(crate) fn instance(
+        &self,
+        instance: &InstanceId,
+        port: Option<u16>,
+        tls: Option<&HeaderValue>,
+    ) -> Arc<InstancePool> {
+        let instance = &(instance.clone(), port, tls.cloned());
         if let Some(pool) = self.instances.load().get(instance) {
             return Arc::clone(pool);
         }
@@ -124,7 +131,7 @@ impl Pool {
     /// servers that handle connections serially, an idle one blocks all others.
     #[must_use]
     pub fn pause(&self, instance: &InstanceId) -> Option<PoolPauseGuard> {
-        let main = (instance.clone(), None);
+        let main = (instance.clone(), None, None);
         self.instances.load().get(&main).map(InstancePool::pause)
     }
 
@@ -263,6 +270,7 @@ impl InstancePool {
     pub(crate) async fn shared(
         &self,
         to: UpstreamAddress,
+        tls: Option<&HeaderValue>,
         limit: Duration,
     ) -> Result<http2::SendRequest<Payload>, ConnectError> {
         let mut shared = self.shared.lock().await;
@@ -271,7 +279,10 @@ impl InstancePool {
         {
             return Ok(sender.clone());
         }
-        let (stream, address) = (dial(to, limit).await?, to.address());
+        let (stream, address) = (
+            upstream_tls::connect(to, tls, "h2", limit).await?,
+            to.address(),
+        );
         let (sender, connection) = http2::Builder::new(Http2Executor)
             .initial_stream_window_size(FLOW_CONTROL_WINDOWS.0)
             .initial_connection_window_size(FLOW_CONTROL_WINDOWS.1)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use http_body::{Body as _, Frame};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::{TrySendError, http1};
@@ -24,6 +24,7 @@ use crate::proxy::body::Payload;
 use crate::proxy::headers::FIELDS_MAX;
 use crate::proxy::instance_stream::InstanceStream;
 use crate::proxy::pool::InstancePool;
+use crate::proxy::upstream_tls::{self, MaybeTlsStream};
 
 /// Failure to connect to an instance. No request data was sent.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +35,8 @@ pub(crate) enum ConnectError {
     Timeout(SocketAddr, Duration),
     #[error("the handshake with {0} failed")]
     Handshake(SocketAddr, #[source] hyper::Error),
+    #[error("the route sets upstream_tls, but the TLS handshake with {0} failed")]
+    Tls(SocketAddr, #[source] std::io::Error),
 }
 
 /// The ID of the user `nobody`.
@@ -121,9 +124,10 @@ impl fmt::Debug for Upstream {
 impl Upstream {
     pub(crate) async fn open(
         to: UpstreamAddress,
+        tls: Option<&HeaderValue>,
         limit: Duration,
     ) -> Result<Box<Self>, ConnectError> {
-        let stream = dial(to, limit).await?;
+        let stream = upstream_tls::connect(to, tls, "http/1.1", limit).await?;
         // Use the same HTTP/1 settings as for client connections.
         let mut builder = http1::Builder::new();
         builder.max_headers(FIELDS_MAX).preserve_header_case(true);
@@ -144,9 +148,10 @@ impl Upstream {
     /// Opens an upgradable connection, driven by its own task as hyper requires.
     pub(crate) async fn open_to_upgrade(
         to: UpstreamAddress,
+        tls: Option<&HeaderValue>,
         limit: Duration,
     ) -> Result<Box<Self>, ConnectError> {
-        let mut this = Self::open(to, limit).await?;
+        let mut this = Self::open(to, tls, limit).await?;
         if let Some(driver) = this.driver.take() {
             this.task = Some(AbortOnDrop::spawn(async move {
                 // Ignore the connection error here, because it also reaches the task that awaits
@@ -207,7 +212,7 @@ impl Upstream {
     }
 
     /// Takes the socket away from hyper. `None` if it is closed, or if a task drives it.
-    pub(crate) fn take_stream(&mut self) -> Option<TcpStream> {
+    pub(crate) fn take_stream(&mut self) -> Option<MaybeTlsStream> {
         Some(
             self.driver
                 .take()?

@@ -439,12 +439,8 @@ impl EventSender {
             event_headers.insert(DELIVERY_ID, id);
         }
         let target = RouteTarget {
-            guards: None,
             source: Some(source),
-            component: component.clone(),
-            live,
-            strip: None,
-            port: None,
+            ..RouteTarget::direct(component.clone(), live)
         };
         let mut request = Request::builder()
             .method(method)

@@ -2,10 +2,10 @@
 
 use std::num::NonZeroU16;
 
-use crate::model::address;
 use crate::model::fields::fields;
-use crate::model::reader::{Errors, Object};
+use crate::model::reader::{Errors, Field, Object};
 use crate::model::source::{AccessPolicy, TriggerSection};
+use crate::model::{ValueError, address};
 
 /// Requests to a host and path prefix. At least one of the two is given.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,6 +21,7 @@ pub struct Http {
     /// The port of the component that gets the requests; `None` for its main port.
     pub port: Option<NonZeroU16>,
     pub guards: AccessPolicy,
+    pub options: RouteOptions,
 }
 
 fields! { Http {
@@ -31,7 +32,54 @@ fields! { Http {
     strip_prefix: "strip_prefix" flag() = false,
     port: "port" whole(1..=65_535),
     ..guards: AccessPolicy,
+    ..options: RouteOptions,
 }}
+
+/// Optional processing of a route's requests and responses.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RouteOptions {
+    /// The host to which all requests are redirected.
+    pub redirect: Option<String>,
+    pub compress: bool,
+    /// The allowed origins, serialized as in the `Origin` header, or `*`.
+    pub cors: Vec<String>,
+    pub cors_credentials: bool,
+    /// Whether the instance's port expects TLS.
+    pub upstream_tls: bool,
+}
+
+fields! { RouteOptions {
+    redirect: "redirect" parsed(address::parse_host),
+    compress: "compress" flag() = false,
+    cors: "cors" with(origins) = Vec::new(),
+    cors_credentials: "cors_credentials" flag() = false,
+    upstream_tls: "upstream_tls" flag() = false,
+}}
+
+fn origins(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
+    const FORM: &str = "a list of origins without a path, such as https://app.example.com, or *";
+    let parse = |text: &str| {
+        if text == "*" {
+            return Ok(text.to_owned());
+        }
+        // `Url::origin` is opaque for the schemes of mobile apps, such as `capacitor://localhost`.
+        let origin = url::Url::parse(text).ok().and_then(|url| {
+            let port = url
+                .port()
+                .map(|port| format!(":{port}"))
+                .unwrap_or_default();
+            let origin = format!("{}://{}{port}", url.scheme(), url.host_str()?);
+            (origin == url.as_str().trim_end_matches('/') && !origin.contains('*'))
+                .then_some(origin)
+        });
+        origin.ok_or_else(|| ValueError::new("is not an origin", FORM))
+    };
+    let items = field.items(e, FORM);
+    items
+        .iter()
+        .filter_map(|item| item.required(e, FORM, parse))
+        .collect()
+}
 
 impl TriggerSection for Http {
     const NAME: &'static str = "http";
@@ -41,6 +89,23 @@ impl TriggerSection for Http {
         if !host.is_given() && !object.get("path").is_given() {
             let allowed = "a host, a path or both; path / matches every request";
             host.reject(e, "is missing, and so is path", allowed);
+        }
+        let RouteOptions { redirect, cors, .. } = &self.options;
+        if redirect
+            .as_ref()
+            .is_some_and(|to| to.starts_with('*') || *redirect == self.host)
+        {
+            object.get("redirect").reject(
+                e,
+                "is a wildcard or the route's own host",
+                "another host, such as example.com",
+            );
+        }
+        if self.options.cors_credentials && (cors.is_empty() || cors.iter().any(|one| one == "*")) {
+            let allowed = "origins other than * in cors, because they can act as a logged-in user";
+            object
+                .get("cors_credentials")
+                .reject(e, "requires explicit origins", allowed);
         }
     }
 }

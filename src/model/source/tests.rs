@@ -37,12 +37,30 @@ fn validation_error(doc: Value) -> FieldError {
 }
 
 #[test]
+fn invalid_route_options_name_their_field() {
+    for (mut http, field) in [
+        (json!({"redirect": "A.test"}), "redirect"),
+        (json!({"cors": ["https://b.test/app"]}), "cors[0]"),
+        (json!({"cors": ["null"]}), "cors[0]"),
+        (
+            json!({"cors": ["*"], "cors_credentials": true}),
+            "cors_credentials",
+        ),
+    ] {
+        http["host"] = json!("a.test");
+        let error = validation_error(json!({"component": "api", "http": http}));
+        assert_eq!(error.field, format!("http.{field}"));
+    }
+}
+
+#[test]
 fn each_kind_gets_its_defaults() {
     assert_eq!(
         good(json!({"component": "api", "http": {"host": "API.example.com"}})).with_defaults(),
         json!({"component": "api", "enabled": true,
             "http": {"host": "api.example.com", "path": "/", "strip_prefix": false, "port": null, "allow": [],
-                "basic_auth": null, "bearer_auth": null, "rate": null, "hold": false, "hsts": null}})
+                "basic_auth": null, "bearer_auth": null, "rate": null, "hold": false, "hsts": null,
+                "redirect": null, "compress": false, "cors": [], "cors_credentials": false, "upstream_tls": false}})
     );
     assert_eq!(
         good(json!({"component": "api", "enabled": false, "cron": {"schedule": "0  8 * * mon", "path": "/run?x=1"}}))
@@ -519,6 +537,10 @@ fn any_doc() -> impl Strategy<Value = Value> {
     let http = [
         given("host", "(\\*\\.)?[a-z0-9_]{1,8}\\.[a-z]{2,5}"),
         given("strip_prefix", any::<bool>()),
+        given(
+            "cors",
+            Just(["*", "HTTPS://a.test:443/", "capacitor://localhost"]),
+        ),
     ];
     let cron = [
         given(

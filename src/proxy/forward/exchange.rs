@@ -63,7 +63,10 @@ impl HttpSender<'_> {
     ) -> Result<(Response<Incoming>, UpstreamHandle), AttemptError> {
         let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let instance = &permit.endpoint().instance;
-        let pool = self.forwarder.pool.instance(instance, self.port);
+        let pool = self
+            .forwarder
+            .pool
+            .instance(instance, self.port, self.tls.as_deref());
         // An upgraded connection never returns to the pool, so open a fresh one, which cannot be
         // stale.
         let mut started = admission.now();
@@ -77,8 +80,10 @@ impl HttpSender<'_> {
             let reused = waiting.is_some();
             let opened = match waiting.take() {
                 Some(upstream) => Ok(upstream),
-                None if self.is_upgrade => Upstream::open_to_upgrade(to, limit).await,
-                None => Upstream::open(to, limit).await,
+                None if self.is_upgrade => {
+                    Upstream::open_to_upgrade(to, self.tls.as_deref(), limit).await
+                }
+                None => Upstream::open(to, self.tls.as_deref(), limit).await,
             };
             let mut upstream = match opened {
                 Ok(upstream) => upstream,
@@ -161,13 +166,18 @@ impl HttpSender<'_> {
         request: Request<Payload>,
     ) -> Result<(Response<Incoming>, UpstreamHandle), AttemptError> {
         let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
-        let pool = self
-            .forwarder
-            .pool
-            .instance(&permit.endpoint().instance, self.port);
+        let pool = self.forwarder.pool.instance(
+            &permit.endpoint().instance,
+            self.port,
+            self.tls.as_deref(),
+        );
         let started = admission.now();
         let mut sender = match pool
-            .shared(to, self.forwarder.options.connect_timeout)
+            .shared(
+                to,
+                self.tls.as_deref(),
+                self.forwarder.options.connect_timeout,
+            )
             .await
         {
             Ok(sender) => sender,
@@ -182,7 +192,7 @@ impl HttpSender<'_> {
             }
             Err(mut error) => {
                 let reason = format!(
-                    "{} (gRPC needs HTTP/2 without TLS)",
+                    "{} (gRPC needs HTTP/2 without TLS, unless the route sets upstream_tls)",
                     with_causes(error.error())
                 );
                 Err(match error.take_message() {

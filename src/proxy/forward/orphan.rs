@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use super::attempt::AttemptStart;
 use crate::base::telemetry;
 use crate::observe::outliers::{Outcome, Sample};
 use crate::proxy::admission::Permit;
 use crate::proxy::upstream::Upstream;
+use crate::proxy::upstream_tls::MaybeTlsStream;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -36,7 +36,7 @@ impl Drop for OrphanGuard<'_> {
 
 /// Holds the permit until the instance responds or closes the connection, or until the request
 /// evidently delays no other.
-async fn watch(mut stream: TcpStream, permit: Permit, start: AttemptStart) {
+async fn watch(mut stream: MaybeTlsStream, permit: Permit, start: AttemptStart) {
     // The half-close cancels the request in servers that support cancellation.
     if stream.shutdown().await.is_err() {
         return;

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{Method, Request, StatusCode, Version};
+use http::{HeaderValue, Method, Request, StatusCode, Version};
 use tokio::io::AsyncWrite;
 use tokio::time::error::Elapsed;
 
@@ -30,6 +30,7 @@ use crate::proxy::headers;
 use crate::proxy::hop::call::{HopOutcome, HopRequest};
 use crate::proxy::hop::serve::request_body;
 use crate::proxy::retry::{AttemptError, RetryBudget};
+use crate::proxy::upstream_tls;
 
 /// Bytes of memory that a request uses while it waits for a permit: hyper's first read buffer (8
 /// KiB) and the parsed head.
@@ -43,6 +44,8 @@ pub(super) struct HttpSender<'a> {
     pub(super) forwarder: &'a Forwarder,
     /// The port of the instances; `None` for their main port.
     pub(super) port: Option<u16>,
+    /// The server name, if the instances expect TLS.
+    pub(super) tls: Option<Box<HeaderValue>>,
     pub(super) is_grpc: bool,
     /// Whether the client requests a protocol upgrade.
     pub(super) is_upgrade: bool,
@@ -90,6 +93,11 @@ impl Forwarder {
         let sender = HttpSender {
             forwarder: self,
             port,
+            tls: request
+                .headers()
+                .get(upstream_tls::HEADER)
+                .cloned()
+                .map(Box::new),
             is_grpc: request.version() == Version::HTTP_2,
             is_upgrade: request.headers().contains_key(http::header::UPGRADE),
             is_get: request.method() == Method::GET,

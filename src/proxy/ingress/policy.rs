@@ -62,15 +62,13 @@ impl RateLimiter {
     }
 }
 
-/// Checks a request from `address`. Rate limiting precedes authentication to slow brute-force
+/// Checks the IP allowlist and the rate limit. This precedes authentication to slow brute-force
 /// attacks. Omit `rates` if the request was already counted.
-pub(super) async fn check(
+pub(super) fn check_client(
     server: &Server,
-    passwords: &Verifier,
     rates: Option<&RateLimiter>,
     target: &RouteTarget,
     address: IpAddr,
-    headers: &HeaderMap,
 ) -> Result<(), RequestRejection> {
     let Some(policy) = &target.guards else {
         return Ok(());
@@ -92,6 +90,20 @@ pub(super) async fn check(
             return Err(RequestRejection::RateLimited(wait));
         }
     }
+    Ok(())
+}
+
+/// Checks basic and bearer authentication.
+pub(super) async fn check_credentials(
+    server: &Server,
+    passwords: &Verifier,
+    target: &RouteTarget,
+    address: IpAddr,
+    headers: &HeaderMap,
+) -> Result<(), RequestRejection> {
+    let Some(policy) = &target.guards else {
+        return Ok(());
+    };
     let (basic, bearer) = (policy.basic_auth.as_ref(), policy.bearer_auth.as_ref());
     if basic.is_none() && bearer.is_none() {
         return Ok(());

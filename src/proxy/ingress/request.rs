@@ -12,7 +12,7 @@ use hyper::body::Incoming;
 use super::access_log::AccessLogEntry;
 use super::connection::Connection;
 use super::stream::{self, ClientStreamState};
-use super::{CHALLENGE, ClientLimits, HEALTH, Routes, policy};
+use super::{CHALLENGE, ClientLimits, HEALTH, Routes, compression, cors, policy, redirect};
 use crate::model::component::PrivilegeClass;
 use crate::model::failure::Failure;
 use crate::observe::metrics::StatusClass;
@@ -64,7 +64,9 @@ pub(super) async fn handle_request(
         .edge
         .as_ref()
         .map(|edge| (edge, connection.client(&request)));
-    let mut admitted = Ok(());
+    // Holds a response if the ingress answers the request itself.
+    let mut admitted = Ok(None);
+    let (mut origin, mut accepts_gzip) = (None, false);
     let mut restricted = None;
     if let Routes::Mesh(route) = &server.routes {
         if let Some(instance) = &route.instance {
@@ -84,7 +86,13 @@ pub(super) async fn handle_request(
             .routes
             .protected_aliases(host(&request), request.uri().path());
         let has_body = is_buffered && !request.body().is_end_stream();
-        if target.guards.is_some() || !others.is_empty() || has_body {
+        if let Some(options) = &target.options {
+            accepts_gzip = options.compress && compression::is_accepted(&request);
+            if others.iter().all(|alias| cors::extends_to(options, alias)) {
+                origin = request.headers().get(header::ORIGIN).cloned();
+            }
+        }
+        if target.guards.is_some() || target.options.is_some() || !others.is_empty() || has_body {
             let guarded = (&mut target, others);
             admitted = Box::pin(admit(
                 connection,
@@ -99,7 +107,8 @@ pub(super) async fn handle_request(
     }
     let mut response = match admitted {
         Err(rejection) => reject(rejection, &target, &format, head.is_some()),
-        Ok(()) => {
+        Ok(Some(response)) => *response,
+        Ok(None) => {
             if let Some(activity) = head.filter(|_| request.version() == Version::HTTP_11) {
                 pass_hints(&mut request, Arc::clone(activity));
             }
@@ -114,6 +123,12 @@ pub(super) async fn handle_request(
             forwarded.unwrap_or_else(|failure| server.failed(&failure, &format))
         }
     };
+    if let (Some(options), Some((edge, _))) = (&target.options, edge) {
+        cors::apply(options, origin, response.headers_mut());
+        if options.compress {
+            edge.compressor.apply(accepts_gzip, &mut response);
+        }
+    }
     if let Some((edge, client)) =
         edge.filter(|_| is_buffered && may_wait_for_client(&response, head))
     {
@@ -187,7 +202,7 @@ fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Opti
 }
 
 /// Runs the pre-dispatch steps: checks the access policies of `target` and `others`, buffers the
-/// body, and waits out any hold.
+/// body, and waits out any hold. Returns a response if the request must not be forwarded.
 async fn admit(
     connection: &Connection,
     edge: &ClientLimits,
@@ -195,21 +210,23 @@ async fn admit(
     client: IpAddr,
     has_body: bool,
     request: &mut Request<Payload>,
-) -> Result<(), RequestRejection> {
+) -> Result<Option<Box<Response<Body>>>, RequestRejection> {
     let server = &connection.server;
-    for one in others.iter().chain([&*target]) {
-        policy::check(
-            server,
-            &edge.passwords,
-            Some(&edge.rates),
-            one,
-            client,
-            request.headers(),
-        )
-        .await?;
+    let rates = Some(&edge.rates);
+    if let Some(response) = intercept(
+        connection,
+        edge,
+        rates,
+        (&**target, &others[..]),
+        client,
+        request,
+    )
+    .await?
+    {
+        return Ok(Some(Box::new(response)));
     }
     let Some((component, _)) = &target.live else {
-        return Ok(());
+        return Ok(None);
     };
     let (max_body, hold_timeout) = (
         component.max_body.unwrap_or(u64::MAX),
@@ -240,24 +257,50 @@ async fn admit(
         let released = tokio::time::timeout(hold_timeout, released).await;
         released.ok().flatten().ok_or(RequestRejection::Held)?;
         // Check the access policy again, since it may have changed while the request was on hold.
-        for one in server
-            .routes
-            .protected_aliases(&host, uri.path())
-            .iter()
-            .chain([&*target])
-        {
-            policy::check(
-                server,
-                &edge.passwords,
-                None,
-                one,
-                client,
-                request.headers(),
-            )
-            .await?;
-        }
+        let others = server.routes.protected_aliases(&host, uri.path());
+        let response = intercept(
+            connection,
+            edge,
+            None,
+            (&**target, &others[..]),
+            client,
+            request,
+        )
+        .await?;
+        return Ok(response.map(Box::new));
     }
-    Ok(())
+    Ok(None)
+}
+
+/// Applies the access policies, and answers CORS preflights and redirects.
+async fn intercept(
+    connection: &Connection,
+    edge: &ClientLimits,
+    rates: Option<&policy::RateLimiter>,
+    (target, others): (&RouteTarget, &[Arc<RouteTarget>]),
+    client: IpAddr,
+    request: &mut Request<Payload>,
+) -> Result<Option<Response<Body>>, RequestRejection> {
+    let (server, options) = (&connection.server, target.options.as_deref());
+    let routes = Vec::from_iter(others.iter().map(|one| &**one).chain([target]));
+    for route in &routes {
+        policy::check_client(server, rates, route, client)?;
+    }
+    // Browsers send preflights without credentials.
+    if let Some(response) = options.and_then(|options| cors::preflight(options, request)) {
+        return Ok(Some(response));
+    }
+    for route in &routes {
+        policy::check_credentials(server, &edge.passwords, route, client, request.headers())
+            .await?;
+    }
+    Ok(options
+        .and_then(|options| options.redirect.as_ref())
+        .map(|to| {
+            redirect::response(to, host(request), request.uri()).unwrap_or_else(|| {
+                server.failed(&Failure::NoRoute, &ErrorFormat::of(request.headers()))
+            })
+        }))
 }
 
 #[cold]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::activation::endpoints::EndpointSet;
 use crate::base::id::{ComponentName, SourceName};
 use crate::model::Component;
-use crate::model::source::{AccessPolicy, Http, Source, Trigger};
+use crate::model::source::{AccessPolicy, Http, RouteOptions, Source, Trigger};
 use crate::proxy::router::pattern::{self, HOST_MAX};
 
 #[derive(Debug)]
@@ -27,6 +27,29 @@ pub struct RouteTarget {
     pub port: Option<u16>,
     /// The source's access policy, if any.
     pub guards: Option<Box<AccessPolicy>>,
+    /// The source's options, if it sets any.
+    pub options: Option<Box<RouteOptions>>,
+    /// Set if the instances expect TLS. Holds the route's host, if any, for SNI.
+    pub upstream_tls: Option<String>,
+}
+
+impl RouteTarget {
+    /// The main port of a component, for requests that do not come through a route.
+    pub fn direct(
+        component: ComponentName,
+        live: Option<(Arc<Component>, Arc<EndpointSet>)>,
+    ) -> Self {
+        Self {
+            source: None,
+            component,
+            live,
+            strip: None,
+            port: None,
+            guards: None,
+            options: None,
+            upstream_tls: None,
+        }
+    }
 }
 
 /// Two enabled sources claim the same host and path. Both were accepted (at the same time, on
@@ -153,6 +176,10 @@ impl Table {
                 port: http.port.map(u16::from),
                 guards: (http.guards != AccessPolicy::default())
                     .then(|| Box::new(http.guards.clone())),
+                options: (http.options != RouteOptions::default())
+                    .then(|| Box::new(http.options.clone())),
+                upstream_tls: (http.options.upstream_tls)
+                    .then(|| http.host.clone().unwrap_or_default()),
             };
             let key = (host, prefix);
             match routes.get_mut(&key) {
@@ -509,6 +536,7 @@ mod tests {
             enabled: true,
             trigger: Trigger::Http(Http {
                 guards: AccessPolicy::default(),
+                options: RouteOptions::default(),
                 port: None,
                 host: host.map(str::to_owned),
                 path: path.to_owned(),

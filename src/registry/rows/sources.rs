@@ -66,6 +66,7 @@ impl Rows for SourceRows {
         let Some(entry) = entry else { return };
         if let Trigger::Http(http) = &entry.value.trigger
             && let Some(host) = &http.host
+            && http.options.redirect.is_none()
         {
             let host = host.strip_prefix("*.").unwrap_or(host).to_owned();
             let own = hosts.entry(entry.value.component.clone());

@@ -329,6 +329,7 @@ impl ProxyHarness {
             enabled: true,
             trigger: Trigger::Http(Http {
                 guards: Default::default(),
+                options: Default::default(),
                 port: None,
                 host: None,
                 path: "/".into(),
@@ -339,6 +340,7 @@ impl ProxyHarness {
             name: "cut".parse().expect("a name"),
             trigger: Trigger::Http(Http {
                 guards: Default::default(),
+                options: Default::default(),
                 port: None,
                 host: Some("cut.example".into()),
                 path: "/cut".into(),

@@ -60,8 +60,10 @@ fn trigger(source: &SourceView) -> String {
     match source.kind.as_str() {
         "http" => {
             let host = text("/http/host");
+            let redirect = text("/http/redirect");
+            let arrow = if redirect.is_empty() { "" } else { " -> " };
             format!(
-                "{}{}",
+                "{}{}{arrow}{redirect}",
                 if host.is_empty() { "*" } else { host },
                 text("/http/path")
             )

@@ -92,6 +92,21 @@ struct HttpFlags {
     /// Send the Strict-Transport-Security (HSTS) header with this max-age, such as 365d
     #[arg(long, value_name = "DURATION")]
     hsts: Option<String>,
+    /// Redirect all requests to this hostname with status 308, keeping the path and query
+    #[arg(long, value_name = "HOST")]
+    redirect: Option<String>,
+    /// Compress text responses with gzip
+    #[arg(long)]
+    compress: bool,
+    /// Origins that may send cross-origin (CORS) requests, such as `https://app.example.com`, or `*`
+    #[arg(long, value_name = "ORIGIN", value_delimiter = ',')]
+    cors: Vec<String>,
+    /// Allow the CORS origins to send cookies
+    #[arg(long)]
+    cors_credentials: bool,
+    /// Connect to the instance over TLS, without verifying its certificate
+    #[arg(long)]
+    upstream_tls: bool,
 }
 
 #[derive(Debug, clap::Args, Serialize)]
@@ -324,6 +339,11 @@ mod tests {
                     "--rate=5/s",
                     "--hold",
                     "--hsts=1d",
+                    "--redirect=b.example",
+                    "--compress",
+                    "--cors=https://b.example",
+                    "--cors-credentials",
+                    "--upstream-tls",
                 ],
                 "http",
             ),

@@ -8,6 +8,7 @@ mod connections;
 mod failures;
 mod heads;
 mod lifetimes;
+mod route_options;
 mod uploads;
 
 use std::net::SocketAddr;

@@ -1,0 +1,206 @@
+//! Redirects, CORS, compression and TLS to the instance.
+
+use std::io::Write as _;
+
+use maelstrom::model::Source;
+use maelstrom::proxy::router::Table;
+use serde_json::{Value, json};
+
+use super::*;
+
+async fn routed(instance: SocketAddr, routes: &[Value]) -> ProxyHarness {
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let live = harness
+        .table
+        .load()
+        .lookup("a", "/")
+        .expect("a route")
+        .live
+        .clone();
+    let sources = Vec::from_iter(routes.iter().enumerate().map(|(index, http)| {
+        let name = format!("s{index}").parse().expect("a name");
+        Source::parse(&name, &json!({"component": "api", "http": http})).expect("a source")
+    }));
+    let table = Table::build(sources.iter().map(|source| (source, live.clone())));
+    harness.table.store(Arc::new(table));
+    harness
+}
+
+#[tokio::test]
+async fn redirect_keeps_port_path_and_query_and_never_loops() {
+    let harness = routed(
+        refusing(),
+        &[json!({"host": "*.test", "redirect": "a.test"})],
+    )
+    .await;
+    let response = harness
+        .ask("GET //b/c?d HTTP/1.1\r\nHost: www.a.test:81\r\n\r\n")
+        .await;
+    has(&response, "HTTP/1.1 308");
+    has(&response, "location: //a.test:81//b/c?d\r\n");
+    has(
+        &harness.ask("GET / HTTP/1.1\r\nHost: A.test\r\n\r\n").await,
+        "HTTP/1.1 404",
+    );
+}
+
+#[tokio::test]
+async fn cors_preflight_precedes_authentication_and_reaches_no_instance() {
+    let (instance, counters) = well_behaved().await;
+    let routes = [
+        json!({"path": "/", "cors": ["*"]}),
+        json!({"path": "/api", "cors": ["https://ui"], "cors_credentials": true, "bearer_auth": "T"}),
+    ];
+    let harness = routed(instance, &routes).await;
+    let ask = async |line: &str, origin: &str| {
+        let asked = "Access-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: x-a";
+        let request = format!("{line} HTTP/1.1\r\nHost: a\r\nOrigin: {origin}\r\n{asked}\r\n\r\n");
+        harness.ask(&request).await
+    };
+    let preflight = ask("OPTIONS /api", "https://ui").await;
+    for part in [
+        "HTTP/1.1 204",
+        "allow-origin: https://ui",
+        "allow-methods: PUT",
+        "allow-headers: x-a",
+        "allow-credentials: true",
+        "vary: origin",
+    ] {
+        has(&preflight, part);
+    }
+    let denied = ask("GET /api", "https://ui").await;
+    has(&denied, "HTTP/1.1 401");
+    has(&denied, "allow-origin: https://ui");
+    for line in ["OPTIONS /api", "GET /api", "GET //api"] {
+        lacks(&ask(line, "https://ui.evil").await, "allow-origin");
+    }
+    assert_eq!(counters.requests.load(Ordering::SeqCst), 0);
+    has(&ask("GET /x", "https://any").await, "allow-origin: *");
+}
+
+#[tokio::test]
+async fn compression_does_not_delay_a_stream() {
+    let received = Arc::new(Semaphore::new(0));
+    let gate = Arc::clone(&received);
+    let instance = scripted(move |_, mut peer| {
+        let gate = Arc::clone(&gate);
+        async move {
+            peer.until("\r\n\r\n").await;
+            peer.send("HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nETag: \"1\"\r\n")
+                .await;
+            peer.send("Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
+                .await;
+            gate.acquire().await.unwrap().forget();
+            peer.send("1\r\nb\r\n0\r\n\r\n").await;
+        }
+    })
+    .await;
+    let harness = routed(instance, &[json!({"path": "/", "compress": true})]).await;
+    let request = Request::get("http://a/").header("accept-encoding", "br, gzip;q=0.5");
+    let mut client = harness.http2().await;
+    let mut response = client
+        .send_request(request.body(Empty::<Bytes>::new()).unwrap())
+        .await
+        .unwrap();
+    assert_eq!(response.headers()["etag"], "W/\"1\"");
+    assert_eq!(response.headers()["vary"], "accept-encoding");
+    let mut decoder = flate2::write::GzDecoder::new(Vec::new());
+    while let Some(frame) = tokio::time::timeout(STEP_TIMEOUT, response.body_mut().frame())
+        .await
+        .unwrap()
+    {
+        decoder
+            .write_all(frame.unwrap().data_ref().unwrap())
+            .unwrap();
+        decoder.flush().unwrap();
+        received.add_permits(decoder.get_ref().len());
+    }
+    assert_eq!(decoder.finish().unwrap(), b"ab");
+}
+
+#[tokio::test]
+async fn only_complete_unencoded_text_is_compressed() {
+    for (accept, status, rest, is_compressed) in [
+        ("gzip", 200, "application/json; charset=utf-8", true),
+        ("gzip;q=0", 200, "text/css", false),
+        ("gzip", 206, "text/css", false),
+        ("gzip", 200, "image/png", false),
+        ("gzip", 200, "text/event-stream", false),
+        ("gzip", 200, "text/css\r\nContent-Encoding: br", false),
+        (
+            "gzip",
+            200,
+            "text/css\r\nCache-Control: no-transform",
+            false,
+        ),
+    ] {
+        let instance = scripted(move |_, mut peer| async move {
+            peer.until("\r\n\r\n").await;
+            let head = format!("HTTP/1.1 {status} OK\r\nContent-Type: {rest}\r\n");
+            peer.send(head + "Content-Length: 2000\r\n\r\n" + &"x".repeat(2000))
+                .await;
+        })
+        .await;
+        let harness = routed(instance, &[json!({"path": "/", "compress": true})]).await;
+        let request = format!("GET / HTTP/1.1\r\nHost: a\r\nAccept-Encoding: {accept}\r\n\r\n");
+        let response = harness.ask(&request).await;
+        assert_eq!(response.contains("gzip"), is_compressed, "{response}");
+        assert_eq!(response.len() < 2000, is_compressed, "{response}");
+    }
+}
+
+#[tokio::test]
+async fn upstream_tls_carries_requests_websockets_and_grpc() {
+    let (plain, _) = well_behaved().await;
+    let generated = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(
+        rustls::crypto::ring::default_provider(),
+    ))
+    .with_safe_default_protocol_versions()
+    .unwrap()
+    .with_no_client_auth()
+    .with_single_cert(vec![generated.cert.der().clone()], key.into());
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config.unwrap()));
+    let instance = scripted(move |_, peer| {
+        let handshake = acceptor.accept(peer.stream);
+        async move {
+            let Ok(mut outer) = handshake.await else {
+                return;
+            };
+            assert_eq!(outer.get_ref().1.server_name(), Some("a"));
+            let mut inner = tokio::net::TcpStream::connect(plain).await.unwrap();
+            tokio::io::copy_bidirectional(&mut outer, &mut inner)
+                .await
+                .ok();
+        }
+    })
+    .await;
+    let harness = routed(
+        instance,
+        &[
+            json!({"host": "a", "upstream_tls": true}),
+            json!({"host": "b"}),
+        ],
+    )
+    .await;
+    has(&harness.ask(GET).await, "HTTP/1.1 200");
+    let forged = "GET /x HTTP/1.1\r\nHost: b\r\nMaelstrom-Upstream-Tls: a\r\n\r\n";
+    has(&harness.ask(forged).await, "HTTP/1.1 502");
+
+    let call =
+        Request::post("http://a/grpc/only-trailers").header("content-type", "application/grpc");
+    let mut client = harness.http2().await;
+    let response = client
+        .send_request(call.body(Empty::<Bytes>::new()).unwrap())
+        .await;
+    assert_eq!(response.unwrap().headers()["grpc-status"], "5");
+
+    let mut socket = harness.connect().await;
+    socket
+        .send("GET /ws HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")
+        .await;
+    has(&socket.until("\r\n\r\n").await, "HTTP/1.1 101");
+    socket.send("ping").await;
+    socket.until("ping").await;
+}
