@@ -23,7 +23,7 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 
-pub use access_policy::{AccessPolicy, RateLimit};
+pub use access_policy::{AccessPolicy, ForwardAuth, RateLimit};
 pub use cron::{
     CatchUpPolicy, Cron, DeliveryGuarantee, DstGapPolicy, DstOverlapPolicy, OverlapPolicy,
 };
@@ -117,6 +117,14 @@ impl Source {
             return None;
         };
         tcp.listen.filter(|_| self.enabled).map(u16::from)
+    }
+
+    /// Returns the forward auth endpoint of an HTTP source.
+    pub fn forward_auth(&self) -> Option<&ForwardAuth> {
+        let Trigger::Http(http) = &self.trigger else {
+            return None;
+        };
+        http.guards.forward_auth.as_ref()
     }
 
     /// Returns the canonical document, which omits defaults. Equal sources give equal documents.

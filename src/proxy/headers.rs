@@ -48,6 +48,26 @@ const EXIT_CODE: HeaderName = HeaderName::from_static("maelstrom-exit-code");
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExitCode(pub i32);
 
+/// The headers that forward auth sets, in the extensions of a request. They are applied after
+/// stripping, so a client cannot remove one through `Connection`.
+#[derive(Debug, Clone)]
+pub(crate) struct IdentityHeaders(pub(crate) Vec<(HeaderName, Vec<HeaderValue>)>);
+
+impl IdentityHeaders {
+    fn apply(self, headers: &mut HeaderMap) {
+        // CGI and WSGI handlers cannot tell `Remote.User` from `Remote-User`.
+        let fold = |byte: u8| byte.is_ascii_alphanumeric().then_some(byte);
+        for (name, values) in self.0 {
+            strip(headers, |sent| {
+                sent.bytes().map(fold).eq(name.as_str().bytes().map(fold))
+            });
+            for value in values {
+                headers.append(&name, value);
+            }
+        }
+    }
+}
+
 /// Maximum headers per message. hyper's default of 100 is too few for some applications' cookies.
 /// hyper initializes every slot per message, at 20 instructions each.
 pub const FIELDS_MAX: usize = 320;
@@ -139,6 +159,9 @@ pub(crate) fn to_instance(parts: &mut request::Parts, info: &ForwardingInfo<'_>)
         headers.insert(header::HOST, host.clone());
     }
     info.origin.mark(headers, host.as_ref());
+    if let Some(identity) = parts.extensions.remove::<IdentityHeaders>() {
+        identity.apply(headers);
+    }
     if trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }

@@ -12,6 +12,7 @@ mod connection;
 mod cors;
 mod error_page;
 pub mod error_response;
+mod forward_auth;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod htpasswd;
@@ -92,7 +93,7 @@ pub struct Options {
     pub proxy_protocol: bool,
     /// Sink for access logs, failure reasons and limit events.
     pub logs: Option<Arc<dyn LogSink>>,
-    /// Lookup for the settings that hold event sources' credentials.
+    /// Lookup for the credentials and forward auth components of event sources.
     pub settings: Option<Arc<dyn ComponentLookup>>,
     /// TLS configuration for [`ListenerRole::Https`].
     pub tls: Option<Arc<Tls>>,

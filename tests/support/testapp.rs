@@ -12,6 +12,7 @@
 //! - `/probe`: responds with `probe ok`, or fails as the file in `FAULT_FILE` says (see `probe`)
 //! - `/work?ms=&broken=`: handles one request at a time, like a gunicorn worker, and responds with
 //!   the instance id. The instance named in `broken` responds with 500 at once.
+//! - `/auth`: a forward auth endpoint that accepts the cookie `user=ann`
 //! - `/echo`: sends the body back as it arrives
 //! - `/spawn-child`: starts a sleeping child in its own process group and answers with its pid
 //! - `/alloc-child`: runs a child that allocates 256 MiB and responds with its exit status
@@ -322,6 +323,19 @@ fn handle_request(
         write!(
             writer,
             "{head}\r\ncontent-length: {length}\r\n\r\n{version}"
+        )?;
+        return writer.flush();
+    }
+    if request.path == "/auth" {
+        let status = if request.header("cookie") == "user=ann" {
+            200
+        } else {
+            401
+        };
+        let (body, length) = (&request.text, request.text.len());
+        write!(
+            writer,
+            "HTTP/1.1 {status} Status\r\nremote-user: ann\r\ncontent-length: {length}\r\n\r\n{body}"
         )?;
         return writer.flush();
     }

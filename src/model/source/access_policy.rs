@@ -4,16 +4,19 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use crate::model::ValueError;
+use crate::base::id::ComponentName;
 use crate::model::cfg::CfgName;
+use crate::model::component::component_name;
 use crate::model::fields::{ToDocValue, fields};
 use crate::model::reader::{Errors, Field};
+use crate::model::source::header_name;
+use crate::model::{ValueError, address};
 
 /// A source's access policy. The default allows all clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,6 +27,9 @@ pub struct AccessPolicy {
     pub basic_auth: Option<CfgName>,
     /// The setting that holds bearer tokens, one per line.
     pub bearer_auth: Option<CfgName>,
+    pub forward_auth: Option<ForwardAuth>,
+    /// The headers to copy from the forward auth response to the request.
+    pub forward_auth_headers: Vec<String>,
     pub rate: Option<RateLimit>,
     /// Whether requests are held at the node instead of being forwarded.
     pub hold: bool,
@@ -35,6 +41,9 @@ fields! { AccessPolicy {
     allow: "allow" with(networks) = Vec::new(),
     basic_auth: "basic_auth" parsed(setting) => json!(basic_auth.as_ref().map(CfgName::as_str)),
     bearer_auth: "bearer_auth" parsed(setting) => json!(bearer_auth.as_ref().map(CfgName::as_str)),
+    forward_auth: "forward_auth" parsed(ForwardAuth::parse)
+        => json!(forward_auth.as_ref().map(ToString::to_string)),
+    forward_auth_headers: "forward_auth_headers" with(header_names) = Vec::new(),
     rate: "rate" parsed(RateLimit::parse) => json!(rate.map(|rate| rate.to_string())),
     hold: "hold" flag() = false,
     hsts: "hsts" duration(Duration::ZERO..=Duration::from_secs(730 * 24 * 3600)),
@@ -43,7 +52,10 @@ fields! { AccessPolicy {
 impl AccessPolicy {
     /// Whether the policy has an IP allowlist or requires authentication.
     pub fn restricts_access(&self) -> bool {
-        !self.allow.is_empty() || self.basic_auth.is_some() || self.bearer_auth.is_some()
+        !self.allow.is_empty()
+            || self.basic_auth.is_some()
+            || self.bearer_auth.is_some()
+            || self.forward_auth.is_some()
     }
 }
 
@@ -72,6 +84,53 @@ fn setting(text: &str) -> Result<CfgName, ValueError> {
     let allowed = "the name of a setting, as in `maelctl cfg put NAME --secret`";
     text.parse()
         .map_err(|_| ValueError::new("is not a name", allowed))
+}
+
+fn header_names(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
+    const FORM: &str = "a list of header names such as Remote-User";
+    let items = field.items(e, FORM);
+    items
+        .iter()
+        .filter_map(|item| item.required(e, FORM, header_name))
+        .collect()
+}
+
+/// The endpoint that authorizes a route's requests. It is a component instead of a URL, so that a
+/// route cannot make the nodes send requests to arbitrary addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForwardAuth {
+    pub component: ComponentName,
+    /// `None` for the component's main port.
+    pub port: Option<NonZeroU16>,
+    /// The path and query.
+    pub path: String,
+}
+
+impl ForwardAuth {
+    fn parse(text: &str) -> Result<Self, ValueError> {
+        let allowed = "COMPONENT[:PORT]/PATH without a scheme, such as auth:9091/verify";
+        let invalid = || ValueError::new("is not an endpoint of a component", allowed);
+        // The path has no default, because `/` is often a login page with status 200.
+        let (authority, path) = text.split_at(text.find('/').ok_or_else(invalid)?);
+        let (name, port) = match authority.split_once(':') {
+            Some((name, port)) => (name, Some(port.parse().map_err(|_| invalid())?)),
+            None => (authority, None),
+        };
+        Ok(Self {
+            component: component_name(name).map_err(|_| invalid())?,
+            port,
+            path: address::target(path)?,
+        })
+    }
+}
+
+impl fmt::Display for ForwardAuth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.port {
+            Some(port) => write!(f, "{}:{port}{}", self.component, self.path),
+            None => write!(f, "{}{}", self.component, self.path),
+        }
+    }
 }
 
 /// Per-client rate limit. The whole allowance may be used in one burst.

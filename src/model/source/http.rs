@@ -90,6 +90,14 @@ impl TriggerSection for Http {
             let allowed = "a host, a path or both; path / matches every request";
             host.reject(e, "is missing, and so is path", allowed);
         }
+        let auth = object.get("forward_auth");
+        if !auth.is_given() && !self.guards.forward_auth_headers.is_empty() {
+            auth.reject(
+                e,
+                "is missing, but forward_auth_headers is set",
+                "COMPONENT[:PORT]/PATH",
+            );
+        }
         let RouteOptions { redirect, cors, .. } = &self.options;
         if redirect
             .as_ref()

@@ -40,6 +40,12 @@ fn validation_error(doc: Value) -> FieldError {
 fn invalid_route_options_name_their_field() {
     for (mut http, field) in [
         (json!({"redirect": "A.test"}), "redirect"),
+        (
+            json!({"forward_auth": "http://169.254.169.254/"}),
+            "forward_auth",
+        ),
+        (json!({"forward_auth": "auth"}), "forward_auth"),
+        (json!({"forward_auth_headers": ["a"]}), "forward_auth"),
         (json!({"cors": ["https://b.test/app"]}), "cors[0]"),
         (json!({"cors": ["null"]}), "cors[0]"),
         (
@@ -60,6 +66,7 @@ fn each_kind_gets_its_defaults() {
         json!({"component": "api", "enabled": true,
             "http": {"host": "api.example.com", "path": "/", "strip_prefix": false, "port": null, "allow": [],
                 "basic_auth": null, "bearer_auth": null, "rate": null, "hold": false, "hsts": null,
+                "forward_auth": null, "forward_auth_headers": [],
                 "redirect": null, "compress": false, "cors": [], "cors_credentials": false, "upstream_tls": false}})
     );
     assert_eq!(
@@ -537,6 +544,7 @@ fn any_doc() -> impl Strategy<Value = Value> {
     let http = [
         given("host", "(\\*\\.)?[a-z0-9_]{1,8}\\.[a-z]{2,5}"),
         given("strip_prefix", any::<bool>()),
+        given("forward_auth", words(&["a/", "a:1/b?c"])),
         given(
             "cors",
             Just(["*", "HTTPS://a.test:443/", "capacitor://localhost"]),

@@ -12,7 +12,9 @@ use hyper::body::Incoming;
 use super::access_log::AccessLogEntry;
 use super::connection::Connection;
 use super::stream::{self, ClientStreamState};
-use super::{CHALLENGE, ClientLimits, HEALTH, Routes, compression, cors, policy, redirect};
+use super::{
+    CHALLENGE, ClientLimits, HEALTH, Routes, compression, cors, forward_auth, policy, redirect,
+};
 use crate::model::component::PrivilegeClass;
 use crate::model::failure::Failure;
 use crate::observe::metrics::StatusClass;
@@ -294,6 +296,9 @@ async fn intercept(
         policy::check_credentials(server, &edge.passwords, route, client, request.headers())
             .await?;
     }
+    if let Some(denial) = forward_auth::check(connection, target, &routes, client, request).await {
+        return Ok(Some(denial));
+    }
     Ok(options
         .and_then(|options| options.redirect.as_ref())
         .map(|to| {
@@ -359,7 +364,7 @@ fn may_wait_for_client(response: &Response<Body>, head: Option<&Arc<ClientStream
 
 /// The host as the client wrote it. The authority in the request target takes precedence over the
 /// `Host` header.
-fn host(request: &Request<Payload>) -> &str {
+pub(super) fn host(request: &Request<Payload>) -> &str {
     let named = request
         .headers()
         .get(header::HOST)

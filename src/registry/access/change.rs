@@ -287,6 +287,7 @@ pub(super) fn callees(component: &Component) -> impl Iterator<Item = &ComponentN
 /// The components that receive the events of a source.
 pub(super) fn receivers(source: &Source) -> Vec<&ComponentName> {
     let mut all = vec![&source.component];
+    all.extend(source.forward_auth().map(|auth| &auth.component));
     if let Trigger::Once(once) = &source.trigger {
         all.extend(&once.dead_letter);
     }

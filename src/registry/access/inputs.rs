@@ -48,6 +48,18 @@ pub(crate) fn check_all_inputs(
 
 /// Whether a source may deliver events, which also reach instances that started before a merge.
 pub(crate) fn may_deliver(definitions: &Definitions, source: &Source) -> bool {
+    if let Some(auth) = source.forward_auth()
+        && let Some(guarded) = definitions.component(&source.component)
+        && guarded.value.privilege(false).is_some()
+    {
+        let inputs = Change::new(definitions, &Principal::System).auth_inputs(&auth.component);
+        if inputs
+            .iter()
+            .any(|input| check_input(definitions, &guarded.value, input).is_err())
+        {
+            return false;
+        }
+    }
     let author = definitions.authors.of(&Input::Source(source.name.clone()));
     author.is_none_or(|author| {
         receivers(source)
@@ -217,8 +229,28 @@ impl<'a> Change<'a> {
             .collect()
     }
 
+    /// The inputs of a forward auth component, which decide who can log in to what it protects.
+    fn auth_inputs(&self, name: &ComponentName) -> BTreeSet<Input> {
+        let mut inputs = BTreeSet::from([Input::Definition(name.clone())]);
+        if let Some(auth) = self.all_components().find(|one| one.name == *name) {
+            inputs.extend(self.own_inputs(auth));
+        }
+        inputs
+    }
+
     /// All inputs of a component after the change.
     fn inputs(&self, component: &Component) -> BTreeSet<Input> {
+        let mut inputs = self.own_inputs(component);
+        let routes = self
+            .all_sources()
+            .filter(|source| source.component == component.name);
+        for auth in routes.filter_map(Source::forward_auth) {
+            inputs.extend(self.auth_inputs(&auth.component));
+        }
+        inputs
+    }
+
+    fn own_inputs(&self, component: &Component) -> BTreeSet<Input> {
         let name = &component.name;
         let mut inputs = self.setting_inputs(component);
         inputs.insert(Input::Definition(name.clone()));

@@ -95,6 +95,18 @@ impl Token {
         name: &ComponentName,
     ) -> Result<(), Denied> {
         self.require("component", name.as_str())?;
+        for source in definitions.sources.values().map(|entry| &entry.value) {
+            if source
+                .forward_auth()
+                .is_some_and(|auth| auth.component == *name)
+                && let Some(guarded) = definitions.component(&source.component)
+            {
+                self.require_unprivileged(
+                    &format!("control {name}, the forward auth of"),
+                    &guarded.value,
+                )?;
+            }
+        }
         definitions.component(name).map_or(Ok(()), |entry| {
             self.require_unprivileged("change or run", &entry.value)
         })

@@ -699,3 +699,55 @@ fn source_written_during_a_partition_does_not_deliver_to_a_privileged_component(
     let catalog = merge_with_privileged(sources::put(route("/"), Any));
     assert!(!super::may_deliver(&catalog.read(), &route("/")));
 }
+
+fn guarded_route(auth: &str) -> Source {
+    let doc = json!({"component": "shop", "http": {"host": "shop.test", "forward_auth": auth}});
+    Source::parse(&"shop".parse().unwrap(), &doc).unwrap()
+}
+
+#[tokio::test]
+async fn forward_auth_reaches_only_components_that_the_token_may_use() {
+    let (node, guard) = (Node::start(), |auth| sources::put(guarded_route(auth), Any));
+    for name in ["shop", "shop-auth", "bank"] {
+        node.allows("admin", put(name, json!({}))).await;
+    }
+    node.allows("admin", put("shop-host", json!({"network": "host"})))
+        .await;
+    node.denies("shop", guard("bank/"), "component bank").await;
+    node.denies("shop", guard("shop-host/"), "component shop-host")
+        .await;
+    node.allows("shop", guard("shop-auth/")).await;
+    let undeclared = node
+        .writer
+        .edit(guard("shop-host:8374/").by(Principal::Admin))
+        .await;
+    assert!(matches!(undeclared, Err(EditError::Rejected(_))));
+}
+
+#[test]
+fn token_cannot_control_the_forward_auth_of_a_privileged_component() {
+    let [mut ours, mut theirs] = [1, 2].map(Model::new);
+    ours.edit(put("shop", json!({"network": "host"}))).unwrap();
+    ours.edit(put("shop-auth", json!({}))).unwrap();
+    theirs.merge(&ours);
+    let route = guarded_route("shop-auth/");
+    let guard = || sources::put(route.clone(), Any).by(Principal::Admin);
+    let replace = || put("shop-auth", json!({"env": {"A": "b"}})).by(principal("shop"));
+    ours.edit(guard()).unwrap();
+    for edit in [
+        replace(),
+        put_setting("shop-auth/KEY", "x"),
+        components::remove(name("shop-auth"), Any),
+    ] {
+        assert!(matches!(
+            ours.edit(edit.by(principal("shop"))),
+            Err(EditError::Denied(_))
+        ));
+    }
+    assert!(super::may_deliver(&ours.definitions, &route));
+
+    theirs.edit(replace()).unwrap();
+    assert!(matches!(theirs.edit(guard()), Err(EditError::Denied(_))));
+    ours.merge(&theirs);
+    assert!(!super::may_deliver(&ours.definitions, &route));
+}

@@ -1,6 +1,7 @@
 //! Event sources, as rows of the registry.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -249,7 +250,15 @@ fn replaced(
     if let Some(other) = conflict(source, all.iter().copied()).cloned() {
         return Err(EditError::RouteInUse { other });
     }
-    check_port(definitions, source)?;
+    if let Trigger::Http(Http { port, .. }) | Trigger::Tcp(Tcp { port, .. }) = &source.trigger
+        && source.enabled
+    {
+        check_port(definitions, &source.component, *port)?;
+    }
+    if let Some(auth) = source.forward_auth().filter(|_| source.enabled) {
+        workers::check_accepts_events(definitions.require_component(&auth.component)?)?;
+        check_port(definitions, &auth.component, auth.port)?;
+    }
     check_tcp(definitions, source, all)?;
     check_logins(definitions, source)?;
     let history_reset = runs::reset_catch_up(definitions, source, now)?;
@@ -258,22 +267,17 @@ fn replaced(
 }
 
 /// Rejects undeclared ports on the host network, where they could belong to any process.
-fn check_port(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
-    let (Trigger::Http(Http {
-        port: Some(port), ..
-    })
-    | Trigger::Tcp(Tcp {
-        port: Some(port), ..
-    })) = &source.trigger
-    else {
-        return Ok(());
-    };
-    let component = definitions.require_component(&source.component)?;
+fn check_port(
+    definitions: &Definitions,
+    name: &ComponentName,
+    port: Option<NonZeroU16>,
+) -> Result<(), EditError> {
+    let Some(port) = port else { return Ok(()) };
+    let component = definitions.require_component(name)?;
     let is_declared = component.declared_ports().any(|one| one == port.get());
-    if is_declared || !component.uses_host_network() || !source.enabled {
+    if is_declared || !component.uses_host_network() {
         return Ok(());
     }
-    let name = &component.name;
     Err(EditError::Rejected(format!(
         "port {port} of the node may belong to another program than {name}; if it is its own: \
          `maelctl comp set {name} --expose {port}`"

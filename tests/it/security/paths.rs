@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use serde_json::json;
 
+use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, exchange};
 use crate::support::maelctl::expect;
 use crate::support::sample;
@@ -55,6 +56,73 @@ fn disabled_protected_route_does_not_fall_through() {
         "es put replacement -c app --http-host app --http-path /count",
     );
     assert_eq!(get(node, "app", "/count", "").0, 200);
+}
+
+#[test]
+fn forward_auth_covers_ambiguous_paths_and_fails_closed() {
+    let cluster = Cluster::start("forward-auth", 2);
+    let first = &cluster.nodes[0];
+    // Each component has one instance, so one of the nodes must forward.
+    for (name, timeout) in [("app", "60s"), ("auth", "60s"), ("hung", "1s")] {
+        let doc = json!({"command": [sample::testapp()], "max": 1, "request_timeout": timeout});
+        first.put("components", name, &doc.to_string());
+    }
+    let identity = "--forward-auth-headers Remote-User,Remote-Groups";
+    for (name, flags) in [
+        ("open", "app".to_owned()),
+        (
+            "count",
+            "app --http-path /count --forward-auth auth/auth".to_owned(),
+        ),
+        (
+            "whole",
+            format!("whole --forward-auth auth/auth {identity}"),
+        ),
+        (
+            "hung",
+            "hung --forward-auth hung/sleep?ms=600000".to_owned(),
+        ),
+    ] {
+        expect(
+            0,
+            first,
+            &format!("es put {name} -c app --http-host {flags}"),
+        );
+        cluster.routed_everywhere(name);
+    }
+    let forged = "X-Forwarded-Uri: /forged\r\nX-Forwarded-Host: forged\r\n";
+    for node in &cluster.nodes {
+        for path in ["/count?a=b", "//x/count", "/%63ount", "/COUNT;x"] {
+            let (status, seen) = get(node, "App.", path, forged);
+            assert_eq!(status, 401, "{path}: {seen}");
+            assert!(seen.contains(&format!("x-forwarded-uri: {path}")), "{seen}");
+            assert!(
+                seen.contains("x-forwarded-host: app") && !seen.contains("forged"),
+                "{seen}"
+            );
+        }
+        assert_eq!(get(node, "hung", "/", "").0, 504);
+    }
+    assert!(
+        first
+            .instances()
+            .iter()
+            .all(|one| one["component"] != "app")
+    );
+    let login = "Cookie: user=ann\r\nRemote-User: forged\r\nRemote.User: forged\r\n\
+                 Remote-Groups: forged\r\nConnection: remote-user\r\n";
+    for node in &cluster.nodes {
+        let (status, seen) = get(node, "whole", "/", login);
+        assert_eq!(status, 200, "{seen}");
+        assert!(
+            seen.to_lowercase().contains("remote-user: ann") && !seen.contains("forged"),
+            "{seen}"
+        );
+    }
+    expect(0, first, "es disable count");
+    assert_eq!(get(first, "app", "/count", "").0, 404);
+    assert_eq!(first.api("DELETE", "/v1/components/auth", "").0, 200);
+    assert_eq!(get(first, "whole", "/", login).0, 404);
 }
 
 #[test]

@@ -81,6 +81,13 @@ struct HttpFlags {
     /// per line
     #[arg(long, value_name = "SETTING", add = names::settings())]
     bearer_auth: Option<String>,
+    /// Authorize each request with another component, given as `COMPONENT[:PORT]/PATH`. A 2xx status
+    /// allows the request, and any other response is returned to the client
+    #[arg(long, value_name = "ENDPOINT")]
+    forward_auth: Option<String>,
+    /// Headers to copy from the forward auth response to the request, such as `Remote-User`
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    forward_auth_headers: Vec<String>,
     /// Request rate limit per client, such as 10/s, 300/m or 1000/h. Each node enforces the rate
     /// limit independently. Excess requests receive status 429
     #[arg(long)]
@@ -336,6 +343,8 @@ mod tests {
                     "--allow=10.0.0.0/8,::1",
                     "--basic-auth=USERS",
                     "--bearer-auth=TOKENS",
+                    "--forward-auth=auth:9091/verify",
+                    "--forward-auth-headers=Remote-User",
                     "--rate=5/s",
                     "--hold",
                     "--hsts=1d",
