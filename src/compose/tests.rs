@@ -43,6 +43,24 @@ fn doc<'a>(project: &'a Project, service: &str) -> &'a Json {
     &project.spec.components[&format!("p-{service}")].definition
 }
 
+#[test]
+fn route_options_apply_to_published_ports_and_name_services() {
+    let file = "services:
+  login: {image: login, expose: [9091]}
+  web:
+    image: web
+    ports: ['80:80']
+    x-maelstrom:
+      http: {compress: true, forward_auth: 'login:9091/verify'}
+      sources: {www: {http: {host: www.p.localhost, redirect: p.localhost}}}
+";
+    let sources = good(&[("compose.yaml", file)]).spec.sources;
+    let route = &sources["p-web"]["http"];
+    assert_eq!(route["host"], "p.localhost");
+    assert_eq!(route["forward_auth"], "p-login:9091/verify");
+    assert_eq!(sources["p-web-www"]["http"]["redirect"], "p.localhost");
+}
+
 const INTRODUCTION: &str = "# Compose file reference
 
 This page lists how `maelctl apply` handles each key of a Compose file. Keys that are not listed are rejected, except

@@ -113,11 +113,11 @@ impl ComposeFiles {
             }
         }
         let after = self.order(&services, diagnostics);
+        for service in &services {
+            let sources = service.checked_sources(&self.name, &services, &project.spec.sources);
+            project.spec.sources.extend(sources);
+        }
         for (service, runs) in services.into_iter().zip(runs) {
-            project
-                .spec
-                .sources
-                .extend(service.checked_sources(&self.name));
             let (name, mut spec) = service.finish(&mut project.permissions);
             (spec.runs, spec.after) = (runs, Vec::from_iter(after[&name].iter().cloned()));
             project.spec.components.insert(name, spec);
@@ -443,21 +443,52 @@ impl Service<'_> {
             .collect()
     }
 
+    /// Whether `x-maelstrom` replaces the sources of this kind that `ports` would create.
     pub(super) fn has_own_source(&self, kind: &str) -> bool {
-        self.own_sources()
-            .iter()
-            .any(|(_, source)| source.get(kind).is_some())
+        self.own_sources().iter().any(|(_, source)| {
+            source.get(kind).is_some()
+                && source.get("http.redirect").is_none()
+                && !has_only_route_options(source)
+        })
     }
 
-    fn checked_sources(&self, project: &str) -> Vec<(String, Json)> {
-        let source = |(name, node): (String, Node)| {
+    fn checked_sources(
+        &self,
+        project: &str,
+        services: &[Self],
+        inferred: &BTreeMap<String, Json>,
+    ) -> Vec<(String, Json)> {
+        let routes = inferred
+            .iter()
+            .filter(|(_, doc)| doc["component"] == *self.component && doc["http"].is_object());
+        let routes = Vec::from_iter(routes);
+        let mut all = Vec::new();
+        for (name, node) in self.own_sources() {
+            if name.is_empty() && has_only_route_options(&node) && !routes.is_empty() {
+                all.extend(
+                    routes
+                        .iter()
+                        .map(|&(name, doc)| (name.clone(), doc.clone(), node.clone())),
+                );
+                continue;
+            }
             let name = match &*name {
+                "" if node.get("http.redirect").is_some() => format!("{}-redirect", self.component),
                 "" => self.component.clone(),
                 name if name.starts_with(&format!("{project}-")) => name.to_owned(),
                 name => format!("{}-{name}", self.component),
             };
-            let mut doc = json!({});
+            all.push((name, json!({}), node));
+        }
+        let source = |(name, mut doc, node): (String, Json, Node)| {
             merge(&mut doc, &node.json());
+            if let Some(auth) = node.get_text("http.forward_auth")
+                && let Some(end) = auth.find([':', '/'])
+                && let Some(service) = services.iter().find(|one| one.name == &auth[..end])
+            {
+                doc["http"]["forward_auth"] =
+                    format!("{}{}", service.component, &auth[end..]).into();
+            }
             merge(&mut doc, &json!({"component": self.component}));
             match name.parse().map(|name| Source::parse(&name, &doc)) {
                 Ok(Ok(_)) => {}
@@ -472,7 +503,7 @@ impl Service<'_> {
             }
             (name, doc)
         };
-        self.own_sources().into_iter().map(source).collect()
+        all.into_iter().map(source).collect()
     }
 
     /// Applies the `x-maelstrom` overrides and validates the definition. Returns the component's
@@ -536,4 +567,12 @@ impl Service<'_> {
         };
         (self.component, spec)
     }
+}
+
+/// Whether the source is an `http` section without a host or path, which configures the routes of
+/// the service's published ports.
+fn has_only_route_options(source: &Node) -> bool {
+    source
+        .get("http")
+        .is_some_and(|http| http.get("host").is_none() && http.get("path").is_none())
 }
