@@ -207,8 +207,8 @@ impl Daemon {
             self.node.source_workers.wait(self.config.drain_timeout)
         );
         self.finish_peer_requests().await;
-        self.end(self.config.on_shutdown).await;
-        let _ = tokio::time::timeout(FINAL_DRAIN_TIMEOUT, self.calls.end_local()).await;
+        self.end(self.config.on_shutdown, false).await;
+        let _ = tokio::time::timeout(FINAL_DRAIN_TIMEOUT, self.calls.drained()).await;
         tracing::info!("stopped");
     }
 
@@ -228,7 +228,7 @@ impl Daemon {
 
     /// Shuts down everything except the external servers: stops or detaches the instances, leaves
     /// the cluster and closes the store.
-    async fn end(&mut self, instances: OnShutdown) {
+    async fn end(&mut self, instances: OnShutdown, has_successor: bool) {
         self.node.services.sessions.close().await;
         let scope = if instances == OnShutdown::Stop {
             stop_order::stop_in_order(&self.node.services).await;
@@ -247,8 +247,16 @@ impl Daemon {
         if self.has_peers() {
             self.node.peer_requests.close();
             let ended =
-                async { tokio::join!(self.calls.end_remote(), self.node.peer_requests.wait()) };
+                async { tokio::join!(self.calls.drained(), self.node.peer_requests.wait()) };
             let _ = tokio::time::timeout(FINAL_DRAIN_TIMEOUT, ended).await;
+        }
+        if !has_successor {
+            self.node
+                .services
+                .forwarder
+                .tcp()
+                .close(FINAL_DRAIN_TIMEOUT)
+                .await;
         }
         // Detach from the instances that keep running, so that the next daemon can adopt them.
         self.node.services.runtime.detach();

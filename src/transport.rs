@@ -402,6 +402,11 @@ impl Transport {
         self.close_data(node, CloseCode::Banned);
     }
 
+    /// Whether the node's host reported, at the last dial, that no daemon listens there.
+    pub fn is_port_closed(&self, node: NodeId) -> bool {
+        self.0.table.lock().is_port_closed(node)
+    }
+
     /// Closes the data connections to a node that is known to be gone, and cancels dials. Tasks
     /// that wait for a stream to it fail at once instead of after a timeout.
     pub fn abandon_data(&self, node: NodeId) {

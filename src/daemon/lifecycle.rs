@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod check;
+mod connections;
 pub(crate) mod listeners;
 pub(crate) mod serve;
 pub(crate) mod shutdown;

@@ -13,7 +13,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -176,26 +175,23 @@ async fn accept(
 /// No instance accepted the connection.
 async fn proxy_connection(
     forwarder: &Forwarder,
-    client: &mut TcpStream,
+    client: TcpStream,
     live: (Arc<Component>, Arc<EndpointSet>),
     port: Option<u16>,
     revisions: AllowedRevisions,
+    preamble: Vec<u8>,
     instance: Option<InstanceId>,
 ) -> Result<(), Failure> {
-    proxy::tcp::set_reset(client, true);
-    let connected =
-        Box::pin(async move { forwarder.connect(&live, port, revisions, instance).await });
-    let callee = tokio::select! {
-        biased;
-        callee = connected => callee?,
-        // The client aborted. A half-close does not count, as the client may still expect a
-        // response.
-        _ = client.ready(Interest::ERROR) => return Ok(()),
+    let component = live.0.name.clone();
+    let destination = proxy::tcp::Destination {
+        component,
+        instance,
+        port,
+        revisions,
+        preamble,
     };
-    if callee.join(&mut *client).await.is_ok() {
-        proxy::tcp::set_reset(client, false);
-    }
-    Ok(())
+    let connection = proxy::tcp::Connection::new(client, destination);
+    forwarder.serve_connection(connection, Some(live)).await
 }
 
 /// The running servers. Each method delegates to every [`Server`].

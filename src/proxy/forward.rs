@@ -3,6 +3,7 @@
 
 mod attempt;
 mod connect;
+mod connection;
 mod exchange;
 mod orphan;
 mod response;

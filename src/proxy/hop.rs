@@ -14,8 +14,10 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 
+use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use super::tcp::TunnelId;
 use crate::base::id::NodeId;
 
 pub(crate) mod body;
@@ -68,4 +70,10 @@ pub type OpenStreamFuture<'a> =
 /// Opens streams to peers.
 pub trait PeerStreamOpener: fmt::Debug + Send + Sync + 'static {
     fn open(&self, node: NodeId) -> OpenStreamFuture<'_>;
+
+    /// Opens a stream to the peer's `TcpConnections::resume`. `ConnectionRefused` means that the
+    /// peer's daemon has exited; other errors are transient.
+    fn resume(&self, _node: NodeId, _id: TunnelId) -> BoxFuture<'_, io::Result<PeerStream>> {
+        Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
+    }
 }

@@ -3,17 +3,24 @@
 //! There is no idle timeout, because connection pools keep connections for days. TCP keepalive
 //! detects dead peers.
 
+mod connection;
 mod copy;
-mod framed;
 mod open;
+mod session;
+mod tunnel;
 
 use std::time::Duration;
 
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
 
-pub(super) use framed::Framed;
+pub(super) use connection::Route;
+pub use connection::{Connection, Destination};
+pub(super) use copy::LocalCopy;
+pub(super) use open::Stage;
 pub use open::TcpConnections;
+pub(super) use tunnel::Tunnel;
+pub use tunnel::{RESUME_TIMEOUT, TunnelId};
 
 /// TCP keepalive idle time and probe interval. With Linux's nine probes, a dead peer is detected in
 /// 2.5 minutes, and NAT mappings stay alive.

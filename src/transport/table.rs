@@ -45,6 +45,8 @@ pub(super) struct Peer {
     /// Whether the backoff after a failed dial is still running.
     pub(super) backing_off: bool,
     failures: u32,
+    /// Whether the last failed dial found the port closed.
+    is_port_closed: bool,
     waiting: VecDeque<Bytes>,
     /// The budget for pushed bytes in flight.
     pub(super) capacity: Arc<Semaphore>,
@@ -88,6 +90,7 @@ impl PeerTable {
             dial: None,
             backing_off: false,
             failures: 0,
+            is_port_closed: false,
             waiting: VecDeque::new(),
             capacity: Arc::new(Semaphore::new(IN_FLIGHT)),
         })
@@ -122,6 +125,14 @@ impl PeerTable {
     /// Whether the node is not connected and the last attempts to dial it failed.
     pub(super) fn is_unreachable(&self, node: NodeId) -> bool {
         self.current(node).is_none() && self.peers.get(&node).is_some_and(|peer| peer.failures > 0)
+    }
+
+    pub(super) fn is_port_closed(&self, node: NodeId) -> bool {
+        self.is_unreachable(node)
+            && self
+                .peers
+                .get(&node)
+                .is_some_and(|peer| peer.is_port_closed)
     }
 
     /// Returns the address of another process with the same node ID as `claimant`, for a liveness
@@ -201,6 +212,7 @@ impl PeerTable {
         let delay = failed.filter(|_| peer.links.is_empty()).map(|error| {
             peer.waiting.clear();
             peer.backing_off = true;
+            peer.is_port_closed = matches!(error, DialError::PortClosed);
             peer.failures = peer.failures.saturating_add(1);
             let backoff = if error.is_rejection() {
                 REJECTED_BACKOFF

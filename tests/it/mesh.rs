@@ -3,6 +3,8 @@
 //! The caller is the sample component, which proxies each connection to `FORWARD`. Tests that act
 //! as the caller connect to the address in its environment.
 
+mod resume;
+
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;

@@ -17,6 +17,7 @@ use crate::daemon::rpc::stream::StreamRequest;
 use crate::daemon::snapshots::store::RepositoryStore;
 use crate::daemon::snapshots::transfer;
 use crate::proxy::components::ComponentLookup as _;
+use crate::proxy::tcp::TunnelId;
 use crate::proxy::{
     Forwarder, IncomingRpc, OpenStreamFuture, PeerStream, PeerStreamOpener, StreamHandoff,
 };
@@ -24,6 +25,7 @@ use crate::registry::catalog::Catalog;
 use crate::runtime::exec::Pipes;
 use crate::runtime::logs::LogStore;
 
+use futures_util::future::BoxFuture;
 use tokio_util::task::TaskTracker;
 
 /// Timeout for opening a peer stream before trying another node. Covers a two-round-trip handshake
@@ -52,6 +54,19 @@ impl PeerStreamOpener for PeerConnector {
             let silence = stream.silence();
             let (receive, send) = stream.into_halves();
             Ok((PeerStream { send, receive }, silence))
+        })
+    }
+
+    fn resume(&self, node: NodeId, id: TunnelId) -> BoxFuture<'_, io::Result<PeerStream>> {
+        Box::pin(async move {
+            match self.open(node).await {
+                Ok((stream, _)) => StreamRequest::Resume(id).send_on(stream).await,
+                // The port stays bound during an upgrade.
+                Err(_) if self.0.transport.is_port_closed(node) => {
+                    Err(ErrorKind::ConnectionRefused.into())
+                }
+                Err(error) => Err(error),
+            }
         })
     }
 }
@@ -137,6 +152,7 @@ async fn handle_stream_request(
                 transfer::serve(services, stream).await;
             }
         }
+        Some(StreamRequest::Resume(id)) => server.forwarder.tcp().resume(id, stream).await,
         Some(StreamRequest::Blob(digest)) => server.blobs.serve(digest, stream).await,
         Some(StreamRequest::KeepBlobs(artifact)) => server.blobs.keep(artifact, stream).await,
         None => tracing::debug!("cannot read the request of another node"),

@@ -21,7 +21,7 @@ use crate::daemon::DaemonError;
 use crate::daemon::config::Config;
 
 mod bind;
-mod handover;
+pub(super) mod handover;
 #[cfg(test)]
 mod tests;
 
@@ -227,6 +227,8 @@ pub(crate) struct Sockets {
     open: Vec<BoundSocket>,
     pub(crate) sources: SourcePorts,
     has_predecessor: bool,
+    /// The channel on which the previous process hands over its connections.
+    pub(super) predecessor: Option<OwnedFd>,
 }
 
 /// Sockets of TCP event sources, opened and closed at runtime. They bind to the HTTP listener's IP
@@ -268,7 +270,7 @@ impl Sockets {
     /// Inherits the previous process's sockets, if any, and closes those that are no longer
     /// configured.
     pub(crate) fn inherited(config: &Config) -> io::Result<Self> {
-        let mut open = take_inherited()?;
+        let (mut open, predecessor) = take_inherited()?;
         let has_predecessor = !open.is_empty();
         let sources = open
             .extract_if(.., |open| open.flag == TCP_SOURCE_FLAG)
@@ -280,6 +282,7 @@ impl Sockets {
             },
             open,
             has_predecessor,
+            predecessor,
         };
         let wanted = all(config);
         let is_wanted = |open: &BoundSocket| wanted.iter().any(|listener| open.is_for(listener));
@@ -410,7 +413,7 @@ impl Drop for Sockets {
 /// node, which passes its sockets on at reload.
 pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
     check_distinct(&all(config))?;
-    let given =
+    let (given, _) =
         take_inherited().map_err(DaemonError::io("take over the sockets of the running node"))?;
     // If at most the HTTP socket was inherited, the running node's other ports are unknown.
     let has_all_sockets = given.len() > 1;

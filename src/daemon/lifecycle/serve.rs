@@ -113,6 +113,7 @@ async fn run(config: Config) -> Result<(), ServeError> {
         }
         built => built?,
     };
+    super::connections::adopt(sockets.predecessor.take(), &daemon.node.services).await;
     notify_systemd(NotifyState::Ready);
     let reason = loop {
         tokio::select! {
@@ -125,9 +126,9 @@ async fn run(config: Config) -> Result<(), ServeError> {
                     notify_systemd(NotifyState::Status("checking the new program"));
                     let preparation = async {
                         check_successor(&sockets).await?;
-                        let input = sockets.share()?;
+                        let channel = sockets.share()?;
                         daemon.prepare_handover().await;
-                        Ok::<_, SuccessorError>(input)
+                        Ok::<_, SuccessorError>(channel)
                     };
                     let result = tokio::select! {
                         result = preparation => result,
@@ -137,9 +138,9 @@ async fn run(config: Config) -> Result<(), ServeError> {
                         }
                     };
                     match result {
-                        Ok(input) => {
+                        Ok(channel) => {
                             sockets.leave();
-                            return replace(daemon, input, signals).await;
+                            return replace(daemon, channel, signals).await;
                         }
                         Err(error) => {
                             tracing::error!(
@@ -163,7 +164,11 @@ async fn run(config: Config) -> Result<(), ServeError> {
 
 /// Releases exclusive resources, starts the successor with the listening sockets on stdin, and
 /// drains in-flight requests.
-async fn replace(daemon: Daemon, input: OwnedFd, signals: Signals) -> Result<(), ServeError> {
+async fn replace(
+    daemon: Daemon,
+    (successor, input): (OwnedFd, OwnedFd),
+    signals: Signals,
+) -> Result<(), ServeError> {
     signals.exit_on_second_signal(true);
     let retired = daemon.retire().await;
     let pid = start_successor(input).await?;
@@ -172,7 +177,7 @@ async fn replace(daemon: Daemon, input: OwnedFd, signals: Signals) -> Result<(),
         pid,
         "started the new program; this process finishes its requests and then exits"
     );
-    retired.finished().await;
+    retired.finished(successor).await;
     Ok(())
 }
 
@@ -267,7 +272,7 @@ enum SuccessorError {
 
 /// Runs the new binary with `--check`. The error contains its stderr.
 async fn check_successor(sockets: &Sockets) -> Result<(), SuccessorError> {
-    let input = sockets.share()?;
+    let (_, input) = sockets.share()?;
     let mut command = tokio::process::Command::new(program());
     command
         .args(std::env::args_os().skip(1))

@@ -5,8 +5,9 @@
 //! ([`Sockets`](crate::daemon::lifecycle::listeners::Sockets)), where connections and packets queue
 //! until it accepts them. It starts once this process has released its exclusive resources: the
 //! store and the read side of the UDP socket. This process then drains its remaining requests.
-//! Instances keep running and are adopted.
+//! Instances keep running and are adopted, and so are proxied TCP connections.
 
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use crate::daemon::rpc::nodes::AnnounceRestart;
 use crate::daemon::servers::{MeshServer, Servers};
 use crate::daemon::{Daemon, OnShutdown};
 use crate::gossip::State;
+use crate::proxy::Forwarder;
 
 /// How often to check whether requests still wait for an instance.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -32,16 +34,24 @@ const DRAIN_PROPAGATION_DELAY: Duration = Duration::from_millis(200);
 pub struct DrainingDaemon {
     servers: Servers,
     calls: MeshServer,
+    forwarder: Arc<Forwarder>,
     drain_timeout: Duration,
 }
 
 impl DrainingDaemon {
-    /// Waits for in-flight requests to complete, up to the drain timeout.
-    pub async fn finished(mut self) {
+    /// Hands TCP connections to the successor, and waits up to the drain timeout for in-flight
+    /// requests. If the successor fails to start, local connections get that long to end too.
+    pub async fn finished(mut self, successor: OwnedFd) {
+        let connections = self.forwarder.tcp();
+        if let Err(error) = super::connections::send(successor, connections).await {
+            tracing::error!(%error, "cannot hand over TCP connections; they will be reset");
+        }
         let ended = async {
-            // Drain requests before mesh connections, because a request may be mid-transaction.
-            self.servers.drained().await;
-            self.calls.end_local().await;
+            tokio::join!(
+                self.servers.drained(),
+                self.calls.drained(),
+                connections.close(self.drain_timeout)
+            );
         };
         let _ = tokio::time::timeout(self.drain_timeout, ended).await;
     }
@@ -110,8 +120,9 @@ impl Daemon {
             let _ = tokio::time::timeout(FINAL_GRACE_PERIOD, self.servers.drained()).await;
         }
         self.calls.stop_accepting();
+        self.node.services.forwarder.tcp().retire();
         self.wait_for_queued_requests(FINAL_GRACE_PERIOD).await;
-        self.end(OnShutdown::Leave).await;
+        self.end(OnShutdown::Leave, true).await;
         if let Err(error) = self.node.services.cluster.transport.release_port() {
             tracing::warn!(%error, "packets of other nodes may get lost until this process has ended");
         }
@@ -119,6 +130,7 @@ impl Daemon {
             drain_timeout: self.config.drain_timeout,
             servers: self.servers,
             calls: self.calls,
+            forwarder: Arc::clone(&self.node.services.forwarder),
         }
     }
 

@@ -19,6 +19,7 @@ use crate::gossip::Peer;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::session::Exec;
 use crate::proxy::AllowedRevisions;
+use crate::proxy::tcp::TunnelId;
 use crate::proxy::{PeerStream, RPC_REQUEST_MAX, put_rpc_request};
 use crate::transport::Transport;
 
@@ -41,6 +42,8 @@ pub(crate) enum StreamRequest {
     Repository(SessionRequest),
     /// Exports or imports a volume as a tar archive.
     Archive,
+    /// Resumes a TCP connection.
+    Resume(TunnelId),
 }
 
 /// A request to run a command in an instance on the receiving node.
@@ -70,11 +73,15 @@ impl StreamRequest {
     /// Opens a stream to a node and sends this request.
     pub(crate) async fn send(&self, transport: &Transport, to: Peer) -> io::Result<PeerStream> {
         let opened = transport.open_data(to.node, to.address, OPEN_TIMEOUT).await;
-        let (receive, mut send) = opened.map_err(io::Error::other)?.into_halves();
+        let (receive, send) = opened.map_err(io::Error::other)?.into_halves();
+        self.send_on(PeerStream { send, receive }).await
+    }
+
+    pub(crate) async fn send_on(&self, mut stream: PeerStream) -> io::Result<PeerStream> {
         let request = wire::encode(self).map_err(io::Error::other)?;
         let mut frame = BytesMut::new();
         put_rpc_request(&mut frame, &request);
-        send.write_all(&frame).await?;
-        Ok(PeerStream { send, receive })
+        stream.send.write_all(&frame).await?;
+        Ok(stream)
     }
 }

@@ -35,7 +35,6 @@ use crate::base::id::{ComponentName, InstanceId};
 use crate::base::telemetry;
 use crate::daemon::agent::Services;
 use crate::model::component::Kind;
-use crate::model::failure::Failure;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::ingress::{self, CallPolicy, MeshRoute};
 use crate::proxy::{AllowedRevisions, ConnectionInfo, Scheme, tcp};
@@ -145,11 +144,7 @@ impl MeshServer {
 
     /// Waits for the calls that were in flight at [`Self::close_connections`] to complete.
     pub(crate) async fn old_connections_closed(&self) {
-        let connections = self.shared.services.forwarder.tcp();
-        tokio::join!(
-            self.requests.old_connections_closed(),
-            connections.responses_completed()
-        );
+        self.requests.old_connections_closed().await;
     }
 
     /// Stops accepting connections. New connections wait in the listen backlog for the next daemon
@@ -158,17 +153,9 @@ impl MeshServer {
         self.shared.stop.cancel();
     }
 
-    /// Drains requests and closes connections to other nodes.
-    pub(crate) async fn end_remote(&mut self) {
-        self.stop_accepting();
-        let connections = self.shared.services.forwarder.tcp();
-        tokio::join!(self.requests.drained(), connections.close_remote());
-    }
-
-    /// Drains requests and closes node-local connections.
-    pub(crate) async fn end_local(&mut self) {
-        let connections = self.shared.services.forwarder.tcp();
-        tokio::join!(self.requests.drained(), connections.close_local());
+    /// Waits for in-flight HTTP requests.
+    pub(crate) async fn drained(&mut self) {
+        self.requests.drained().await;
     }
 }
 
@@ -321,23 +308,23 @@ impl MeshState {
             });
         }
         let revisions = policy.revisions(callee);
-        let (caller, mut stream) = (caller.clone(), stream);
+        let caller = caller.clone();
         telemetry::spawn("call", async move {
             let result = super::proxy_connection(
                 &this.services.forwarder,
-                &mut stream,
+                stream,
                 live,
                 port,
                 revisions,
+                Vec::new(),
                 instance,
             )
             .await;
             if let Err(failure) = result {
-                this.failed(
-                    &stream,
-                    connection_info.local,
+                let at = connection_info.local;
+                this.note(
                     &caller,
-                    &Failure::to_string(&failure),
+                    format!("a connection to {at} was reset: {failure}"),
                 );
             }
             drop(permit);

@@ -3,13 +3,12 @@
 //!
 //! No client data is read before an instance accepts, so every attempt is safe to retry.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use http::{HeaderMap, Request, StatusCode};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
 
 use super::{Forwarder, Timing};
@@ -28,7 +27,7 @@ use crate::proxy::hop::call::{self, HopRequest, ResponsePayload};
 use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, PeerStream};
 use crate::proxy::outcome::RequestOutcome;
-use crate::proxy::tcp::{self, Framed};
+use crate::proxy::tcp::{self, TunnelId};
 use crate::proxy::upstream::{UpstreamAddress, dial};
 
 /// Bytes of memory that a connection uses while it waits for an instance.
@@ -49,45 +48,14 @@ const REPLICA_UNAVAILABLE: &str = "the addressed replica is unavailable";
 /// A connection that an instance has accepted.
 #[derive(Debug)]
 pub struct UpstreamConnection<'a> {
-    forwarder: &'a Forwarder,
-    upstream: TcpUpstream,
+    pub(super) forwarder: &'a Forwarder,
+    pub(super) upstream: TcpUpstream,
 }
 
 #[derive(Debug)]
-enum TcpUpstream {
+pub(super) enum TcpUpstream {
     Local(TcpStream, Permit),
-    Remote(PeerStream),
-}
-
-impl UpstreamConnection<'_> {
-    /// Copies data until both directions close, the instance stops or the node closes the
-    /// connection.
-    ///
-    /// # Errors
-    /// Either side reset the connection, or a node aborted it or was lost. The caller should then
-    /// reset the client.
-    pub async fn join(self, client: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
-        self.join_from(client, false).await
-    }
-
-    async fn join_from(
-        self,
-        client: impl AsyncRead + AsyncWrite + Unpin,
-        is_from_peer: bool,
-    ) -> io::Result<()> {
-        let all = &self.forwarder.tcp;
-        match self.upstream {
-            TcpUpstream::Remote(peer) => all.run(client, Framed::new(peer), true).await,
-            TcpUpstream::Local(mut instance, permit) => {
-                let registered = self.forwarder.tunnels.long_lived.tunnel(permit.endpoint());
-                tcp::set_reset(&instance, true);
-                let copied = all.run(client, &mut instance, is_from_peer);
-                let copied = registered.end.run_until_cancelled(copied).await;
-                let copied = copied.unwrap_or_else(|| Err(io::ErrorKind::ConnectionAborted.into()));
-                copied.inspect(|()| tcp::set_reset(&instance, false))
-            }
-        }
-    }
+    Remote(TunnelId, NodeId, PeerStream),
 }
 
 impl Forwarder {
@@ -121,7 +89,10 @@ impl Forwarder {
             Err(failure) => tracked.failed(failure),
         }
         match result? {
-            DeliveryOutcome::Responded(upstream) => Ok(self.callee(upstream)),
+            DeliveryOutcome::Responded(upstream) => Ok(UpstreamConnection {
+                forwarder: self,
+                upstream,
+            }),
             DeliveryOutcome::Redirect(_) => {
                 Err(not_accepted(component, REPLICA_UNAVAILABLE.to_owned()))
             }
@@ -136,6 +107,7 @@ impl Forwarder {
         head: &RequestHead,
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,
     ) -> Option<AcceptedConnection> {
+        let id = TunnelId::read(&head.headers)?;
         let connected = async {
             let dispatch = DispatchState::new(DispatchScope::Node, head.instance.clone());
             let revisions = AllowedRevisions::read(&head.headers);
@@ -145,7 +117,7 @@ impl Forwarder {
             Ok(DeliveryOutcome::Responded(TcpUpstream::Local(instance, permit))) => {
                 (instance, permit)
             }
-            Ok(DeliveryOutcome::Responded(TcpUpstream::Remote(_))) => {
+            Ok(DeliveryOutcome::Responded(TcpUpstream::Remote(..))) => {
                 unreachable!("a connection that a peer forwarded is not forwarded again")
             }
             Ok(DeliveryOutcome::Redirect(guard)) => return self.reject(Ok(guard), send).await,
@@ -166,23 +138,11 @@ impl Forwarder {
         let mut buf = BytesMut::with_capacity(hop::HEAD_BUFFER_CAPACITY);
         response.put(&mut buf);
         call::write(send, &mut buf, false).await.ok()?;
-        Some(AcceptedConnection(TcpUpstream::Local(instance, permit)))
-    }
-
-    /// Proxies bytes between a peer and the instance that accepted its connection.
-    pub async fn join_peer(&self, accepted: AcceptedConnection, peer: PeerStream) {
-        let peer = Framed::new(peer);
-        if let Err(error) = self.callee(accepted.0).join_from(peer, true).await {
-            tracing::debug!(%error, "a connection of another node broke");
-        }
-    }
-
-    fn callee(&self, upstream: TcpUpstream) -> UpstreamConnection<'_> {
-        let forwarder = self;
-        UpstreamConnection {
-            forwarder,
-            upstream,
-        }
+        Some(AcceptedConnection {
+            id,
+            socket: instance,
+            permit,
+        })
     }
 
     async fn deliver_connection(
@@ -214,7 +174,11 @@ impl Forwarder {
 
 /// A peer's forwarded connection, accepted by a local instance.
 #[derive(Debug)]
-pub struct AcceptedConnection(TcpUpstream);
+pub struct AcceptedConnection {
+    pub(super) id: TunnelId,
+    pub(super) socket: TcpStream,
+    pub(super) permit: Permit,
+}
 
 fn not_accepted(component: &Component, reason: String) -> Failure {
     Failure::Upstream {
@@ -259,6 +223,7 @@ impl ProtocolSender for TcpSender<'_> {
         let reason = match dial(to, CONNECT_TIMEOUT.min(delivery.remaining())).await {
             Ok(instance) => {
                 tcp::keep_alive(&instance);
+                tcp::set_reset(&instance, true);
                 return Ok(AttemptOutcome::Responded(TcpUpstream::Local(
                     instance, permit,
                 )));
@@ -302,9 +267,17 @@ impl ProtocolSender for TcpSender<'_> {
         };
         let mut request = Request::new(Payload::default());
         delivery.revisions.write(request.headers_mut());
+        let admission = &self.forwarder.admission;
+        let id = TunnelId {
+            client: admission.node().unwrap_or(NodeId(0)),
+            nonce: admission.random(),
+        };
+        id.write(request.headers_mut());
         let (reason, rejection) = match hop.send(request).await {
             call::HopOutcome::Response(_, ResponsePayload::Switched(peer)) => {
-                return Ok(AttemptOutcome::Responded(TcpUpstream::Remote(peer)));
+                return Ok(AttemptOutcome::Responded(TcpUpstream::Remote(
+                    id, node, peer,
+                )));
             }
             call::HopOutcome::Response(_, ResponsePayload::Body(_)) => {
                 let reason = "its node has answered a connection with a response";

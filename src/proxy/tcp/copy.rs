@@ -5,92 +5,93 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Sleep, sleep};
 
 /// Maximum read size in bytes (one loopback segment). Bounds buffering for a slow reader.
-const CHUNK: usize = 64 * 1024;
+pub(super) const CHUNK: usize = 64 * 1024;
 
 /// Liveness check interval for half-closed connections. The closed side is no longer read, so its
 /// failure would otherwise go undetected.
 const HALF_CLOSED_CHECK: Duration = Duration::from_secs(5);
 
 thread_local! {
-    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; CHUNK].into());
+    pub(super) static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; CHUNK].into());
 }
 
-/// Activity tracking for a proxied connection.
-#[derive(Debug, Default)]
-pub(super) struct TrafficState {
-    chunks: AtomicU64,
-    awaits_response: AtomicBool,
-    is_behind: AtomicBool,
-}
+/// Periodically checks a socket that is no longer read.
+#[derive(Default)]
+pub(super) struct HalfCloseCheck(Option<Pin<Box<Sleep>>>);
 
-impl TrafficState {
-    /// Counter incremented on every transfer.
-    pub(super) fn chunks(&self) -> u64 {
-        self.chunks.load(Ordering::Relaxed)
-    }
-
-    /// Whether the client sent last and is thus probably awaiting a response.
-    pub(super) fn awaits_response(&self) -> bool {
-        self.awaits_response.load(Ordering::Relaxed)
-    }
-
-    /// Whether data is buffered for a slow reader.
-    pub(super) fn is_behind(&self) -> bool {
-        self.is_behind.load(Ordering::Relaxed)
-    }
-
-    fn note(&self, is_from_client: bool) {
-        self.chunks.fetch_add(1, Ordering::Relaxed);
-        self.awaits_response
-            .store(is_from_client, Ordering::Relaxed);
-    }
-}
-
-/// Copies until both directions are closed, propagating half-closes.
-///
-/// # Errors
-/// One side was reset or is unreachable.
-pub(super) async fn copy(
-    mut client: impl AsyncRead + AsyncWrite + Unpin,
-    mut server: impl AsyncRead + AsyncWrite + Unpin,
-    traffic: &TrafficState,
-) -> io::Result<()> {
-    let (mut up, mut down) = (CopyHalf::default(), CopyHalf::default());
-    let (mut check, timer) = (None, || Box::pin(tokio::time::sleep(HALF_CLOSED_CHECK)));
-    poll_fn(|cx| {
-        _ = up.poll(cx, &mut client, &mut server, || traffic.note(true))?;
-        _ = down.poll(cx, &mut server, &mut client, || traffic.note(false))?;
-        let is_behind = !up.rest.is_empty() || !down.rest.is_empty();
-        traffic.is_behind.store(is_behind, Ordering::Relaxed);
-        match (up.is_done, down.is_done) {
-            (true, true) => return Poll::Ready(Ok(())),
-            (false, false) => return Poll::Pending,
-            (true, false) | (false, true) => {}
-        }
-        loop {
-            let check = check.get_or_insert_with(timer);
-            ready!(check.as_mut().poll(cx));
-            *check = timer();
+impl HalfCloseCheck {
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        socket: &mut (impl AsyncWrite + Unpin),
+    ) -> io::Result<()> {
+        let timer = || Box::pin(sleep(HALF_CLOSED_CHECK));
+        while self
+            .0
+            .get_or_insert_with(timer)
+            .as_mut()
+            .poll(cx)
+            .is_ready()
+        {
+            self.0 = None;
             // An empty write sends nothing, and fails if the connection is dead.
-            if up.is_done && up.has_read_all {
-                _ = Pin::new(&mut client).poll_write(cx, &[])?;
-            } else if down.is_done && down.has_read_all {
-                _ = Pin::new(&mut server).poll_write(cx, &[])?;
-            }
+            _ = Pin::new(&mut *socket).poll_write(cx, &[])?;
         }
-    })
-    .await
+        Ok(())
+    }
 }
 
-#[derive(Debug, Default)]
+/// The progress of a copy between two local sockets.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(in crate::proxy) struct LocalCopy {
+    up: CopyHalf,
+    down: CopyHalf,
+}
+
+impl LocalCopy {
+    /// `preamble` is sent to the server before the client's bytes.
+    pub(in crate::proxy) fn new(preamble: &[u8]) -> Self {
+        let mut copy = Self::default();
+        copy.up.rest = Bytes::copy_from_slice(preamble);
+        copy
+    }
+
+    /// Copies until both directions are closed, propagating half-closes. Cancel safe.
+    ///
+    /// # Errors
+    /// One side was reset or is unreachable.
+    pub(in crate::proxy) async fn run(
+        &mut self,
+        mut client: impl AsyncRead + AsyncWrite + Unpin,
+        mut server: impl AsyncRead + AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        let (Self { up, down }, mut check) = (self, HalfCloseCheck::default());
+        poll_fn(|cx| {
+            _ = up.poll(cx, &mut client, &mut server)?;
+            _ = down.poll(cx, &mut server, &mut client)?;
+            if up.is_done && down.is_done {
+                return Poll::Ready(Ok(()));
+            } else if up.is_done && up.has_read_all {
+                check.poll(cx, &mut client)?;
+            } else if down.is_done && down.has_read_all {
+                check.poll(cx, &mut server)?;
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct CopyHalf {
     /// Bytes read but not yet written.
     rest: Bytes,
@@ -104,12 +105,10 @@ impl CopyHalf {
         cx: &mut Context<'_>,
         from: &mut (impl AsyncRead + Unpin),
         to: &mut (impl AsyncWrite + Unpin),
-        note: impl Fn(),
     ) -> Poll<io::Result<()>> {
         while !self.is_done {
             if !self.rest.is_empty() {
                 let written = ready!(Pin::new(&mut *to).poll_write(cx, &self.rest));
-                note();
                 self.wrote(&written);
             } else if self.has_read_all {
                 // Ignore shutdown errors: the destination may already have disconnected.
@@ -117,7 +116,6 @@ impl CopyHalf {
                 self.is_done = true;
             } else {
                 ready!(BUFFER.with_borrow_mut(|buffer| self.pass(cx, from, to, buffer)))?;
-                note();
             }
         }
         Poll::Ready(Ok(()))
@@ -166,7 +164,7 @@ mod tests {
     async fn a_half_closed_connection_ends_when_its_client_is_gone() {
         let ((client, near), (far, _silent_server)) = (duplex(8), duplex(8));
         drop(client);
-        assert!(copy(near, far, &TrafficState::default()).await.is_err());
+        assert!(LocalCopy::default().run(near, far).await.is_err());
     }
 
     #[tokio::test]
@@ -181,8 +179,8 @@ mod tests {
             server.write_all(b"the answer").await.expect("room");
             got
         };
-        let traffic = TrafficState::default();
-        let (copied, got) = tokio::join!(copy(near, far, &traffic), serve);
+        let mut copy = LocalCopy::default();
+        let (copied, got) = tokio::join!(copy.run(near, far), serve);
         copied.expect("no error");
         let mut answer = String::new();
         client.read_to_string(&mut answer).await.expect("a text");

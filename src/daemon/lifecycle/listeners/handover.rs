@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, sockopt};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage};
@@ -19,9 +19,9 @@ const SOCKETS_MAX: usize = 253;
 const LIST_MAX: usize = 32 * 1024;
 
 impl Sockets {
-    /// Returns a descriptor that passes duplicates of all sockets to a child process when used as
-    /// its stdin.
-    pub(crate) fn share(&self) -> io::Result<OwnedFd> {
+    /// Returns both ends of a channel. The second passes duplicates of all sockets to a child
+    /// process when used as its stdin.
+    pub(crate) fn share(&self) -> io::Result<(OwnedFd, OwnedFd)> {
         let (other_end, input) = net::socketpair(
             AddressFamily::UNIX,
             SocketType::SEQPACKET,
@@ -33,19 +33,30 @@ impl Sockets {
         let list = all().map(|open| (&open.flag, &open.address));
         let list = serde_json::to_vec(&list.collect::<Vec<_>>())?;
         let sockets: Vec<_> = all().map(|open| open.socket.as_fd()).collect();
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
-        let mut rights = SendAncillaryBuffer::new(&mut space);
-        if !rights.push(SendAncillaryMessage::ScmRights(&sockets)) {
-            return Err(io::Error::other("too many sockets"));
-        }
-        let list = [IoSlice::new(&list)];
-        net::sendmsg(&other_end, &list, &mut rights, SendFlags::empty())?;
-        Ok(input)
+        send_message(&other_end, &list, &sockets)?;
+        Ok((other_end, input))
     }
 }
 
-/// Takes the sockets passed on stdin. Later calls return none.
-pub(super) fn take_inherited() -> io::Result<Vec<BoundSocket>> {
+/// Sends a payload with descriptors, without blocking.
+pub(crate) fn send_message(
+    channel: &OwnedFd,
+    payload: &[u8],
+    descriptors: &[BorrowedFd<'_>],
+) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
+    let mut rights = SendAncillaryBuffer::new(&mut space);
+    if !rights.push(SendAncillaryMessage::ScmRights(descriptors)) {
+        return Err(io::Error::other("too many sockets"));
+    }
+    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+    net::sendmsg(channel, &[IoSlice::new(payload)], &mut rights, flags)?;
+    Ok(())
+}
+
+/// Takes the sockets passed on stdin, and the channel to the predecessor. Later calls return none.
+pub(super) fn take_inherited() -> io::Result<(Vec<BoundSocket>, Option<OwnedFd>)> {
+    let mut predecessor = None;
     let input = io::stdin();
     let open = if sockopt::socket_acceptconn(&input).unwrap_or(false) {
         // Stdin is a listening socket passed by systemd (`StandardInput=socket`).
@@ -57,16 +68,17 @@ pub(super) fn take_inherited() -> io::Result<Vec<BoundSocket>> {
             socket: listener.into(),
         }]
     } else if sockopt::socket_type(&input) == Ok(SocketType::SEQPACKET) {
-        receive(&input)?
+        receive(predecessor.insert(input.as_fd().try_clone_to_owned()?))?
     } else {
-        return Ok(Vec::new());
+        return Ok((Vec::new(), None));
     };
     // Replace stdin so that instances do not inherit it.
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
-    Ok(open)
+    Ok((open, predecessor))
 }
 
-pub(super) fn receive(input: impl AsFd) -> io::Result<Vec<BoundSocket>> {
+/// Receives a payload with descriptors, without blocking. Both are empty at EOF.
+pub(crate) fn receive_message(input: &OwnedFd) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut list = vec![0; LIST_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut rights = RecvAncillaryBuffer::new(&mut space);
@@ -74,13 +86,18 @@ pub(super) fn receive(input: impl AsFd) -> io::Result<Vec<BoundSocket>> {
     let buffer = &mut [IoSliceMut::new(&mut list)];
     let length = net::recvmsg(input, buffer, &mut rights, flags)?.bytes;
     list.truncate(length);
-    let list: Vec<(String, Address)> = serde_json::from_slice(&list)?;
     let mut sockets = Vec::new();
     for message in rights.drain() {
         if let RecvAncillaryMessage::ScmRights(given) = message {
             sockets.extend(given);
         }
     }
+    Ok((list, sockets))
+}
+
+pub(super) fn receive(input: &OwnedFd) -> io::Result<Vec<BoundSocket>> {
+    let (list, sockets) = receive_message(input)?;
+    let list: Vec<(String, Address)> = serde_json::from_slice(&list)?;
     let open = |((flag, address), socket)| BoundSocket {
         flag,
         address,

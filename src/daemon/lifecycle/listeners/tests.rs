@@ -26,13 +26,14 @@ fn sockets() -> Sockets {
             open("--peer", Address::Udp(address), udp),
         ],
         has_predecessor: false,
+        predecessor: None,
     }
 }
 
 #[test]
 fn sockets_are_passed_with_their_flags_and_addresses() {
     let sockets = sockets();
-    let input = sockets.share().expect("shared");
+    let (_, input) = sockets.share().expect("shared");
     let received = receive(&input).expect("received");
     let known = |open: &BoundSocket| {
         let port = net::getsockname(&open.socket).expect("bound");
