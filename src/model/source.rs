@@ -32,7 +32,7 @@ pub use once::Once;
 pub use request::RequestTemplate;
 pub(in crate::model) use request::{header_name, header_value};
 pub use sqs::{RejectionPolicy, Sqs, WAIT};
-pub use tcp::Tcp;
+pub use tcp::{ProxyProtocol, Tcp};
 
 /// A validated event source definition.
 ///

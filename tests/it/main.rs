@@ -50,6 +50,7 @@ mod monitor;
 mod netns;
 mod outages;
 mod placement;
+mod ports;
 mod projects;
 mod proxy;
 mod restarts;

@@ -94,6 +94,13 @@ pub(super) async fn put_source(
     let (warnings, notes) = queue_advice(&context.queues, &new).await;
     response.warnings.extend(warnings);
     response.warnings.extend(path_lost(&context.catalog, &new));
+    if let Trigger::Tcp(tcp) = &new.trigger
+        && let Some(entry) = context.catalog.read().component(&new.component)
+    {
+        response
+            .warnings
+            .extend(tcp.warning(&entry.value).map(str::to_owned));
+    }
     response.notes.extend(notes);
     Ok(response)
 }

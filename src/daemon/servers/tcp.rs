@@ -2,10 +2,13 @@
 //! components.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::io;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use ppp::{v1, v2};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -16,8 +19,7 @@ use crate::daemon::agent::Services;
 use crate::daemon::lifecycle::listeners::SourcePorts;
 use crate::model::Source;
 use crate::model::event_kind::EventKind;
-use crate::model::failure::Failure;
-use crate::model::source::Trigger;
+use crate::model::source::{ProxyProtocol, Tcp, Trigger};
 use crate::observe::events::Subject;
 use crate::proxy::AllowedRevisions;
 use crate::proxy::components::ComponentLookup as _;
@@ -90,45 +92,89 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
     };
     let port = settings.port.map(u16::from);
     let has_logged = Arc::new(AtomicBool::new(false));
-    let serve = |mut stream: TcpStream, _, permit| {
-        // Reset connections that were meant for a service mesh address but reached this source's
-        // wildcard listener.
-        if stream
-            .local_addr()
-            .is_ok_and(|local| mesh_names::is_mesh_address(&local))
-        {
-            return tcp::set_reset(&stream, true);
+    let local_only_logged = Once::new();
+    let serve = |stream: TcpStream, client: SocketAddr, permit| {
+        let reset = || tcp::set_reset(&stream, true);
+        let (client, Ok(local)) = (canonical(client), stream.local_addr().map(canonical)) else {
+            return reset();
+        };
+        let is_allowed = settings.allow.is_empty()
+            || settings
+                .allow
+                .iter()
+                .any(|network| network.contains(&client.ip()));
+        // A wildcard listener also gets connections that were meant for a service mesh address.
+        if !is_allowed || mesh_names::is_mesh_address(&local) {
+            return reset();
         }
-        let (services, component) = (Arc::clone(&services), source.component.clone());
-        let (name, has_logged) = (source.name.clone(), Arc::clone(&has_logged));
+        let Some(live) = services.catalog.live(&source.component) else {
+            return reset();
+        };
+        let subject = Subject::Source(source.name.to_string());
+        if settings.is_local_only(&live.0) && !client.ip().is_loopback() {
+            local_only_logged.call_once(|| {
+                services
+                    .event_log
+                    .note(EventKind::Failed, subject, None, Tcp::LOCAL_ONLY);
+            });
+            return reset();
+        }
+        let Ok(preamble) = proxy_header(settings.proxy_protocol, (client, local)) else {
+            return reset();
+        };
+        let (services, has_logged) = (Arc::clone(&services), Arc::clone(&has_logged));
         telemetry::spawn("tcp connection", async move {
-            let result = match services.catalog.live(&component) {
-                Some(live) => {
-                    proxy_connection(
-                        &services.forwarder,
-                        &mut stream,
-                        live,
-                        port,
-                        AllowedRevisions::Any,
-                        None,
-                    )
-                    .await
-                }
-                None => Err(Failure::NoComponent(component)),
-            };
+            let (forwarder, revisions) = (&services.forwarder, AllowedRevisions::Any);
+            let result =
+                proxy_connection(forwarder, stream, live, port, revisions, None, preamble).await;
             // Log only the first of consecutive failures, so that arbitrary clients cannot flood
             // the event log.
             let should_log = !has_logged.swap(result.is_err(), Ordering::Relaxed);
-            if let Err(failure) = result {
-                tcp::set_reset(&stream, true);
-                if should_log {
-                    let text = format!("a connection was reset: {failure}");
-                    let subject = Subject::Source(name.to_string());
-                    (services.event_log).note(EventKind::Failed, subject, None, &text);
-                }
+            if should_log && let Err(failure) = result {
+                let text = format!("a connection was reset: {failure}");
+                services
+                    .event_log
+                    .note(EventKind::Failed, subject, None, &text);
             }
             drop(permit);
         });
     };
     accept(&socket, &Arc::new(Semaphore::new(CONNECTIONS_MAX)), serve).await;
+}
+
+/// Unwraps the IPv4-mapped addresses of a dual-stack listener.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// Encodes the PROXY header for a source and a destination address. Empty without a `version`.
+fn proxy_header(
+    version: Option<ProxyProtocol>,
+    addresses: (SocketAddr, SocketAddr),
+) -> io::Result<Vec<u8>> {
+    match version {
+        None => Ok(Vec::new()),
+        Some(ProxyProtocol::V1) => Ok(v1::Addresses::from(addresses).to_string().into_bytes()),
+        Some(ProxyProtocol::V2) => {
+            let command = v2::Version::Two | v2::Command::Proxy;
+            v2::Builder::with_addresses(command, v2::Protocol::Stream, addresses).build()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proxy_v2_header_has_the_ipv4_addresses_of_a_dual_stack_listener() {
+        let address = |text: &str| canonical(text.parse().unwrap());
+        let addresses = (
+            address("[::ffff:1.2.3.4]:9"),
+            address("[::ffff:5.6.7.8]:25"),
+        );
+        let header = proxy_header(Some(ProxyProtocol::V2), addresses).unwrap();
+        let fields = [0x21, 0x11, 0, 12, 1, 2, 3, 4, 5, 6, 7, 8, 0, 9, 0, 25];
+        assert_eq!(header, [v2::PROTOCOL_PREFIX, &fields[..]].concat());
+    }
 }

@@ -65,7 +65,7 @@ impl ToDocValue for IpNet {
     }
 }
 
-fn networks(field: &Field<'_>, e: &mut Errors) -> Vec<IpNet> {
+pub(super) fn networks(field: &Field<'_>, e: &mut Errors) -> Vec<IpNet> {
     const FORM: &str = "networks and addresses such as 10.0.0.0/8 and 2001:db8::7";
     let parse = |text: &str| {
         let network = text

@@ -2,9 +2,14 @@
 
 use std::num::NonZeroU16;
 
-use crate::model::fields::fields;
+use ipnet::IpNet;
+use strum::{IntoStaticStr, VariantArray};
+
+use crate::model::Component;
+use crate::model::fields::{NamedEnum, fields};
 use crate::model::reader::{Errors, Object};
 use crate::model::source::TriggerSection;
+use crate::model::source::access_policy::networks;
 
 /// A node port whose connections are proxied as raw TCP.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,12 +18,54 @@ pub struct Tcp {
     pub listen: Option<NonZeroU16>,
     /// The port of the component; `None` for its main port.
     pub port: Option<NonZeroU16>,
+    /// Allowed client networks. Empty allows all.
+    pub allow: Vec<IpNet>,
+    pub proxy_protocol: Option<ProxyProtocol>,
+    /// Whether remote clients may reach an instance that sees them as localhost.
+    pub appear_local: bool,
 }
+
+/// A version of the PROXY protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "lowercase")]
+pub enum ProxyProtocol {
+    V1,
+    V2,
+}
+
+impl NamedEnum for ProxyProtocol {}
 
 fields! { Tcp {
     listen: "listen" whole(1..=65_535),
     port: "port" whole(1..=65_535),
+    /// IP allowlist. Connections from other clients are reset [default: all clients]
+    allow: "allow" with(networks) = Vec::new(),
+    proxy_protocol: "proxy_protocol" choice(),
+    appear_local: "appear_local" flag() = false,
 }}
+
+impl Tcp {
+    /// Explains [`Self::is_local_only`].
+    pub const LOCAL_ONLY: &str = "remote clients are rejected, because the component uses the host network and would \
+        see them as localhost; if it does not trust localhost, set tcp.appear_local (--appear-local)";
+
+    /// Whether only loopback clients are accepted. The PROXY protocol makes no difference, because
+    /// a server that does not expect the header may skip it, as Redis does.
+    pub fn is_local_only(&self, component: &Component) -> bool {
+        component.uses_host_network() && !self.appear_local
+    }
+
+    /// Returns a warning about the address that `component` sees.
+    pub fn warning(&self, component: &Component) -> Option<&'static str> {
+        if self.is_local_only(component) {
+            return Some(Self::LOCAL_ONLY);
+        }
+        (!self.appear_local && self.proxy_protocol.is_none()).then_some(
+            "the server sees the node's address instead of each client's, so it must not trust its own subnet; \
+             to preserve client addresses, set tcp.proxy_protocol, or use the component field publish",
+        )
+    }
+}
 
 impl TriggerSection for Tcp {
     const NAME: &'static str = "tcp";

@@ -69,8 +69,8 @@ struct HttpFlags {
     /// Strip the path prefix before forwarding the request
     #[arg(long)]
     strip_prefix: bool,
-    /// IP allowlist, such as `10.0.0.0/8,2001:db8::7`. Other clients receive status 403
-    /// [default: all clients]
+    /// IP allowlist, such as `10.0.0.0/8,2001:db8::7`. Other clients receive status 403, or a
+    /// connection reset with --tcp [default: all clients]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     allow: Vec<String>,
     /// Require HTTP basic authentication, using a stored secret or configuration value that
@@ -122,6 +122,13 @@ struct TcpFlags {
     /// TCP port to publish on every node
     #[arg(long = "tcp", value_name = "PORT")]
     listen: Option<u16>,
+    /// Send the client's address to the server in a PROXY protocol header: `v1` or `v2`
+    #[arg(long, value_name = "VERSION")]
+    proxy_protocol: Option<String>,
+    /// Accept remote clients for a host process or a container on the host network, which sees
+    /// them as localhost
+    #[arg(long)]
+    appear_local: bool,
 }
 
 #[derive(Debug, clap::Args, Serialize)]
@@ -257,7 +264,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     context.put("event source", response, dry_run)
 }
 
-fn document(args: Args) -> Result<Document, Failure> {
+fn document(mut args: Args) -> Result<Document, Failure> {
     let mut doc = args.put.document()?;
     if let Some(component) = args.component {
         doc.set("component", component);
@@ -265,10 +272,19 @@ fn document(args: Args) -> Result<Document, Failure> {
     if args.disabled {
         doc.set("enabled", false);
     }
+    // `--allow` applies to both routes and TCP ports.
+    let mut tcp = given(&args.tcp);
+    let is_route = args.http.http_host.is_some() || args.http.http_path.is_some();
+    if !args.http.allow.is_empty() && !is_route && (!tcp.is_empty() || doc.has("tcp")) {
+        tcp.insert(
+            "allow".to_owned(),
+            std::mem::take(&mut args.http.allow).into(),
+        );
+    }
     // For each source kind, its flags and the subset that selects the kind.
     let kinds: [(_, _, &[&str]); 4] = [
         ("http", given(&args.http), &["host", "path"]),
-        ("tcp", given(&args.tcp), &["listen"]),
+        ("tcp", tcp, &["listen"]),
         ("cron", given(&args.cron), &["schedule"]),
         ("sqs", given(&args.sqs), &["queue"]),
     ];
@@ -356,7 +372,18 @@ mod tests {
                 ],
                 "http",
             ),
-            (vec!["--tcp", "2222", "--port", "22"], "tcp"),
+            (
+                vec![
+                    "--tcp",
+                    "2222",
+                    "--port",
+                    "22",
+                    "--allow=::1",
+                    "--proxy-protocol=v2",
+                    "--appear-local",
+                ],
+                "tcp",
+            ),
             (
                 vec![
                     "--cron",
