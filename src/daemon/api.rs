@@ -51,6 +51,7 @@ mod paths;
 mod placement;
 mod pollers;
 mod port_forward;
+mod ports;
 mod projects;
 mod queue_service;
 mod queues;

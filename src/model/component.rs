@@ -21,6 +21,7 @@ mod fields;
 mod mesh;
 mod node_binding;
 mod privileges;
+mod publish;
 mod rules;
 mod settings;
 #[cfg(test)]
@@ -37,6 +38,7 @@ pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
 pub use mesh::{Protocol, ServiceDependency};
 pub use node_binding::NodeBinding;
 pub use privileges::{Privilege, PrivilegeClass, PrivilegeKind, User};
+pub use publish::PortMapping;
 pub(in crate::model) use values::component_name;
 pub(in crate::model) use volumes::absolute_path;
 pub use volumes::check_name as check_volume_name;

@@ -362,6 +362,8 @@ impl ApiContext {
         let (mut new, binding) = self.bind(new, planned.as_ref())?;
         new.overrides = self.catalog.read().overrides.of(name);
         let mut notes = self.notes(&new, &doc, dry_run);
+        let published = self.check_published_ports(&new, &[])?;
+        notes.extend(published.map(|text| format!("{name} {text}")));
         if old
             .as_ref()
             .is_none_or(|old| old.value.workload != new.workload)

@@ -405,6 +405,7 @@ impl ApiContext {
         check_unlocked(&self.catalog.read(), &target.members().components)?;
         self.place_volumes(&mut plan, &mut target, query.base.as_deref())
             .await?;
+        self.plan_ports(&mut plan, &target)?;
         self.plan_policies(&mut plan, &mut target)?;
         let owner = ReleaseOwner::Project(name);
         let snapshots = self.plan_snapshots(&owner, &mut plan, &mut target, query.no_snapshot);

@@ -126,7 +126,7 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
         telemetry::spawn("tcp connection", async move {
             let (forwarder, revisions) = (&services.forwarder, AllowedRevisions::Any);
             let result =
-                proxy_connection(forwarder, stream, live, port, revisions, None, preamble).await;
+                proxy_connection(forwarder, stream, live, port, revisions, preamble, None).await;
             // Log only the first of consecutive failures, so that arbitrary clients cannot flood
             // the event log.
             let should_log = !has_logged.swap(result.is_err(), Ordering::Relaxed);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 
+use crate::model::component::publish::{PortMapping, read_mappings};
 use crate::model::component::{values, volumes};
 use crate::model::fields::fields;
 use crate::model::reader::{Errors, Field};
@@ -40,11 +41,12 @@ pub struct ContainerOptions {
     pub extra_hosts: Vec<String>,
     /// Devices of the node, each as `PATH:PATH_INSIDE:PERMISSIONS`.
     pub devices: Vec<String>,
+    pub publish: Vec<PortMapping>,
 }
 
 impl ContainerOptions {
     /// Container-only fields: all except `cwd` and `user`.
-    pub(super) const FIELDS: [&str; 13] = [
+    pub(super) const FIELDS: [&str; 14] = [
         "host_access",
         "hostname",
         "read_only",
@@ -58,6 +60,7 @@ impl ContainerOptions {
         "pids_limit",
         "extra_hosts",
         "devices",
+        "publish",
     ];
 }
 
@@ -116,6 +119,11 @@ fields! { ContainerOptions {
     /// Add a host device to the container
     #[flag(Security, 7, "PATH[:PATH][:rwm]", long = "device")]
     devices: "devices" with(|field, e| list(field, e, device)) = Vec::new(),
+    /// Publish a container port on the instance's node, like `docker run -p` (repeatable). The
+    /// server sees its clients' addresses. The component defaults to exactly one instance, which is
+    /// pinned to its node and updated stop-first
+    #[flag(Networking, 9, "[IP:]PORT:PORT[/udp]")]
+    publish: "publish" with(read_mappings) = Vec::new(),
 }}
 
 /// Reads an unordered list, sorting and deduplicating it.

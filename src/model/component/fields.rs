@@ -191,7 +191,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Scaling, 1, "N", long = "min")]
     // Scale to zero by default. Workers need one instance, because no event starts them.
     min_instances: live "instances.min" whole(0..=INSTANCES_MAX)
-        = u32::from(kind == Kind::Worker || (is_global && kind != Kind::Job)),
+        = u32::from(kind == Kind::Worker || workload.publishes_ports() || (is_global && kind != Kind::Job)),
     /// Maximum number of instances in the cluster [default: 10; 1 for workers, singletons and
     /// components with a writable volume]
     #[flag(Scaling, 2, "N", long = "max")]
@@ -199,8 +199,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
         = at_least_one(if is_global {
             INSTANCES_MAX
         } else {
-            default_max_instances(kind, singleton, writes_to(&volumes, &image_volumes))
-                .max(min_instances)
+            let is_pinned = writes_to(&volumes, &image_volumes) || workload.publishes_ports();
+            default_max_instances(kind, singleton, is_pinned).max(min_instances)
         }),
     /// Maximum number of instances per node [default: the value of --max, or 1 if the component
     /// listens on a fixed host port]
@@ -442,8 +442,8 @@ pub(super) fn default_concurrency(kind: Kind) -> NonZeroU32 {
 
 /// Default maximum instance count. Ten instances handle 800 concurrent events by default, yet a
 /// runaway client cannot fill a typical cluster of 1-50 machines. Workers do not autoscale.
-fn default_max_instances(kind: Kind, singleton: Singleton, writes: bool) -> u32 {
-    if singleton != Singleton::No || writes || kind == Kind::Worker {
+fn default_max_instances(kind: Kind, singleton: Singleton, is_pinned: bool) -> u32 {
+    if singleton != Singleton::No || is_pinned || kind == Kind::Worker {
         1
     } else {
         10
@@ -474,7 +474,7 @@ pub(super) fn named_port(
     port.or_else(|| variable().filter(|_| kind == Kind::Service))
 }
 
-/// Returns the fixed host port that instances listen on, if any.
+/// Returns a fixed host port that instances listen on or publish, if any.
 pub(super) fn fixed_port(
     workload: &Workload,
     port: Option<NonZeroU16>,
@@ -483,7 +483,7 @@ pub(super) fn fixed_port(
     match workload {
         Workload::Command(_) => port,
         Workload::Image(_) if network.as_deref() == Some("host") => port.or(NonZeroU16::new(PORT)),
-        Workload::Image(_) => None,
+        Workload::Image(image) => image.container.publish.first().map(|one| one.host_port),
     }
 }
 

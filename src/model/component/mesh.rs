@@ -114,6 +114,7 @@ impl Component {
     /// Returns the fixed host port that instances listen on, if any.
     pub fn host_port(&self) -> Option<NonZeroU16> {
         fixed_port(&self.workload, self.named_port(), &self.network)
+            .filter(|_| self.uses_host_network())
     }
 
     /// Maps the port that a caller dialed to an instance port. `None` means the main port. With

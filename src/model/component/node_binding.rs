@@ -1,5 +1,5 @@
-//! Node bindings: a component is pinned to a node by its data or by a constraint, since a named
-//! volume or a host directory exists on one node only.
+//! Node bindings: a component is pinned to a node by its data, its published ports or a constraint.
+//! A named volume or a host directory exists on one node only.
 //!
 //! A binding refers to a node ID, so it is unaffected by renames and duplicate names. Bindings are
 //! resolved in `node`.
@@ -171,7 +171,8 @@ impl Component {
             return binding.named.as_deref() == Some(name);
         }
         let mut shared = self.named_volumes();
-        shared.any(|volume| binding.volumes.contains(&volume.source))
+        self.is_pinned_by_ports()
+            || shared.any(|volume| binding.volumes.contains(&volume.source))
             || self
                 .data_mounts()
                 .any(|mount| binding.paths.contains(&mount.source))

@@ -230,6 +230,8 @@ impl Image {
             shm_size: _,
             pids_limit: _,
             extra_hosts: _,
+            // `registry::access` checks who owns each port.
+            publish: _,
         } = container;
         let mut all = Vec::new();
         let mut add = |kind, field, value: &str| all.push(Privilege::new(kind, field, value));

@@ -26,6 +26,7 @@ impl Component {
         self.check_scale(top, e);
         self.check_kind(top, e);
         self.check_global(top, e);
+        self.check_published_ports(top, e);
         if self.before.as_ref() == Some(&self.name) {
             let problem = "names this component itself";
             top.get("before").reject(e, problem, "the name of a job");

@@ -97,8 +97,8 @@ fn an_image_alone_gets_every_default() {
     let component = good(json!({"image": "nginx"}));
     assert_eq!(component.to_doc(), json!({"image": "nginx:latest"}));
     let container = json!({
-        "user": null, "cwd": null, "hostname": null, "read_only": false, "privileged": false, "host_access": false, "cap_add": [], "cap_drop": [], "security_opt": [],
-        "ulimits": {}, "sysctls": {}, "shm_size": null, "pids_limit": null, "extra_hosts": [], "devices": [],
+        "user": null, "cwd": null, "hostname": null, "peers": [], "read_only": false, "privileged": false, "host_access": false, "cap_add": [], "cap_drop": [], "security_opt": [],
+        "ulimits": {}, "sysctls": {}, "shm_size": null, "pids_limit": null, "extra_hosts": [], "publish": [], "devices": [],
     });
     let mut shown = component.redacted();
     for (name, default) in container.as_object().expect("an object") {
@@ -110,7 +110,7 @@ fn an_image_alone_gets_every_default() {
         json!({
             "kind": "service", "image": "nginx:latest", "pinned": null, "pull": "missing", "credentials": null, "entrypoint": [], "command": [], "init": false,
             "volumes": [], "network": null, "log": {"driver": null, "options": {}},
-            "port": null, "port_variable": true, "expose": [], "protocol": null, "uses": [], "peers": [], "env": {}, "cfg": [], "memory": {"reserve": "128MiB", "limit": null}, "cpu": null,
+            "port": null, "port_variable": true, "expose": [], "protocol": null, "uses": [], "env": {}, "cfg": [], "memory": {"reserve": "128MiB", "limit": null}, "cpu": null,
             "concurrency": {"connections": 10000, "limit": 80, "target": 56}, "instances": {"global": false, "min": 0, "max": 10, "per_node": 10},
             "idle": {"freeze": "never", "stop": "5m"}, "start_timeout": "5m", "request_timeout": "5m",
             "queue": 4096, "max_body": "64MiB", "access_log": null, "buffer": true,

@@ -26,7 +26,7 @@ pub struct DataLocations {
 #[derive(Debug, Default)]
 pub struct ProjectPlacement {
     /// The binding of each component that could be placed. One without volumes and paths takes
-    /// effect only if the component's image turns out to declare a volume.
+    /// effect only if the component publishes ports or its image turns out to declare a volume.
     pub bindings: BTreeMap<ComponentName, NodeBinding>,
     /// The first choice for new volumes.
     pub default_node: Option<NodeId>,
@@ -82,7 +82,16 @@ impl NodeDirectory<'_> {
             let eligible = BTreeSet::from_iter(allowed.iter().copied().filter(fits));
             let mut used = Vec::from_iter(assigned.keys().copied());
             used.sort_by_key(|node| Reverse(assigned[node].len()));
-            let mut favorites = used.into_iter().chain(result.default_node).chain(preferred);
+            // Clients know the address of a node that publishes ports.
+            let publishers = group
+                .components
+                .iter()
+                .filter(|one| one.workload.publishes_ports());
+            let current = publishers.filter_map(|one| self.running(one));
+            let mut favorites = current
+                .chain(used)
+                .chain(result.default_node)
+                .chain(preferred);
             let best_for = |all: &[&Component]| {
                 let avoid = Vec::from_iter(everywhere.difference(&eligible).copied());
                 let has_images = |node| all.iter().all(|one| self.status.has_image(one)(node));

@@ -25,9 +25,9 @@ pub struct SharedVolumeUsers {
 pub struct VolumeNodeConflict(pub BTreeSet<NodeId>);
 
 impl NodeDirectory<'_> {
-    /// Returns the binding required by shared volumes, replicas or a job. `None` if no new binding
-    /// is needed or no node fits. Given the same view, every node picks the same result for every
-    /// sharing component.
+    /// Returns the binding required by shared volumes, replicas, a job or published ports.
+    /// `None` if no new binding is needed or no node fits. Given the same view, every node picks
+    /// the same result for every sharing component.
     ///
     /// # Errors
     /// The components are already bound to different nodes.
@@ -37,6 +37,9 @@ impl NodeDirectory<'_> {
         sharers: &SharedVolumeUsers,
         placement: &PlacementSnapshot,
     ) -> Result<Option<NodeBinding>, VolumeNodeConflict> {
+        if component.is_pinned_by_ports() && sharers.volumes.is_empty() {
+            return Ok(self.port_binding(component, placement));
+        }
         let mut volumes = component.kept_volumes();
         let binds_early = component.kind == Kind::Job || component.max_instances.get() > 1;
         let is_per_node = component.is_global && sharers.components.iter().all(|one| one.is_global);
@@ -65,6 +68,26 @@ impl NodeDirectory<'_> {
                 .extend(volumes.into_iter().map(str::to_owned));
             binding
         }))
+    }
+
+    /// Pins a component that publishes ports. Without data, it can leave a node that was removed.
+    fn port_binding(
+        &self,
+        component: &Component,
+        placement: &PlacementSnapshot,
+    ) -> Option<NodeBinding> {
+        if let Some(binding) = &component.home
+            && (binding.locates_data() || !self.removed.contains(&binding.node))
+        {
+            return None;
+        }
+        let mut unbound = component.clone();
+        unbound.home = None;
+        let running = self
+            .running(component)
+            .filter(|node| !self.removed.contains(node));
+        let node = running.or_else(|| self.fitting(&[&unbound], placement))?;
+        Some(self.binding_for(component, node))
     }
 
     /// Returns a node with an instance, preferring a ready one.

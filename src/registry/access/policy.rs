@@ -493,9 +493,11 @@ impl Change<'_> {
 
 /// The fixed ports that a component opens on its node.
 fn host_ports(component: &Component) -> impl Iterator<Item = u16> {
+    let published = component.workload.published_ports().iter();
     component
         .declared_ports()
         .filter(|_| component.uses_host_network())
+        .chain(published.map(|mapping| mapping.host_port.get()))
 }
 
 /// The host or port of a source, even if it is disabled.

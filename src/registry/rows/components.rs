@@ -76,6 +76,7 @@ pub(crate) struct LazyComponent {
     /// Whether the minimum instance count is nonzero.
     has_minimum: bool,
     is_global_job: bool,
+    publishes_ports: bool,
     /// Settings referenced by the definition.
     uses: Vec<CfgName>,
     /// The named volumes that the definition mounts.
@@ -94,6 +95,7 @@ struct ComponentSummary {
     instances: InstancesSummary,
     cfg: Vec<SettingSummary>,
     constraints: Vec<String>,
+    publish: Vec<String>,
     volumes: Vec<serde_json::Value>,
 }
 
@@ -120,7 +122,10 @@ impl LazyComponent {
             )
             .ok()?;
         let is_global_job = summary.instances.global && summary.kind == "job";
-        let is_kept = summary.kind == "worker" || (summary.instances.global && !is_global_job);
+        let publishes_ports = !summary.publish.is_empty();
+        let is_kept = publishes_ports
+            || summary.kind == "worker"
+            || (summary.instances.global && !is_global_job);
         let uses = summary.cfg.iter();
         let constraints = summary.constraints.iter();
         let mut constraints = constraints.filter_map(|text| text.parse::<Constraint>().ok());
@@ -131,6 +136,7 @@ impl LazyComponent {
             register: register.clone(),
             has_minimum: summary.instances.min.map_or(is_kept, |min| min > 0),
             is_global_job,
+            publishes_ports,
             uses: uses.filter_map(|named| named.name.parse().ok()).collect(),
             mounts: mounts.map(str::to_owned).collect(),
             named_node: constraints
@@ -195,6 +201,16 @@ impl Definitions {
             binding.is_none_or(|binding| is_lost(binding.node))
         });
         without.map(|(name, _)| name)
+    }
+
+    /// The components that publish ports.
+    pub(crate) fn publishers(&self) -> impl Iterator<Item = &Component> {
+        let all = self
+            .components
+            .0
+            .iter()
+            .filter(|(_, lazy)| lazy.publishes_ports);
+        all.filter_map(|(name, lazy)| Some(&*lazy.entry(name, self)?.value))
     }
 
     /// The jobs that run once on each node.

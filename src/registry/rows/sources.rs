@@ -319,11 +319,20 @@ fn check_tcp(definitions: &Definitions, source: &Source, all: &[&Source]) -> Res
     let others = all.iter().filter(|other| other.name != source.name);
     let others = BTreeMap::from_iter(others.filter_map(|other| Some((other.tcp_port()?, other))));
     let component = definitions.require_component(&source.component)?;
+    let publisher = definitions.publishers().find(|one| {
+        let mut mappings = one.workload.published_ports().iter();
+        mappings.any(|mapping| mapping.uses_tcp_port(port))
+    });
     Err(EditError::Rejected(
         if let Some(other) = others.get(&port) {
             let other = &other.name;
             format!(
                 "event source {other} already has port {port}; change or disable one of the two"
+            )
+        } else if let Some(publisher) = publisher {
+            format!(
+                "tcp.listen: component {} publishes port {port}; choose another",
+                publisher.name
             )
         } else if port == CALL_PORT {
             format!("tcp.listen: port {port} is reserved for the service mesh; choose another")

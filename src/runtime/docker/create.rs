@@ -6,8 +6,8 @@ use std::path::Path;
 
 use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, DeviceMapping, EndpointSettings, HostConfig,
-    HostConfigLogConfig, Mount, MountType, NetworkingConfig, ResourcesUlimits, RestartPolicy,
-    RestartPolicyNameEnum,
+    HostConfigLogConfig, Mount, MountType, NetworkingConfig, PortBinding, ResourcesUlimits,
+    RestartPolicy, RestartPolicyNameEnum,
 };
 use serde_json::Value;
 
@@ -156,7 +156,21 @@ pub(super) fn body(
         .and_then(|name| name.split_once('.'))
         .unzip();
     let hostname = host.or(container.hostname.as_deref()).map(str::to_owned);
+    // A temporary container runs next to the instance that has the ports.
+    for mapping in container.publish.iter().filter(|_| !spec.is_temporary()) {
+        let protocol = if mapping.is_udp { "udp" } else { "tcp" };
+        let ports = host_config.port_bindings.get_or_insert_default();
+        let bindings = ports
+            .entry(format!("{}/{protocol}", mapping.container_port))
+            .or_default();
+        bindings.get_or_insert_default().push(PortBinding {
+            host_ip: mapping.address.map(|address| address.to_string()),
+            host_port: Some(mapping.host_port.to_string()),
+        });
+    }
+    let published = host_config.port_bindings.as_ref();
     Ok(ContainerCreateBody {
+        exposed_ports: published.map(|ports| ports.keys().cloned().collect()),
         image: Some(image.resolved_reference()),
         cmd: Some(image.command.clone()).filter(|words| !words.is_empty()),
         entrypoint: match &image.entrypoint[..] {

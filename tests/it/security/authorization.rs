@@ -69,6 +69,14 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
         "host bank.test",
     );
     denied("comp set shop --port 6379", "port 6379");
+    denied(
+        "comp put shop --image shop:1 --pull never --publish 6379:80",
+        "port 6379",
+    );
+    denied(
+        "comp put shop --image shop:1 --pull never --publish 53:53/udp",
+        "port 53",
+    );
     let ingress = node.http.port();
     denied(
         &format!("comp set shop --port {ingress}"),

@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn every_flag_maps_to_a_component_field() {
-        let line = "put api --image nginx:1 --kind service --command x --port 80 --env A=1 --cfg B --min 1 --max 1 --per-node 2 \
+        let line = "put api --image nginx:1 --kind service --command x --port 80 --env A=1 --cfg B --min 1 --max 1 --per-node 1 \
                     --singleton strict --concurrency 10 --concurrency-target 8 --connections 9 --affinity cookie --memory 64MiB --memory-limit 128MiB --cpu 0.5 --queue 5 \
                     --max-body 1MiB --access-log json --buffer off --idle 5m --freeze-after never --start-timeout 10s --request-timeout 20s \
                     --health-path /h --health-host a.example --health-header x-token=1 --health-interval 5s --health-timeout 1s --health-failures 3 --before m \
@@ -299,7 +299,7 @@ mod tests {
                     --uses db,cache=redis --expose 9090 --protocol http --health-command true --cwd /app --port-variable false \
                     --global=false --user 1000 --hostname h --read-only --privileged --host-access --cap-add NET_ADMIN --cap-drop ALL \
                     --security-opt no-new-privileges --ulimit nofile=10:20 --sysctl a.b=1 --shm-size 1MiB --pids-limit 9 \
-                    --add-host a:192.0.2.1 --device /dev/fuse";
+                    --add-host a:192.0.2.1 --device /dev/fuse --publish 25:25 --peers db";
         let args = TestCli::try_parse_from(line.split_whitespace())
             .expect("flags")
             .args;

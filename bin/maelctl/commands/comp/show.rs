@@ -35,7 +35,9 @@ fn brief(component: &ComponentView) -> Value {
 fn describe_binding(component: &str, binding: &NodeBindingView) -> String {
     let NodeBindingView { id, node, .. } = binding;
     let reason = match binding.volumes.as_slice() {
-        [] if binding.paths.is_empty() => "a constraint names it".to_owned(),
+        [] if binding.paths.is_empty() => {
+            "a constraint names it, or it publishes the ports".to_owned()
+        }
         [] => format!("it has the host path {}", binding.paths.join(", ")),
         volumes => format!("it has the volume {}", volumes.join(", ")),
     };

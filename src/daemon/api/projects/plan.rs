@@ -25,10 +25,11 @@ use crate::registry::rows::releases::dropped_sources;
 use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 
 /// Prefixes of the fields whose values are safe to show.
-const NON_SECRET_FIELD_PREFIXES: [&str; 8] = [
+const NON_SECRET_FIELD_PREFIXES: [&str; 9] = [
     "image",
     "kind",
     "port",
+    "publish",
     "instances",
     "memory",
     "cpu",

@@ -35,6 +35,7 @@ impl BindingController {
         if component.named_node().is_none()
             && component.volumes.is_empty()
             && component.image_volumes.is_empty()
+            && !component.is_pinned_by_ports()
         {
             return None;
         }

@@ -1,0 +1,117 @@
+//! Describes published ports, and rejects known conflicts before a stop-first update takes a
+//! component down. Docker detects conflicts with other programs when the instance starts.
+
+use std::sync::Arc;
+
+use crate::admin::api::{ApiError, ErrorCode, ProjectPlan};
+use crate::base::id::NodeId;
+use crate::daemon::api::ApiContext;
+use crate::model::component::PortMapping;
+use crate::model::source::Trigger;
+use crate::model::{Component, Source};
+use crate::placement::scheduler::needs;
+use crate::registry::rows::releases::ProjectSnapshot;
+use crate::runtime::mesh_names::CALL_PORT;
+
+impl ApiContext {
+    /// Checks a release's ports and adds them to its plan. The bindings must be planned already.
+    pub(super) fn plan_ports(
+        &self,
+        plan: &mut ProjectPlan,
+        target: &ProjectSnapshot,
+    ) -> Result<(), ApiError> {
+        let components = Vec::from_iter(target.components.iter().filter_map(|(name, wanted)| {
+            let mut component = self.catalog.read().wanted(name, wanted).ok()?;
+            component.home = target.bindings.get(name).cloned().map(Arc::new);
+            Some(component)
+        }));
+        for change in plan
+            .changes
+            .iter_mut()
+            .filter(|one| one.kind == "component")
+        {
+            if let Some(component) = components
+                .iter()
+                .find(|one| one.name.as_str() == change.name)
+                && let Some(text) = self.check_published_ports(component, &components)?
+            {
+                change.effect = format!("{}; {text}", change.effect);
+            }
+        }
+        for (name, doc) in &target.sources {
+            if let Ok(source) = Source::parse(name, doc)
+                && let Trigger::Tcp(tcp) = &source.trigger
+                && let Some(component) = components.iter().find(|one| one.name == source.component)
+                && let Some(warning) = tcp.warning(component)
+            {
+                plan.warnings.push(format!("{name}: {warning}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Describes the published ports of a bound component, or fails if one is taken. `coming` are
+    /// the components that are deployed along with it.
+    pub(super) fn check_published_ports(
+        &self,
+        component: &Component,
+        coming: &[Component],
+    ) -> Result<Option<String>, ApiError> {
+        let mappings = component.workload.published_ports();
+        for mapping in mappings {
+            if let Some(owner) = self.port_owner(component, mapping, coming) {
+                let (name, port) = (&component.name, mapping.host_port);
+                let message =
+                    format!("component {name}: published port {port} is taken by {owner}");
+                let hint = "free the port first, publish another, or choose a node with the constraint node=NAME";
+                return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
+            }
+        }
+        let place = match &component.home {
+            Some(binding) => format!("is pinned to node {}", binding.name),
+            None => "runs at most once per node".to_owned(),
+        };
+        let ports = Vec::from_iter(mappings.iter().map(ToString::to_string)).join(", ");
+        Ok((!mappings.is_empty())
+            .then(|| format!("publishes {ports}, so it {place} and its releases are stop-first")))
+    }
+
+    fn port_owner(
+        &self,
+        component: &Component,
+        mapping: &PortMapping,
+        coming: &[Component],
+    ) -> Option<String> {
+        let placement = self.view.placement();
+        let may_run =
+            |one: &Component, node: NodeId| !placement.violates_constraints(node, &needs(one));
+        let mut nodes = Vec::new();
+        for (node, info) in self
+            .view
+            .status()
+            .nodes
+            .iter()
+            .filter(|(node, _)| may_run(component, **node))
+        {
+            let mut listeners = info.ports.iter().copied().chain([CALL_PORT]);
+            if listeners.any(|port| mapping.uses_tcp_port(port)) {
+                return Some(format!("a listener of node {}", info.name));
+            }
+            nodes.push(*node);
+        }
+        let definitions = self.catalog.read();
+        if !mapping.is_udp
+            && let Some(source) = definitions.sources.tcp().get(&mapping.host_port.get())
+        {
+            return Some(format!("event source {}", source.name));
+        }
+        // Current definitions count even if the release changes them, which it may do later.
+        let other = definitions.publishers().chain(coming).find(|other| {
+            let mut theirs = other.workload.published_ports().iter();
+            other.name != component.name
+                && theirs.any(|one| one.conflicts_with(mapping))
+                && nodes.iter().any(|node| may_run(other, *node))
+        })?;
+        Some(format!("component {}", other.name))
+    }
+}
