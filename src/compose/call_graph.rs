@@ -188,9 +188,8 @@ impl<'n> CallGraph<'_, 'n> {
             .or_else(|| node.get("entrypoint"))
             .is_some();
         let is_awaited = !self.awaited(service).is_empty();
-        let has_port = ["ports", "expose"]
-            .iter()
-            .any(|key| !node.list(key).is_empty())
+        let has_port = !service.published().is_empty()
+            || service.exposed().next().is_some()
             || [
                 "port",
                 "expose",
@@ -217,7 +216,10 @@ impl<'n> CallGraph<'_, 'n> {
             .others(service)
             .any(|other| origin(other) == origin(service));
         let is_store = service.is_store() && !(has_command && (shares_image || is_named_job));
-        if has_port || is_store || self.others(service).any(is_called) {
+        if !has_port && !is_store && service.udp_port().is_some() {
+            // A server would wait forever for a TCP port to open.
+            ServiceRole::Worker
+        } else if has_port || is_store || self.others(service).any(is_called) {
             ServiceRole::Server
         } else if has_command && (is_one_time || is_named_job) || is_one_time && is_named_job {
             let text =

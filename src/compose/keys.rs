@@ -29,7 +29,7 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("command entrypoint init user hostname read_only cap_add cap_drop security_opt ulimits sysctls shm_size pids_limit extra_hosts devices labels", Supported("Maps to the component field of the same name")),
     ("working_dir", Supported("Sets the component field `cwd`")),
     ("environment env_file env_file[].path env_file[].required env_file[].format", Supported("Sets the component field `env`. Variables that appear to contain passwords, tokens or keys are stored as encrypted secrets")),
-    ("ports ports[].target ports[].published ports[].host_ip ports[].protocol ports[].app_protocol", Supported("Creates an HTTP route, or publishes a TCP port on every node")),
+    ("ports ports[].target ports[].published ports[].host_ip ports[].protocol ports[].app_protocol", Supported("Creates an HTTP route, or publishes the port on the instance's node")),
     ("expose", Supported("Sets the component field `expose`")),
     ("volumes volumes[].type volumes[].source volumes[].target volumes[].read_only volumes[].tmpfs volumes[].tmpfs.size volumes[].tmpfs.mode volumes[].bind volumes[].bind.create_host_path volumes[].volume tmpfs", Supported("Sets the component field `volumes`")),
     ("secrets secrets[].source secrets[].target", Supported("Mounts a secret as a file")),

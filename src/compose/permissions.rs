@@ -10,6 +10,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use strum::VariantNames as _;
 
+use super::ports::public_database_ports;
 use super::service::Service;
 use crate::model::Component;
 use crate::model::component::{Privilege, PrivilegeKind, User, Workload};
@@ -34,6 +35,8 @@ pub enum PermissionKind {
     SecurityOptions,
     Ulimits,
     Logging,
+    /// Publishing a well-known database port to other machines.
+    DatabasePorts,
 }
 
 impl PermissionKind {
@@ -112,11 +115,12 @@ impl Permission {
             };
             Some(new(kind, value))
         };
-        component
-            .privileges(false)
-            .into_iter()
-            .filter_map(convert)
-            .collect()
+        let mut all = Vec::from_iter(component.privileges(false).into_iter().filter_map(convert));
+        if let Workload::Image(image) = &component.workload {
+            let ports = public_database_ports(image);
+            all.extend(ports.map(|port| new(PermissionKind::DatabasePorts, port.to_string())));
+        }
+        all
     }
 }
 

@@ -240,7 +240,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("ports: ['10.0.0.1:25:25']"),
-            "warning: compose.yaml:4: the address is ignored",
+            "note: compose.yaml:4: Docker publishes 10.0.0.1:25:25 on",
         ),
         (
             service("volumes: [./x:/x:readonly]"),
@@ -361,16 +361,93 @@ fn http_gets_host_names_other_protocols_a_port_and_a_database_nothing() {
   admin: {image: adminer, ports: ['127.0.0.1:8081:8080']}
   db: {image: own, ports: ['5432:5432']}
 ";
-    let sources = good(&[("compose.yaml", file)]).spec.sources;
+    let project = good(&[("compose.yaml", file)]);
+    let published = ["git", "my_ui", "admin", "db"].map(|name| &doc(&project, name)["publish"]);
     assert_eq!(
-        json!(sources),
+        json!(published),
+        json!([["2222:22"], null, ["127.0.0.1:8081:8080"], null])
+    );
+    assert_eq!(
+        json!(project.spec.sources),
         json!({
             "p-git": {"component": "p-git", "http": {"host": "git.p.localhost"}},
-            "p-git-22": {"component": "p-git", "tcp": {"listen": 2222, "port": 22}},
             "p-git-9000": {"component": "p-git", "http": {"host": "9000.git.p.localhost", "port": 9000}},
             "p-my_ui": {"component": "p-my_ui", "http": {"host": "my-ui.p.localhost"}},
         })
     );
+}
+
+#[test]
+fn port_is_routed_only_if_it_is_known_as_http_or_the_only_candidate() {
+    let host = "x-maelstrom: {host: a.test}";
+    for (top, ports, routes, published) in [
+        ("", "['80:80', '22:2022']", 1, json!(["22:2022"])),
+        (
+            "",
+            "['1:22'], x-maelstrom: {http: {host: b}}",
+            1,
+            json!(["1:22"]),
+        ),
+        ("", "['1:2368']", 0, json!(["1:2368"])),
+        (host, "['1:2368', '25:25']", 1, json!(["25:25"])),
+        (host, "['1:1', '2:2']", 0, json!(["1:1", "2:2"])),
+        ("", "['127.0.0.1:1:80']", 0, json!(["127.0.0.1:1:80"])),
+        (host, "['127.0.0.1:1:80']", 1, Json::Null),
+        (host, "['10.0.0.1:1:80']", 0, json!(["10.0.0.1:1:80"])),
+        (host, "['1:1', '[::1]:2:80']", 1, json!(["[::1]:2:80"])),
+        ("", "[{target: 1, app_protocol: http}]", 1, Json::Null),
+        (
+            host,
+            "[{target: 80, published: 1, app_protocol: tcp}]",
+            0,
+            json!(["1:80"]),
+        ),
+        (
+            "",
+            "['1:1', '443:443'], x-maelstrom: {http: {host: b}}",
+            1,
+            Json::Null,
+        ),
+        (
+            "",
+            "['1:22'], x-maelstrom: {tcp: {listen: 1}}",
+            0,
+            Json::Null,
+        ),
+    ] {
+        let file = format!("{top}\nservices: {{a: {{image: x, ports: {ports}}}}}");
+        let project = good(&[("compose.yaml", &file)]);
+        let sources = project.spec.sources.values();
+        assert_eq!(
+            sources.filter(|one| one["http"].is_object()).count(),
+            routes,
+            "{file}"
+        );
+        assert_eq!(doc(&project, "a")["publish"], published, "{file}");
+    }
+}
+
+#[test]
+fn publishing_a_database_port_needs_consent() {
+    let file =
+        "services: {db: {image: own, ports: ['5432:5432'], x-maelstrom: {publish: ['1:5432']}}}";
+    let project = good(&[("compose.yaml", file)]);
+    let permissions = Vec::from_iter(project.permissions.iter().map(ToString::to_string));
+    assert_eq!(permissions, ["p-db requires database-ports=1:5432"]);
+}
+
+#[test]
+fn udp_is_published_and_warned_about_between_services() {
+    let file = "services:
+  dns: {image: x, ports: ['53:53/udp']}
+  statsd: {image: x, expose: [8125/udp], environment: {LOG: 'udp://syslog:514'}}
+  syslog: {image: x}
+";
+    let (project, text) = read(&[("compose.yaml", file)]);
+    let project = project.expect(&text);
+    assert_eq!(text.matches("UDP between services").count(), 3, "{text}");
+    assert_eq!(doc(&project, "dns")["publish"], json!(["53:53/udp"]));
+    assert_eq!(doc(&project, "dns")["kind"], "worker");
 }
 
 #[test]

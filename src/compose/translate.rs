@@ -21,7 +21,7 @@ use crate::model::{Component, Source, ValidationErrors};
 
 /// Keys of `x-maelstrom` whose lists are appended to the translated definition's lists. All other
 /// keys override the translated value.
-const APPENDED_LIST_KEYS: [&str; 5] = ["volumes", "uses", "peers", "cfg", "constraints"];
+const APPENDED_LIST_KEYS: [&str; 6] = ["volumes", "uses", "peers", "publish", "cfg", "constraints"];
 
 impl ComposeFiles {
     /// Translates the project. `host` overrides the host name in the file; `builds` is whether
@@ -107,7 +107,8 @@ impl ComposeFiles {
                 peers.extend(uses.clone());
                 service.set_peers(&peers);
             }
-            project.spec.sources = ports::route(&mut services, &host);
+            project.spec.sources =
+                ports::route(&mut services, &roles, &host, project.spec.host.is_some());
             for ((service, role), (uses, ports)) in services.iter_mut().zip(&roles).zip(found) {
                 service.infer(*role, uses, ports);
             }
@@ -414,7 +415,7 @@ impl Service<'_> {
     }
 
     /// The event sources in `x-maelstrom`, keyed either by kind or by name under `sources`.
-    fn own_sources(&self) -> Vec<(String, Node)> {
+    pub(super) fn own_sources(&self) -> Vec<(String, Node)> {
         let direct = Trigger::NAMES.iter().filter_map(|kind| {
             let section = self.extension(kind)?;
             let name = if *kind == "http" { "" } else { kind };

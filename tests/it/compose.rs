@@ -159,7 +159,7 @@ fn healthy_first(sample: &SampleProject<'_>) {
 
 fn workers(sample: &SampleProject<'_>) {
     assert_has(
-        &sample.apply(0, ""),
+        &sample.apply(0, "--host chat.localhost"),
         &["starts 1 worker", "maelctl port-forward chat-db 5432"],
     );
     let done = || {

@@ -1,7 +1,7 @@
 //! Ports that are not HTTP: TCP event sources and ports that Docker publishes.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
-use std::net::{IpAddr, Ipv4Addr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use serde_json::json;
@@ -9,7 +9,9 @@ use serde_json::json;
 use crate::support::cluster::Cluster;
 use crate::support::cluster::sample::testapp;
 use crate::support::daemon::{Daemon, free_port};
-use crate::support::netns::Hosts;
+use crate::support::engine::IMAGE;
+use crate::support::machines::DockerHosts;
+use crate::support::netns::{Hosts, SWITCH};
 use crate::support::workstation::{Workstation, assert_has};
 
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -66,5 +68,64 @@ fn remote_client_appears_as_localhost_only_with_consent() {
     laptop.expect(0, node, &format!("{put} --appear-local"));
     node.until("the client is accepted", || {
         ping(host, 6379).is_ok_and(|line| line == "ping\n")
+    });
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn published_ports_keep_client_addresses_their_node_and_their_bind_address() {
+    let machines = DockerHosts::start("publish", 2);
+    let (mut cluster, laptop) = (machines.cluster(), Workstation::new());
+    let (node, hosts) = (&cluster.nodes[0], &machines.hosts);
+    let apply = |code, port: u16| {
+        let mail = json!({
+            "image": IMAGE,
+            "environment": {"TELL_PEER": "1", "BIND": "0.0.0.0", "PORT": "25"},
+            "ports": [format!("{port}:25"), "25:25/udp", "127.0.0.1:26:25"],
+            "stop_grace_period": "0s",
+            "x-maelstrom": {"pull": "never"},
+        });
+        laptop.write(
+            "compose.yaml",
+            &json!({"services": {"mail": mail}}).to_string(),
+        );
+        laptop.expect(code, node, "apply -p p")
+    };
+    let plan = apply(0, 25);
+    assert_has(&plan, &["pinned to node n", "stop-first"]);
+    let index = usize::from(plan.contains("pinned to node n1"));
+    let (host, client) = (hosts.site(index).host, SWITCH.to_string());
+    assert_eq!(ping(host, 25).expect("a response"), client);
+    let (udp, mut buffer) = (UdpSocket::bind((SWITCH, 0)).expect("a socket"), [0; 64]);
+    udp.set_read_timeout(Some(Duration::from_secs(60)))
+        .expect("a timeout");
+    udp.send_to(b"?", (host, 25)).expect("a route");
+    let length = udp.recv(&mut buffer).expect("a response");
+    assert_eq!(&buffer[..length], client.as_bytes());
+    ping(host, 26).expect_err("a loopback port");
+    hosts
+        .on(index, || ping(LOCALHOST, 26))
+        .expect("a host")
+        .expect("a response");
+
+    assert_has(&apply(6, 8080), &["taken by a listener of node"]);
+    for line in [
+        format!("comp put other --image {IMAGE} --publish 25:25 --constraint node=n{index}"),
+        "es put other -c p-mail --tcp 25".to_owned(),
+    ] {
+        let (code, text) = laptop.run(node, &line);
+        assert!(code != 0 && text.contains("component p-mail"), "{text}");
+    }
+    let _taken = hosts.on(index, || TcpListener::bind("0.0.0.0:27").expect("a port"));
+    assert_has(&apply(1, 27), &["address already in use"]);
+    node.until("the release is rolled back", || ping(host, 25).is_ok());
+
+    let _data = cluster.nodes.remove(index).kill_9();
+    let node = &cluster.nodes[0];
+    node.until("the node is removed", || {
+        laptop.run(node, &format!("node rm n{index}")).0 == 0
+    });
+    node.until("the other node takes over", || {
+        ping(hosts.site(1 - index).host, 25).is_ok()
     });
 }

@@ -33,6 +33,7 @@
 //!
 //! Environment:
 //! - `FORWARD=<address>`: forwards connections to that address and does nothing else
+//! - `TELL_PEER`: answers a TCP line or a UDP datagram with the client's IP address
 //! - `ECHO`: echoes lines over TCP instead of serving HTTP, and sends `bye` after a half-close
 //! - `START_DELAY_MS`, `EXIT_AT_ONCE=<code>`, `NEVER_LISTEN`
 //! - `FAILS_TO_LOAD=<ms>`: like gunicorn without its application, it listens, accepts nothing, and
@@ -125,6 +126,20 @@ fn main() {
     if let Some(ms) = env("FAILS_TO_LOAD") {
         std::thread::sleep(Duration::from_millis(ms.parse().unwrap_or(0)));
         exit(3);
+    }
+    if env("TELL_PEER").is_some() {
+        let udp = std::net::UdpSocket::bind(format!("{bind}:{port}")).expect("a UDP port");
+        std::thread::spawn(move || {
+            while let Ok((_, peer)) = udp.recv_from(&mut [0]) {
+                _ = udp.send_to(peer.ip().to_string().as_bytes(), peer);
+            }
+        });
+        while let Ok((stream, peer)) = listener.accept() {
+            std::thread::spawn(move || {
+                BufReader::new(&stream).read_line(&mut String::new())?;
+                write!(&stream, "{}", peer.ip())
+            });
+        }
     }
     if env("ECHO").is_some() {
         for stream in listener.incoming().flatten() {

@@ -95,7 +95,7 @@ struct PlanArgs {
     no_snapshot: bool,
     /// Grant permissions that the Compose file requests: local-paths, build, host-paths (includes
     /// host-process), host-process, host-access, privileged, network, capabilities, devices,
-    /// security-options, ulimits, logging, or all. `--yes` grants none
+    /// security-options, ulimits, logging, database-ports, or all. `--yes` grants none
     #[arg(
         long,
         env = "MAEL_ALLOW",
