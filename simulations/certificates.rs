@@ -13,7 +13,7 @@ use maelstrom::base::rng::Rng;
 use maelstrom::base::time::{Mono, Wall};
 use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
 use maelstrom::pki::certificates::{
-    self, AcmeAction, AcmeOutcome, Certificate, CertificateRecord, OrderErrorKind,
+    self, AcmeAction, AcmeOutcome, CaId, Certificate, CertificateRecord, OrderErrorKind,
 };
 use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
 use maelstrom::placement::{Candidate, rendezvous};
@@ -22,6 +22,10 @@ use maelstrom::placement::{Candidate, rendezvous};
 /// longest retry backoff.
 const FAULTY_TICKS: u64 = 1500;
 const TICKS: u64 = 2000;
+
+/// The tick from which the nodes switch to another CA, one by one. It is late, so that most
+/// certificates are not renewed anyway.
+const CA_CHANGE_TICK: u64 = TICKS - 100;
 
 /// Certificate lifetime in ticks.
 const LIFETIME_TICKS: u64 = 600;
@@ -37,11 +41,13 @@ type Violation = &'static str;
 /// An order at the CA.
 struct Order {
     name: String,
+    ca: CaId,
     is_checked: bool,
     issued: Option<u64>,
 }
 
 struct Node {
+    ca: CaId,
     registry: Registry,
     queue: WorkQueue<()>,
     /// Decoded registry state, as cached by the daemon's catalog.
@@ -90,6 +96,7 @@ impl Node {
             .flat_map(|one| one.siblings());
         let siblings =
             siblings.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
+        self.records.remove(name);
         self.records.extend(
             siblings
                 .reduce(CertificateRecord::merge)
@@ -148,11 +155,14 @@ impl Simulation {
     }
 
     /// Simulates one call to the CA. Returns `None` if the step needs more calls.
-    fn call(&mut self, name: &str, step: &AcmeAction) -> Option<AcmeOutcome> {
+    fn call(&mut self, ca: CaId, name: &str, step: &AcmeAction) -> Option<AcmeOutcome> {
         let (tick, no_response) = (
             self.tick,
             AcmeOutcome::Failed(OrderErrorKind::Transient, String::new()),
         );
+        if *step == AcmeAction::Abandon {
+            return Some(AcmeOutcome::Abandoned);
+        }
         if tick < self.ca_down_until {
             return Some(no_response);
         }
@@ -160,11 +170,16 @@ impl Simulation {
             None => {
                 self.orders.push(Order {
                     name: name.to_owned(),
+                    ca,
                     is_checked: false,
                     issued: None,
                 });
                 Some(AcmeOutcome::Ordered((self.orders.len() - 1).to_string()))
             }
+            Some(order) if order.ca != ca => Some(AcmeOutcome::Failed(
+                OrderErrorKind::OrderLost,
+                String::new(),
+            )),
             Some(Order {
                 issued: Some(at), ..
             }) => Some(AcmeOutcome::Issued(Certificate {
@@ -174,7 +189,7 @@ impl Simulation {
                 not_before: wall(*at),
                 not_after: wall(*at + LIFETIME_TICKS),
                 stored: wall(tick),
-                is_own: false,
+                ca: Some(ca),
             })),
             Some(order) => {
                 order.issued = order.is_checked.then_some(tick);
@@ -193,6 +208,7 @@ impl Simulation {
                 && !(other.down.start + DETECTION_TICKS..other.down.end).contains(&tick)
         };
         let live = self.nodes.iter().filter(|node| seems_alive(node));
+        let ca = CaId::unanimous(live.clone().map(|node| node.ca));
         let view = ElectionView {
             me: self.nodes[at].registry.node(),
             is_stale: false,
@@ -216,11 +232,11 @@ impl Simulation {
             if DOMAINS.iter().all(is_valid) {
                 wanted.insert(FLOOD.to_owned());
             }
-            let next = certificates::next(&wanted, &node.records, |_, _| false, now);
+            let next = certificates::next(&wanted, &node.records, ca, |_, _| false, now);
             if next.as_ref().is_some_and(|(name, _)| name == FLOOD) {
                 wanted.remove(FLOOD);
                 self.is_starved |=
-                    certificates::next(&wanted, &node.records, |_, _| false, now).is_some();
+                    certificates::next(&wanted, &node.records, ca, |_, _| false, now).is_some();
                 return;
             }
             let next = next.filter(|_| is_leader);
@@ -228,15 +244,16 @@ impl Simulation {
                 next.map(|(name, step)| (name.clone(), step, node.records.get(&name).cloned()));
             return;
         };
-        let Some(outcome) = self.call(&name, &step) else {
+        let Some(outcome) = self.call(self.nodes[at].ca, &name, &step) else {
             return;
         };
         let node = &mut self.nodes[at];
         node.work = None;
         if node.records.get(&name) == before.as_ref() {
-            let after = before
-                .unwrap_or_default()
-                .after(outcome, now, self.rng.next_u64());
+            let after =
+                before
+                    .unwrap_or_default()
+                    .after(outcome, node.ca, now, self.rng.next_u64());
             let row = after.map(|record| Row {
                 format: 1,
                 bytes: serde_json::to_vec(&record).expect("JSON").into(),
@@ -264,13 +281,18 @@ impl Simulation {
             {
                 return Err("in the end every node has a valid certificate for every name");
             }
+            let issuer = |node: &Node| node.records.get(name)?.certificate.as_ref()?.ca;
+            if self.nodes.iter().any(|node| issuer(node) != Some(node.ca)) {
+                return Err("in the end every certificate is from the configured CA");
+            }
             let orders = self.orders.iter().filter(|order| order.name == name);
-            let mut issued = Vec::from_iter(orders.filter_map(|order| order.issued));
-            issued.sort_unstable();
+            let mut issued =
+                Vec::from_iter(orders.filter_map(|order| Some((order.issued?, order.ca))));
+            issued.sort_unstable_by_key(|(tick, _)| *tick);
             if !self.has_partitions
-                && issued
-                    .windows(2)
-                    .any(|pair| pair[1] - pair[0] < LIFETIME_TICKS / 3 * 2)
+                && issued.windows(2).any(|pair| {
+                    pair[0].1 == pair[1].1 && pair[1].0 - pair[0].0 < LIFETIME_TICKS / 3 * 2
+                })
             {
                 return Err(
                     "without a partition no certificate is issued before the last one is due",
@@ -287,6 +309,7 @@ pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
     // Sort the ids in election order, so that the node that never crashes is the last to lead.
     let ids = rendezvous::ranked(&election_key(), (0..2 + rng.below(3)).map(NodeId));
     let nodes = ids.into_iter().map(|id| Node {
+        ca: CaId::of("staging"),
         registry: Registry::restore(id, Hlc::default(), []),
         records: BTreeMap::new(),
         queue: WorkQueue::new(DEFAULT_BACKOFF),
@@ -313,6 +336,10 @@ pub fn simulate(seed: u64) -> Result<[u64; 4], Violation> {
             sim.nodes.iter_mut().for_each(|node| node.side = 0);
         }
         for at in 0..sim.nodes.len() {
+            if sim.tick == CA_CHANGE_TICK + 5 * at as u64 {
+                sim.nodes[at].ca = CaId::of("production");
+                sim.nodes[at].work = None;
+            }
             if !sim.nodes[at].down.contains(&sim.tick) {
                 sim.sync(at);
                 sim.step_node(at, &wanted);

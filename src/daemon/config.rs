@@ -21,6 +21,7 @@ use crate::base::id::NodeName;
 use crate::base::telemetry::Format;
 use crate::model::constraint::is_word;
 use crate::model::{ValueError, suggest, units};
+use crate::pki::certificates::CaId;
 use crate::proxy::TrustedProxies;
 use crate::transport::join::AnyToken;
 
@@ -62,6 +63,7 @@ type RootCertificates = Vec<CertificateDer<'static>>;
 /// Configuration of the ACME certificate authority.
 #[derive(Debug, Clone)]
 pub struct AcmeConfig {
+    pub id: CaId,
     /// ACME directory URL.
     pub directory: String,
     /// Trust roots for the directory URL. `None` uses the system roots.
@@ -259,6 +261,7 @@ impl Config {
     /// Returns the ACME configuration, or `None` if ACME is disabled on this node.
     pub fn acme(&self) -> Option<AcmeConfig> {
         (self.https.is_some() && self.acme_ca != "none" && !self.alone).then(|| AcmeConfig {
+            id: CaId::of(&self.acme_ca),
             directory: self.acme_ca.clone(),
             roots: self.acme_root.clone(),
             challenge_port: self.redirect_port.unwrap_or(80),

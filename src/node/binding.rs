@@ -213,7 +213,7 @@ mod tests {
             for (id, (name, volume, is_alive)) in (1..).map(NodeId).zip(nodes) {
                 names.insert(id, (*name).to_owned());
                 let info = NodeInfo {
-                    orders_certificates: false,
+                    acme_ca: None,
                     secret_id: None,
                     shares_user: false,
                     ports: BTreeSet::new(),

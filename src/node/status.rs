@@ -27,6 +27,7 @@ use crate::model::node_mode::NodeMode;
 use crate::model::node_target::NodeTarget;
 use crate::model::snapshot::SnapshotSupport;
 use crate::observe::outliers::LatencyEstimate;
+use crate::pki::certificates::CaId;
 use crate::placement::assignments::PartitionClaim;
 use crate::placement::forwarding::{Destination, PeerLoad, choose};
 use crate::placement::routes::PeerRoutes;
@@ -80,9 +81,9 @@ pub struct NodeInfo {
     /// Components whose last instance here listened on the wildcard address.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub exposed: BTreeSet<ComponentName>,
-    /// Whether the node has HTTPS and ACME enabled.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub orders_certificates: bool,
+    /// The node's CA, if it has HTTPS and ACME enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub acme_ca: Option<CaId>,
     /// The ID of the newest cluster secret that the node has installed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_id: Option<String>,
@@ -947,7 +948,7 @@ mod tests {
 
     fn status(nodes: std::ops::RangeInclusive<u64>) -> StatusView {
         let node_info = |n: u64| NodeInfo {
-            orders_certificates: false,
+            acme_ca: None,
             secret_id: None,
             shares_user: false,
             ports: BTreeSet::new(),

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::hash::hash64;
 use crate::base::time::{Backoff, Wall};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -33,6 +34,22 @@ const EXPIRY_WARNING_PERIOD: Duration = HOUR.saturating_mul(14 * 24);
 /// Rotation period of TLS session ticket keys. A key still decrypts for one more period.
 pub const TICKET_PERIOD: Duration = HOUR.saturating_mul(12);
 
+/// Identifies an ACME certificate authority by the hash of its directory URL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaId(u32);
+
+impl CaId {
+    pub fn of(directory: &str) -> Self {
+        Self((hash64(directory.as_bytes()) >> 32) as u32)
+    }
+
+    /// The CA that all nodes are configured with, or `None` if they disagree.
+    pub fn unanimous(mut configured: impl Iterator<Item = Self>) -> Option<Self> {
+        let first = configured.next()?;
+        configured.all(|other| other == first).then_some(first)
+    }
+}
+
 /// The replicated TLS certificate state of one host name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateRecord {
@@ -40,6 +57,8 @@ pub struct CertificateRecord {
     /// Encrypted URL and private key of the pending order.
     pub order: Option<String>,
     pub failures: Option<OrderFailures>,
+    /// The CA to which `order` and `failures` refer.
+    pub ca: Option<CaId>,
 }
 
 /// A certificate and its key.
@@ -54,8 +73,8 @@ pub struct Certificate {
     pub not_after: Wall,
     /// Time at which the certificate was stored, by the storing node's clock.
     pub stored: Wall,
-    /// Whether the certificate is user-supplied, and therefore not renewed.
-    pub is_own: bool,
+    /// The issuing CA. `None` if the certificate is user-supplied, and therefore not renewed.
+    pub ca: Option<CaId>,
 }
 
 /// Failed attempts since a certificate was last issued.
@@ -77,7 +96,7 @@ pub enum AcmeAction {
     Order,
     /// Resume this order until its certificate is issued.
     Complete(String),
-    /// Clean up, because no event source uses the name any more.
+    /// Clean up, because no event source uses the name any more or the CA has changed.
     Abandon,
 }
 
@@ -102,6 +121,16 @@ pub enum OrderErrorKind {
 }
 
 impl Certificate {
+    /// Whether the certificate is user-supplied.
+    pub fn is_own(&self) -> bool {
+        self.ca.is_none()
+    }
+
+    /// Whether the certificate was ordered from a CA other than `ca`.
+    pub fn is_from_other_ca(&self, ca: CaId) -> bool {
+        self.ca.is_some_and(|issuer| issuer != ca)
+    }
+
     fn life(&self) -> Duration {
         self.not_after.since(self.not_before)
     }
@@ -128,8 +157,8 @@ impl CertificateRecord {
             let certificate = record.certificate.as_ref();
             let end = certificate.map(|one| {
                 (
-                    one.is_own,
-                    if one.is_own {
+                    one.is_own(),
+                    if one.is_own() {
                         one.stored
                     } else {
                         one.not_after
@@ -147,17 +176,25 @@ impl CertificateRecord {
 
     /// Whether the certificate is user-supplied.
     pub fn is_own(&self) -> bool {
-        self.certificate.as_ref().is_some_and(|one| one.is_own)
+        self.certificate.as_ref().is_some_and(Certificate::is_own)
     }
 
-    /// Whether a replacement can be ordered now even if renewal is not due, for when the key may be
-    /// compromised.
+    /// Whether a replacement can be ordered now even if renewal is not due.
     fn may_replace(&self, now: Wall) -> bool {
         let without = Self {
             certificate: None,
             ..self.clone()
         };
         !self.is_own() && without.step(true, now) == Some(AcmeAction::Order)
+    }
+
+    /// The next step of a migration to `ca`. The backoff of the previous CA does not apply.
+    fn migration_step(&self, ca: CaId, now: Wall) -> Option<AcmeAction> {
+        if self.ca.is_some_and(|previous| previous != ca) {
+            return Some(AcmeAction::Abandon);
+        }
+        (self.certificate.as_ref()?.is_from_other_ca(ca) && self.may_replace(now))
+            .then_some(AcmeAction::Order)
     }
 
     fn step(&self, is_wanted: bool, now: Wall) -> Option<AcmeAction> {
@@ -191,7 +228,8 @@ impl CertificateRecord {
     /// Applies a step's outcome, returning `None` if the record should be deleted. An unused
     /// certificate is kept until expiry, so that re-adding its name needs no order. `random`
     /// supplies backoff jitter.
-    pub fn after(mut self, outcome: AcmeOutcome, now: Wall, random: u64) -> Option<Self> {
+    pub fn after(mut self, outcome: AcmeOutcome, ca: CaId, now: Wall, random: u64) -> Option<Self> {
+        self.ca = Some(ca);
         match outcome {
             AcmeOutcome::Ordered(order) => self.order = Some(order),
             AcmeOutcome::Issued(certificate) => return Some(certificate.into()),
@@ -229,7 +267,7 @@ impl CertificateRecord {
 
     /// Returns the start time and text of the problem to alert on, if any.
     pub fn problem(&self, now: Wall) -> Option<(Wall, String)> {
-        if let Some(own) = self.certificate.as_ref().filter(|one| one.is_own) {
+        if let Some(own) = self.certificate.as_ref().filter(|one| one.is_own()) {
             let since = own
                 .not_before
                 .after(own.life() - EXPIRY_WARNING_PERIOD.min(own.life() / 3));
@@ -291,21 +329,30 @@ pub fn wanted<'a>(
 /// Returns the next host name to process and its ACME action. `is_exposed` selects certificates to
 /// replace early because their key may be compromised.
 ///
+/// Certificates of a CA other than `ca` are replaced too. It must be [`CaId::unanimous`], or every
+/// failover between differently configured nodes would replace all certificates.
+///
 /// Renewals come first, because any `deploy` token can add an endless supply of new names. Within
 /// each class, names with failed orders come last, so that they do not block others.
 pub fn next(
     wanted: &BTreeSet<String>,
     records: &BTreeMap<String, CertificateRecord>,
+    ca: Option<CaId>,
     is_exposed: impl Fn(&String, &CertificateRecord) -> bool,
     now: Wall,
 ) -> Option<(String, AcmeAction)> {
     let new = wanted.iter().filter(|name| !records.contains_key(*name));
     let known = records.iter().filter_map(|(name, record)| {
         let is_wanted = wanted.contains(name);
-        let step = record.step(is_wanted, now).or_else(|| {
-            (is_wanted && is_exposed(name, record) && record.may_replace(now))
-                .then_some(AcmeAction::Order)
-        })?;
+        let migration = ca
+            .filter(|_| is_wanted)
+            .and_then(|ca| record.migration_step(ca, now));
+        let step = migration
+            .or_else(|| record.step(is_wanted, now))
+            .or_else(|| {
+                (is_wanted && is_exposed(name, record) && record.may_replace(now))
+                    .then_some(AcmeAction::Order)
+            })?;
         // An expired certificate loses its priority, or dead names could starve new ones forever.
         let is_renewal = record
             .certificate
@@ -324,6 +371,7 @@ mod tests {
     use super::*;
 
     const DAY: u64 = 24 * 3600 * 1000;
+    const CA: CaId = CaId(1);
 
     fn certificate(day: u64, is_own: bool) -> CertificateRecord {
         CertificateRecord::from(Certificate {
@@ -333,7 +381,7 @@ mod tests {
             not_before: Wall(day * DAY),
             not_after: Wall((day + 90) * DAY),
             stored: Wall(day * DAY),
-            is_own,
+            ca: (!is_own).then_some(CA),
         })
     }
 
@@ -358,7 +406,7 @@ mod tests {
             [89, 90].map(|at| record.step(false, day(at))),
             [None, Some(AcmeAction::Abandon)]
         );
-        assert_eq!(record.after(AcmeOutcome::Abandoned, day(90), 0), None);
+        assert_eq!(record.after(AcmeOutcome::Abandoned, CA, day(90), 0), None);
         let own = certificate(0, true);
         assert_eq!(own.step(true, day(100)), None);
         assert_eq!(
@@ -379,7 +427,7 @@ mod tests {
         let (mut record, mut now) = (CertificateRecord::default(), Wall(0));
         for _ in 0..5 {
             let refused = AcmeOutcome::Failed(OrderErrorKind::Rejected, "no".to_owned());
-            record = record.after(refused, now, 0).expect("a record");
+            record = record.after(refused, CA, now, 0).expect("a record");
             assert_eq!(record.step(true, now), None);
             now = record.failures.as_ref().expect("failures").next_try;
         }
@@ -399,15 +447,41 @@ mod tests {
     fn new_names_do_not_starve_renewals_or_key_replacements() {
         let wanted = BTreeSet::from(["a.example", "shop.example"].map(str::to_owned));
         let failure = AcmeOutcome::Failed(OrderErrorKind::Transient, String::new());
-        let record = certificate(0, false).after(failure, Wall(0), 0);
+        let record = certificate(0, false).after(failure, CA, Wall(0), 0);
         let records = BTreeMap::from([("shop.example".to_owned(), record.expect("a record"))]);
         for (day, is_exposed, first) in [
             (1, false, "a.example"),
             (1, true, "shop.example"),
             (60, false, "shop.example"),
         ] {
-            let step = next(&wanted, &records, |_, _| is_exposed, Wall(day * DAY));
+            let step = next(
+                &wanted,
+                &records,
+                Some(CA),
+                |_, _| is_exposed,
+                Wall(day * DAY),
+            );
             assert_eq!(step, Some((first.to_owned(), AcmeAction::Order)));
         }
+    }
+
+    #[test]
+    fn unanimous_ca_change_replaces_certificates_without_the_old_backoff() {
+        let (name, new, now) = ("shop.example".to_owned(), CaId(2), Wall(0));
+        let step = |record: &CertificateRecord, nodes: [CaId; 2]| {
+            let records = BTreeMap::from([(name.clone(), record.clone())]);
+            let ca = CaId::unanimous(nodes.into_iter());
+            next(&[name.clone()].into(), &records, ca, |_, _| false, now).map(|(_, step)| step)
+        };
+        let rejected = || AcmeOutcome::Failed(OrderErrorKind::Rejected, String::new());
+        let record = certificate(0, false).after(rejected(), CA, now, 0).unwrap();
+        assert_eq!(step(&record, [new, new]), Some(AcmeAction::Abandon));
+        let record = record.after(AcmeOutcome::Abandoned, new, now, 0).unwrap();
+        assert_eq!(record, certificate(0, false));
+        assert_eq!(step(&record, [new, CA]), None);
+        assert_eq!(step(&record, [new, new]), Some(AcmeAction::Order));
+        let record = record.after(rejected(), new, now, 0).unwrap();
+        assert_eq!(step(&record, [new, new]), None);
+        assert_eq!(step(&certificate(0, true), [new, new]), None);
     }
 }

@@ -559,3 +559,26 @@ fn rotation_deactivates_the_acme_account_known_to_old_copies() {
         is_replaced(&testbed.cluster.nodes[0])
     });
 }
+
+#[test]
+#[ignore = "requires root and Pebble"]
+fn changing_the_ca_replaces_its_certificates() {
+    let mut testbed = AcmeTestbed::start("acme-change", 1);
+    testbed.set_dns(&["shop.test"]);
+    testbed.start_ca(86_400);
+    testbed.route("shop.test");
+    testbed.until_served("shop.test", "root.pem");
+
+    let stopped = testbed.cluster.kill_9(0);
+    let old = format!(":{}/dir", testbed.ports[2]);
+    testbed.ports[2..].fill_with(free_port);
+    for flag in &mut testbed.cluster.flags {
+        *flag = flag.replace(&old, &format!(":{}/dir", testbed.ports[2]));
+    }
+    testbed.cluster.start_again(0, stopped);
+    testbed.until_error("shop.test", "cannot talk to the CA");
+    testbed.until_served("shop.test", "root.pem");
+    // This overwrites `root.pem` with a new root.
+    testbed.start_ca(86_400);
+    testbed.until_served("shop.test", "root.pem");
+}

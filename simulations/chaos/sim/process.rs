@@ -142,7 +142,7 @@ impl Process {
         let start = NodeParams {
             me,
             info: NodeInfo {
-                orders_certificates: false,
+                acme_ca: None,
                 secret_id: None,
                 shares_user: false,
                 ports: Default::default(),

@@ -263,7 +263,7 @@ fn new_node(
             runtime: runtime.name().to_owned(),
             memory: config.memory.unwrap_or_else(share),
             labels: config.labels.iter().cloned().collect(),
-            orders_certificates: config.acme().is_some(),
+            acme_ca: config.acme().map(|acme| acme.id),
             shares_user: runtime.name() == "process" && !config.has_users(),
             ports: config.ports().collect(),
             ..NodeInfo::default()

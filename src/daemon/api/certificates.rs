@@ -46,9 +46,8 @@ pub(super) async fn put_certificate(
     let key = PrivateKeyDer::from_pem_slice(spec.key.as_bytes());
     let key =
         key.map_err(|_| ApiError::invalid("key has no private key in PEM without a password"))?;
-    let mut certificate = acme::chain::parse(&context.catalog, &name, &spec.chain, key)
+    let certificate = acme::chain::parse(&context.catalog, &name, &spec.chain, key, None)
         .map_err(|error| ApiError::invalid(error.to_string()))?;
-    certificate.is_own = true;
     if !(certificate.not_before..certificate.not_after).contains(&Clock::wall()) {
         let (from, to) = (certificate.not_before, certificate.not_after);
         return Err(ApiError::invalid(format!(
@@ -81,7 +80,7 @@ pub(super) async fn delete_certificate(
 fn certificate_views(context: &ApiContext) -> Vec<CertificateView> {
     let orderer =
         acme::leader(&context.view, context.clock.now()).map(|node| context.cluster.name(node));
-    let now = Clock::wall();
+    let (ca, now) = (acme::unanimous_ca(&context.view), Clock::wall());
     let definitions = context.catalog.read();
     let (records, wanted) = (
         &definitions.certificates.0,
@@ -110,17 +109,26 @@ fn certificate_views(context: &ApiContext) -> Vec<CertificateView> {
             ),
             (false, _) | (true, Some(_)) => None,
         };
+        let is_outdated = is_wanted
+            && certificate
+                .zip(ca)
+                .is_some_and(|(one, ca)| one.is_from_other_ca(ca));
+        let ca_conflict = (is_wanted && ca.is_none())
+            .then_some("the nodes use different CAs: set the same --acme-ca on all of them");
         let state = match certificate {
             Some(one) if one.not_after <= now => CertificateState::Expired,
             None if not_ordered.is_some() => CertificateState::Missing,
             _ if failures.is_some() => CertificateState::Failing,
             None => CertificateState::Ordering,
-            Some(one) if is_wanted || one.is_own => CertificateState::Valid,
+            Some(_) if is_outdated => CertificateState::Ordering,
+            Some(one) if is_wanted || one.is_own() => CertificateState::Valid,
             Some(_) => CertificateState::Unused,
         };
-        let next_try = failures
-            .map(|all| all.next_try)
-            .or_else(|| certificate.map(Certificate::renews_at));
+        let next_try = failures.map(|all| all.next_try).or_else(|| {
+            certificate
+                .filter(|_| !is_outdated)
+                .map(Certificate::renews_at)
+        });
         CertificateView {
             name: name.to_owned(),
             state,
@@ -132,6 +140,7 @@ fn certificate_views(context: &ApiContext) -> Vec<CertificateView> {
                 .map(rfc3339),
             error: not_ordered
                 .or_else(|| failures.map(|all| &*all.reason))
+                .or(ca_conflict)
                 .map(str::to_owned),
             node: orderer.clone().filter(|_| is_wanted),
         }

@@ -16,7 +16,9 @@ use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::node::ClusterView;
 use crate::node::status::NodeInfo;
-use crate::pki::certificates::{self, AcmeAction, AcmeOutcome, OrderErrorKind, TICKET_PERIOD};
+use crate::pki::certificates::{
+    self, AcmeAction, AcmeOutcome, CaId, OrderErrorKind, TICKET_PERIOD,
+};
 use crate::placement::controller::Scope;
 use crate::placement::rendezvous::Key;
 use crate::registry::catalog::Catalog;
@@ -42,6 +44,11 @@ const SAVE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::fro
 pub(crate) fn leader(view: &ClusterView, now: Now) -> Option<NodeId> {
     view.election_view(AcmeController::is_eligible, now)
         .leader(&election_key())
+}
+
+/// The CA of all live nodes that have one, or `None` if they disagree.
+pub(crate) fn unanimous_ca(view: &ClusterView) -> Option<CaId> {
+    CaId::unanimous(view.status().nodes.values().filter_map(|node| node.acme_ca))
 }
 
 /// The election key shared by all certificates, because concurrent first orders would each create
@@ -97,7 +104,7 @@ impl Controller for AcmeController {
     }
 
     fn is_eligible(node: &NodeInfo) -> bool {
-        node.orders_certificates
+        node.acme_ca.is_some()
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
@@ -130,10 +137,17 @@ async fn reconcile(
     wanted: &BTreeSet<String>,
 ) -> Result<bool, EditError> {
     rotate_ticket_keys(context).await?;
+    let ca = unanimous_ca(&context.view).filter(|ca| authority.is_some_and(|own| own.id == *ca));
     let next = {
         let records = &context.catalog.read().certificates.0;
         let (key, now) = (&context.catalog.cluster_key, Clock::wall());
-        let next = certificates::next(wanted, records, |name, one| is_exposed(key, name, one), now);
+        let next = certificates::next(
+            wanted,
+            records,
+            ca,
+            |name, one| is_exposed(key, name, one),
+            now,
+        );
         next.map(|(name, step)| (records.get(&name).cloned(), name, step))
     };
     let (Some((before, name, step)), Some(authority)) = (next, authority) else {
@@ -154,8 +168,12 @@ async fn reconcile(
             format!("the CA did not finish within {STEP_TIMEOUT:?}"),
         ),
     };
-    let after =
-        (before.clone().unwrap_or_default()).after(outcome, Clock::wall(), fastrand::u64(..));
+    let after = (before.clone().unwrap_or_default()).after(
+        outcome,
+        authority.id,
+        Clock::wall(),
+        fastrand::u64(..),
+    );
     context
         .writer
         .edit(save(name, before, after))

@@ -8,7 +8,7 @@ use x509_parser::extensions::GeneralName;
 use crate::base::clock::Clock;
 use crate::base::time::Wall;
 use crate::model::terminal::sanitized;
-use crate::pki::certificates::Certificate;
+use crate::pki::certificates::{CaId, Certificate};
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::certificates::{self, CertificateError};
 
@@ -21,6 +21,7 @@ pub(crate) fn parse(
     name: &str,
     pem: &str,
     key: PrivateKeyDer<'static>,
+    ca: Option<CaId>,
 ) -> Result<Certificate, CertificateError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     let chain = chain
@@ -74,6 +75,6 @@ pub(crate) fn parse(
         not_before: wall(parsed.validity().not_before.timestamp()),
         not_after: wall(parsed.validity().not_after.timestamp()),
         stored: Clock::wall(),
-        is_own: false,
+        ca,
     })
 }

@@ -139,6 +139,7 @@ pub(super) async fn complete(
         name,
         &chain,
         PrivatePkcs8KeyDer::from(key).into(),
+        Some(authority.id),
     );
     certificate
         .map(AcmeOutcome::Issued)
