@@ -25,6 +25,9 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), MINUTE.satur
 /// name and hour.
 const REJECTED_BACKOFF: Backoff = Backoff::new(MINUTE.saturating_mul(5), HOUR.saturating_mul(6));
 
+/// Backoff between orders that ignore a failed self-check.
+const FORCED_BACKOFF: Backoff = Backoff::new(MINUTE.saturating_mul(30), HOUR.saturating_mul(6));
+
 /// Time after which transient failures raise a problem. Rejections raise one immediately.
 const FAILURE_ALERT_DELAY: Duration = MINUTE.saturating_mul(10);
 
@@ -84,6 +87,8 @@ pub struct OrderFailures {
     /// The last error, as worded by the CA if available.
     pub reason: String,
     pub next_try: Wall,
+    /// Until this time, an order requires a successful self-check.
+    pub next_forced_try: Option<Wall>,
     pub count: u32,
     /// Number of attempts that the CA rejected.
     pub refusals: u32,
@@ -118,6 +123,9 @@ pub enum OrderErrorKind {
     OrderLost,
     /// The CA rejected the request, which may count against a rate limit.
     Rejected,
+    /// The CA rejected an order that ignored a failed self-check. Self-checks continue at the short
+    /// interval, so that the certificate follows soon after DNS is corrected.
+    ForcedRejected,
 }
 
 impl Certificate {
@@ -188,6 +196,13 @@ impl CertificateRecord {
         !self.is_own() && without.step(true, now) == Some(AcmeAction::Order)
     }
 
+    /// Whether to order even if the self-check reaches another server. The CA may reach the cluster
+    /// anyway, for example through a home router that shows its own page to the local network.
+    pub fn may_force_order(&self, now: Wall) -> bool {
+        let next = self.failures.as_ref().and_then(|all| all.next_forced_try);
+        next.is_none_or(|next| next <= now || next.since(now) > FORCED_BACKOFF.most)
+    }
+
     /// The next step of a migration to `ca`. The backoff of the previous CA does not apply.
     fn migration_step(&self, ca: CaId, now: Wall) -> Option<AcmeAction> {
         if self.ca.is_some_and(|previous| previous != ca) {
@@ -242,17 +257,25 @@ impl CertificateRecord {
             AcmeOutcome::Failed(fault, reason) => {
                 let earlier = self.failures.as_ref();
                 let count = earlier.map_or(0, |all| all.count).saturating_add(1);
-                let rejections = earlier.map_or(0, |all| all.refusals)
-                    + u32::from(fault == OrderErrorKind::Rejected);
+                let is_rejected = matches!(
+                    fault,
+                    OrderErrorKind::Rejected | OrderErrorKind::ForcedRejected
+                );
+                let rejections = earlier.map_or(0, |all| all.refusals) + u32::from(is_rejected);
                 let delay = match fault {
                     OrderErrorKind::Rejected => REJECTED_BACKOFF.pause(rejections, random),
-                    OrderErrorKind::Transient | OrderErrorKind::OrderLost => {
-                        RETRY_BACKOFF.pause(count, random)
-                    }
+                    OrderErrorKind::Transient
+                    | OrderErrorKind::OrderLost
+                    | OrderErrorKind::ForcedRejected => RETRY_BACKOFF.pause(count, random),
                 };
                 self.failures = Some(OrderFailures {
                     since: earlier.map_or(now, |all| all.since),
                     next_try: now.after(delay),
+                    next_forced_try: if is_rejected {
+                        Some(now.after(FORCED_BACKOFF.pause(rejections, random)))
+                    } else {
+                        earlier.and_then(|all| all.next_forced_try)
+                    },
                     reason,
                     count,
                     refusals: rejections,
@@ -483,5 +506,24 @@ mod tests {
         let record = record.after(rejected(), new, now, 0).unwrap();
         assert_eq!(step(&record, [new, new]), None);
         assert_eq!(step(&certificate(0, true), [new, new]), None);
+    }
+
+    #[test]
+    fn forced_orders_are_rate_limited_and_do_not_delay_self_checks() {
+        let (mut record, mut now) = (CertificateRecord::default(), Wall(0));
+        while now < Wall(0).after(HOUR) {
+            let kind = if record.may_force_order(now) {
+                OrderErrorKind::ForcedRejected
+            } else {
+                OrderErrorKind::Transient
+            };
+            record = record
+                .after(AcmeOutcome::Failed(kind, String::new()), CA, now, 0)
+                .unwrap();
+            let next_try = record.failures.as_ref().unwrap().next_try;
+            assert!(next_try.since(now) <= RETRY_BACKOFF.most);
+            now = next_try;
+        }
+        assert_eq!(record.failures.unwrap().refusals, 3);
     }
 }

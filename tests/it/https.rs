@@ -582,3 +582,72 @@ fn changing_the_ca_replaces_its_certificates() {
     testbed.start_ca(86_400);
     testbed.until_served("shop.test", "root.pem");
 }
+
+#[test]
+#[ignore = "requires root, Pebble and nginx"]
+fn certificates_are_issued_behind_a_cdn_or_home_router_and_after_a_dns_change() {
+    let mut testbed = AcmeTestbed::start("acme-proxied", 1);
+    let names = ["cdn.test", "strict.test", "router.test", "moved.test"];
+    testbed.set_dns(&names);
+    testbed.start_ca(86_400);
+    let (proxy, [https, http, ..]) = (IpAddr::from([127, 0, 0, 11]), testbed.ports);
+    // Pebble resolves redirects without its DNS server, so they name an address.
+    let cdn = |name: &str, address: &str, verify: &str| {
+        format!(
+            "server {{ listen {proxy}:{http}; server_name {name}; return 301 https://{address}:{https}$request_uri; }}
+             server {{ listen {address}:{https} ssl; location / {{
+                 proxy_pass https://127.0.0.10:{https}; proxy_set_header Host {name};
+                 proxy_ssl_server_name on; proxy_ssl_name {name}; proxy_ssl_verify {verify}; }} }}"
+        )
+    };
+    let config = format!(
+        "daemon off; master_process off; pid nginx.pid; events {{}} http {{ access_log off;
+         ssl_certificate ca.pem; ssl_certificate_key ca.key; proxy_ssl_trusted_certificate root.pem;
+         server {{ listen {proxy}:{http}; return 200 other; }} {} {} }}",
+        cdn("cdn.test", "127.0.0.20", "off"),
+        cdn("strict.test", "127.0.0.21", "on"),
+    );
+    fs::write(testbed.file("nginx.conf"), config).expect("written");
+    let mut nginx = Command::new("nginx");
+    nginx.args([
+        "-p",
+        &testbed.file(""),
+        "-c",
+        "nginx.conf",
+        "-e",
+        "nginx.log",
+    ]);
+    testbed.processes.push(nginx.spawn().expect("it starts"));
+    testbed.cluster.until("nginx listens", || {
+        std::net::TcpStream::connect((proxy, http)).is_ok()
+    });
+    for name in names {
+        if name != "router.test" {
+            testbed.point(name, proxy);
+        }
+        testbed.route(name);
+    }
+
+    testbed.until_served("cdn.test", "root.pem");
+    testbed.until_served("router.test", "root.pem");
+    testbed.until_error("strict.test", "another server redirects");
+    testbed
+        .cluster
+        .until("the temporary certificate is gone", || {
+            let node = &testbed.cluster.nodes[0];
+            testbed
+                .curl(node, "https://strict.test:PORT/", "root.pem")
+                .contains("alert")
+        });
+
+    testbed.until_error("moved.test", "leads to 127.0.0.11");
+    let url = format!("http://127.0.0.1:{}/clear-a", testbed.ports[5]);
+    output(Command::new("curl").args(["-d", r#"{"host": "moved.test"}"#, &url]));
+    testbed
+        .processes
+        .last_mut()
+        .expect("nginx")
+        .kill()
+        .expect("killed");
+    testbed.until_served("moved.test", "root.pem");
+}

@@ -155,7 +155,12 @@ async fn reconcile(
     };
     let work = async {
         match &step {
-            AcmeAction::Order => client::order(context, authority, &name).await,
+            AcmeAction::Order => {
+                let may_force = before
+                    .as_ref()
+                    .is_none_or(|record| record.may_force_order(Clock::wall()));
+                client::order(context, authority, &name, may_force).await
+            }
             AcmeAction::Complete(order) => client::complete(context, authority, &name, order).await,
             AcmeAction::Abandon => Ok(AcmeOutcome::Abandoned),
         }

@@ -16,8 +16,8 @@ use crate::registry::rows::certificates::{CertificateError, unseal};
 use crate::registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
 use crate::registry::secrets::SecretError;
 
-/// Cache of parsed certificates, keyed by encrypted private key, which changes on every write.
-/// `None` records a parse failure.
+/// Cache of parsed certificates, keyed by encrypted private key or order, which changes on every
+/// write. `None` records a parse failure.
 type CertificateCache = BTreeMap<String, Option<Arc<CertifiedKey>>>;
 
 /// Installs the keys before the first handshake, then again on every change until `stop` is
@@ -43,6 +43,12 @@ fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
     keys.ordered = definitions.wanted_certificates();
     let records = &definitions.certificates.0;
     for (name, record) in records {
+        if let (None, Some(order)) = (&record.certificate, &record.order) {
+            let pair = before.remove(order).unwrap_or_else(|| self_signed(name));
+            keys.temporary
+                .extend(pair.clone().map(|pair| (name.clone(), pair)));
+            parsed.insert(order.clone(), pair);
+        }
         let wildcard = name
             .split_once('.')
             .and_then(|(_, domain)| records.get(&format!("*.{domain}")));
@@ -62,6 +68,18 @@ fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
         parsed.insert(certificate.key.clone(), pair);
     }
     keys
+}
+
+fn self_signed(name: &str) -> Option<Arc<CertifiedKey>> {
+    let generated = rcgen::generate_simple_self_signed([name.to_owned()]).ok()?;
+    let key = PrivateKeyDer::Pkcs8(generated.signing_key.serialize_der().into());
+    let (chain, provider) = (
+        vec![generated.cert.der().clone()],
+        rustls::crypto::ring::default_provider(),
+    );
+    CertifiedKey::from_der(chain, key, &provider)
+        .ok()
+        .map(Arc::new)
 }
 
 fn parse(

@@ -29,6 +29,9 @@ pub const CHALLENGE: &str = "/.well-known/acme-challenge/";
 pub struct TlsKeys {
     /// Certificates by hostname or wildcard (`*.domain`).
     pub certificates: BTreeMap<String, Arc<CertifiedKey>>,
+    /// Self-signed certificates for hosts whose first order is pending, because a CDN may forward
+    /// the challenge over TLS. Clients are not redirected to them.
+    pub temporary: BTreeMap<String, Arc<CertifiedKey>>,
     /// The hosts whose certificates the cluster orders. Challenges for other hosts go to their components.
     pub ordered: BTreeSet<String>,
     /// Thumbprint of the cluster's ACME account key.
@@ -149,11 +152,14 @@ fn name(host: &str) -> Option<String> {
     String::from_utf8(normalize_host(host, &mut buffer)?.to_vec()).ok()
 }
 
-/// Aborts the handshake if no certificate matches. A self-signed fallback would train users to
-/// ignore warnings.
+/// Aborts the handshake if no certificate matches. A permanent self-signed fallback would train
+/// users to ignore warnings.
 impl ResolvesServerCert for SharedTlsKeys {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        covering(&self.0.load().certificates, hello.server_name()?).cloned()
+        let (keys, name) = (self.0.load(), hello.server_name()?);
+        covering(&keys.certificates, name)
+            .or_else(|| keys.temporary.get(name))
+            .cloned()
     }
 }
 

@@ -19,10 +19,11 @@ use url::Url;
 use super::AcmeController;
 use crate::base::time::Backoff;
 use crate::daemon::config::AcmeConfig;
-use crate::daemon::controllers::acme::precheck;
+use crate::daemon::controllers::acme::precheck::{self, SelfCheck};
 use crate::daemon::controllers::http_client::{self, cause};
 use crate::model::terminal::sanitized;
 use crate::pki::certificates::{AcmeOutcome, OrderErrorKind};
+use crate::proxy::ingress::CHALLENGE;
 use crate::registry::rows::certificates::{seal, unseal};
 use crate::registry::rows::tls_keys::{AccountKey, TlsKey as _};
 
@@ -34,8 +35,8 @@ const MAX_RESPONSE_SIZE: usize = 1 << 20;
 const ORDER_POLL_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 
-/// Delay before the single precheck retry, so a new name or account can replicate to all nodes.
-const PROPAGATION_DELAY: Duration = Duration::from_millis(500);
+/// Time for a new name, account or order to replicate to all nodes.
+const PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 
 /// The problem type for a deactivated account (RFC 8555, 7.3.6).
 const UNAUTHORIZED: &str = "urn:ietf:params:acme:error:unauthorized";
@@ -59,22 +60,31 @@ struct PendingOrder {
     url: String,
     /// The private key for the certificate being ordered (ECDSA P-256, PKCS #8).
     key: Vec<u8>,
+    self_check: SelfCheck,
 }
 
-/// Verifies that `name` points at this cluster, then places an order.
+/// Verifies that `name` points at this cluster, then places an order. With `may_force`, it is
+/// enough that the name resolves.
 pub(super) async fn order(
     context: &AcmeController,
     authority: &AcmeConfig,
     name: &str,
+    may_force: bool,
 ) -> Result<AcmeOutcome, AcmeError> {
     let addresses = precheck::resolve(name, authority.challenge_port)
         .await
         .map_err(AcmeError::transient)?;
     let account = account(context, authority).await?;
     let probe = || precheck::probe(name, &addresses, account.key_thumbprint());
-    if probe().await.is_err() {
+    let mut self_check = probe().await.map_err(AcmeError::transient)?;
+    if matches!(self_check, SelfCheck::Failed(_)) {
         tokio::time::sleep(PROPAGATION_DELAY).await;
-        probe().await.map_err(AcmeError::transient)?;
+        self_check = probe().await.map_err(AcmeError::transient)?;
+    }
+    if let SelfCheck::Failed(reason) = &self_check
+        && !may_force
+    {
+        return Err(reason.clone().into());
     }
     let key = KeyPair::generate().map_err(AcmeError::transient)?;
     let identifiers = [Identifier::Dns(name.to_owned())];
@@ -82,6 +92,7 @@ pub(super) async fn order(
     let placed = PendingOrder {
         url: order.url().to_owned(),
         key: key.serialize_der(),
+        self_check,
     };
     let plain = serde_json::to_vec(&placed).unwrap_or_default();
     let sealed = seal(&context.catalog.cluster_key, name, &plain);
@@ -102,7 +113,11 @@ pub(super) async fn complete(
         .map_err(|error| failed(OrderErrorKind::OrderLost)(error.to_string()))?;
     let placed =
         serde_json::from_slice(&plain).map_err(|_| "the stored order cannot be read".to_owned());
-    let PendingOrder { url, key } = placed.map_err(failed(OrderErrorKind::OrderLost))?;
+    let PendingOrder {
+        url,
+        key,
+        self_check,
+    } = placed.map_err(failed(OrderErrorKind::OrderLost))?;
     let origin = |url: &str| Url::parse(url).map(|url| url.origin());
     if origin(&url) != origin(&authority.directory) {
         return Err(failed(OrderErrorKind::OrderLost)(
@@ -117,6 +132,10 @@ pub(super) async fn complete(
         } => failed(OrderErrorKind::OrderLost)(reason),
         transient => transient,
     })?;
+    if self_check == SelfCheck::Redirected {
+        // A node serves the temporary certificate only once it has received the order.
+        tokio::time::sleep(PROPAGATION_DELAY).await;
+    }
     let mut polls = 0;
     let chain = loop {
         match order.state().status {
@@ -128,7 +147,7 @@ pub(super) async fn complete(
                     .await?
             }
             OrderStatus::Valid => break order.certificate().await?.unwrap_or_default(),
-            OrderStatus::Invalid => return Err(order_error(&mut order).await),
+            OrderStatus::Invalid => return Err(order_error(&mut order, &self_check).await),
         }
         polls += 1;
         tokio::time::sleep(ORDER_POLL_BACKOFF.pause(polls, fastrand::u64(..))).await;
@@ -165,7 +184,7 @@ async fn begin_check(order: &mut Order) -> Result<(), AcmeError> {
 }
 
 /// Builds the error for an invalid order, preferring the more specific challenge error.
-async fn order_error(order: &mut Order) -> AcmeError {
+async fn order_error(order: &mut Order, self_check: &SelfCheck) -> AcmeError {
     let mut problem = order.state().error.clone();
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
@@ -177,12 +196,18 @@ async fn order_error(order: &mut Order) -> AcmeError {
                 .or(problem);
         }
     }
-    AcmeError {
-        fault: OrderErrorKind::Rejected,
-        reason: problem
-            .as_ref()
-            .map_or_else(|| "the CA has ended the order".to_owned(), describe_problem),
-    }
+    let reason = problem
+        .as_ref()
+        .map_or_else(|| "the CA has ended the order".to_owned(), describe_problem);
+    let (fault, reason) = match self_check {
+        SelfCheck::Passed => (OrderErrorKind::Rejected, reason),
+        SelfCheck::Redirected => (
+            OrderErrorKind::Rejected,
+            format!("another server redirects {CHALLENGE}: exempt that path; {reason}"),
+        ),
+        SelfCheck::Failed(cause) => (OrderErrorKind::ForcedRejected, format!("{cause}; {reason}")),
+    };
+    AcmeError { fault, reason }
 }
 
 /// Builds a DER-encoded certificate signing request for `name`.

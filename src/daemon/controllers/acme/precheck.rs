@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use http::header::HOST;
 use http_body_util::{BodyExt as _, Limited};
+use serde::{Deserialize, Serialize};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
@@ -26,10 +27,16 @@ pub(crate) enum PrecheckError {
     NoAddress(String),
     #[error("DNS did not answer for {0}")]
     DnsTimeout(String),
-    #[error("{0} leads to {1}, where no node of this cluster with --https answers (status {2})")]
-    OtherServer(String, SocketAddr, u16),
-    #[error(transparent)]
-    Client(#[from] ClientError),
+}
+
+/// The result of a self-check, ordered from best to worst.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum SelfCheck {
+    Passed,
+    /// The challenge is redirected, usually to HTTPS by a CDN. The CA follows redirects.
+    Redirected,
+    /// Another server responded, as the message describes.
+    Failed(String),
 }
 
 /// Resolves a host name to its socket addresses.
@@ -44,13 +51,12 @@ pub(crate) async fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, Pr
 /// Requests a test challenge from each address, as the CA will. Also confirms that the name and
 /// account have replicated to each node.
 ///
-/// Unreachable addresses pass, because many routers lack hairpin NAT. Redirects pass too, as the CA
-/// follows them.
+/// Unreachable addresses pass, because many routers lack hairpin NAT.
 pub(crate) async fn probe(
     name: &str,
     addresses: &[SocketAddr],
     thumbprint: &str,
-) -> Result<(), PrecheckError> {
+) -> Result<SelfCheck, ClientError> {
     let client = http_client::direct()?;
     let probe_address = async |address: SocketAddr| {
         let request = client.get(format!("http://{address}{CHALLENGE}check"));
@@ -58,9 +64,16 @@ pub(crate) async fn probe(
         let status = response.status();
         let body = Limited::new(reqwest::Body::from(response), MAX_RESPONSE_SIZE);
         let body = body.collect().await.unwrap_or_default().to_bytes();
-        let is_ours =
-            String::from_utf8_lossy(&body).contains(thumbprint) || status.is_redirection();
-        (!is_ours).then_some((address, status.as_u16()))
+        Some(if status.is_redirection() {
+            SelfCheck::Redirected
+        } else if String::from_utf8_lossy(&body).contains(thumbprint) {
+            SelfCheck::Passed
+        } else {
+            SelfCheck::Failed(format!(
+                "{name} leads to {address}, where no node of this cluster with --https answers (status {})",
+                status.as_u16()
+            ))
+        })
     };
     let probes = Vec::from_iter(
         addresses
@@ -68,12 +81,8 @@ pub(crate) async fn probe(
             .map(|address| timeout(TIMEOUT, probe_address(*address))),
     );
     let responses = futures_util::future::join_all(probes).await;
-    match responses.into_iter().find_map(|answer| answer.ok()?) {
-        Some((address, status)) => {
-            Err(PrecheckError::OtherServer(name.to_owned(), address, status))
-        }
-        None => Ok(()),
-    }
+    let results = responses.into_iter().filter_map(|result| result.ok()?);
+    Ok(results.max().unwrap_or(SelfCheck::Passed))
 }
 
 #[cfg(test)]
@@ -103,10 +112,10 @@ mod tests {
                 Ok(head)
             };
             let result = tokio::try_join!(server, probe("a.example", &addresses, "ours"));
-            assert_eq!(result.is_ok(), passes, "{result:?}");
-            if let Ok((head, ())) = result {
-                assert!(head.contains("host: a.example\r\n"), "{head}");
-            }
+            let (head, check) = result.unwrap();
+            assert_eq!(!matches!(check, SelfCheck::Failed(_)), passes, "{check:?}");
+            assert_eq!(check == SelfCheck::Redirected, status == 301);
+            assert!(head.contains("host: a.example\r\n"), "{head}");
         }
     }
 }
