@@ -77,6 +77,7 @@ struct ApiContext {
     data_dir: PathBuf,
     socket: PathBuf,
     engine: Option<PathBuf>,
+    https_port: Option<u16>,
     /// Staging file for backups. The lock allows one backup at a time.
     backup_file: tokio::sync::Mutex<PathBuf>,
     queues: SqsClientCache,
@@ -115,6 +116,7 @@ pub(crate) fn routers(
             .docker_host
             .as_ref()
             .map(|host| host.trim_start_matches("unix://").into()),
+        https_port: config.https.map(|address| address.port()),
         backup_file: tokio::sync::Mutex::new(config.data_dir.join("backup.tmp")),
         queues: SqsClientCache::default(),
         monitor: Arc::clone(monitor),

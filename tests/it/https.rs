@@ -651,3 +651,22 @@ fn certificates_are_issued_behind_a_cdn_or_home_router_and_after_a_dns_change() 
         .expect("killed");
     testbed.until_served("moved.test", "root.pem");
 }
+
+#[test]
+#[ignore = "requires root and Pebble"]
+fn project_urls_use_https_for_hosts_that_get_a_certificate() {
+    let testbed = AcmeTestbed::start("https-urls", 1);
+    let route = |host: &str| json!({"component": "p-web", "http": {"host": host}});
+    let spec = json!({
+        "components": {"p-web": {"service": "web", "definition": {"command": [sample::testapp()]}}},
+        "sources": {"p-public": route("p.test"), "p-local": route("p.localhost")},
+    });
+    let (_, plan) = testbed.cluster.nodes[0].api("PUT", "/v1/projects/p", &spec.to_string());
+    let public = format!("https://p.test:{}/", testbed.ports[0]);
+    for text in [plan, testbed.maelctl("project show p --wait", 0)] {
+        assert!(
+            text.contains(&public) && text.contains("http://p.localhost"),
+            "{text}"
+        );
+    }
+}

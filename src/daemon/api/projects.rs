@@ -483,7 +483,11 @@ impl ApiContext {
         let sources = project.members.sources.iter().filter_map(|name| {
             Some((
                 name.to_string(),
-                plan::listens_to(&definitions.sources.get(name)?.value),
+                plan::listens_to(
+                    &definitions.sources.get(name)?.value,
+                    &definitions,
+                    self.https_port,
+                ),
             ))
         });
         ProjectView {

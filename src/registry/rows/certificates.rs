@@ -31,6 +31,13 @@ impl Rows for CertificateRows {
 }
 
 impl Definitions {
+    /// Whether a host has a certificate or is eligible for an ACME certificate.
+    pub(crate) fn expects_certificate(&self, host: &str) -> bool {
+        let records = &self.certificates.0;
+        certificates::covering(records, host).is_some()
+            || !certificates::wanted(std::iter::once(host), records).is_empty()
+    }
+
     /// Returns the hosts that need an ACME certificate.
     pub(crate) fn wanted_certificates(&self) -> BTreeSet<String> {
         certificates::wanted(self.sources.enabled_hosts(), &self.certificates.0)

@@ -54,7 +54,7 @@ impl ApiContext {
         check_names(&definitions, target, &own)?;
         let known = definitions.current_content(name).map(|content| &**content);
         let before = definitions.snapshot(&members, &Vec::from_iter(known));
-        let source_changes = source_changes(&definitions, &before, target)?;
+        let source_changes = source_changes(&definitions, &before, target, self.https_port)?;
         let mut changed = BTreeMap::new();
         for (name, wanted) in &target.components {
             if definitions.differs(name, wanted, &members) {
@@ -448,6 +448,7 @@ fn source_changes(
     definitions: &Definitions,
     before: &ProjectSnapshot,
     target: &ProjectSnapshot,
+    https_port: Option<u16>,
 ) -> Result<Vec<PlannedChange>, ApiError> {
     let all = || definitions.sources.values().map(|entry| &*entry.value);
     let own = all().filter(|source| before.sources.contains_key(&source.name));
@@ -463,7 +464,7 @@ fn source_changes(
             "source",
             source.name.as_str(),
             Vec::new(),
-            listens_to(source),
+            listens_to(source, definitions, https_port),
         )
     };
     let mut changes = Vec::from_iter(dropped.iter().map(|one| change(PlannedAction::Remove, one)));
@@ -474,7 +475,10 @@ fn source_changes(
         let other: Option<&SourceName> =
             conflict(source, future.iter().copied()).or_else(|| Some(&port?.name));
         if let Some(other) = other {
-            let message = format!("{} is taken by event source {other}", listens_to(source));
+            let message = format!(
+                "{} is taken by event source {other}",
+                listens_to(source, definitions, https_port)
+            );
             let hint = if before.sources.contains_key(other) {
                 "--prune removes what is no longer in the project"
             } else {
@@ -494,13 +498,20 @@ fn source_changes(
 }
 
 /// A short description of a source's trigger.
-pub(super) fn listens_to(source: &Source) -> String {
+pub(super) fn listens_to(
+    source: &Source,
+    definitions: &Definitions,
+    https_port: Option<u16>,
+) -> String {
     match &source.trigger {
-        Trigger::Http(http) => format!(
-            "http://{}{}",
-            http.host.as_deref().unwrap_or("*"),
-            http.path
-        ),
+        Trigger::Http(http) => {
+            let (host, path) = (http.host.as_deref().unwrap_or("*"), &http.path);
+            match https_port.filter(|_| definitions.expects_certificate(host)) {
+                Some(443) => format!("https://{host}{path}"),
+                Some(port) => format!("https://{host}:{port}{path}"),
+                None => format!("http://{host}{path}"),
+            }
+        }
         Trigger::Tcp(tcp) => format!("TCP port {}", tcp.listen.map_or(0, u16::from)),
         Trigger::Cron(cron) => format!("schedule {}", cron.expression),
         Trigger::Sqs(_) => "a queue".to_owned(),
