@@ -62,6 +62,7 @@ fn remote(token: &str, line: &str) -> Command {
 fn each_endpoint_enforces_its_minimum_role() {
     let node = Daemon::start("process");
     let tokens = ["view", "deploy", "admin"].map(|role| token(&node, role, role, &[]));
+    let uploader = token(&node, "lego", "certificates", &[]);
     let document = node.get_json("/v1/openapi.json");
     let mut only_admin = Vec::from_iter(ONLY_ADMIN.split(", "));
     for (path, item) in document["paths"].as_object().expect("paths") {
@@ -81,6 +82,12 @@ fn each_endpoint_enforces_its_minimum_role() {
                 None if ["GET calls/x", "GET volumes/x/operations/{id}"].contains(&&*line) => 1,
                 None => usize::from(method != "get"),
             };
+            let (_, body) = call(&node, &uploader, &format!("{line}?unknown=1"), &Value::Null);
+            assert_eq!(
+                body.contains("may not"),
+                line != "PUT certificates/x",
+                "{line}: {body}"
+            );
             for (role, token) in tokens.iter().enumerate() {
                 // Add an unknown query parameter, so that authorized requests are rejected before
                 // the handler has any side effects.

@@ -5,16 +5,18 @@
 
 use std::fs;
 use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 
+use crate::access::{call, token};
 use crate::proxy::harness::Topology;
 use crate::support::cluster::{Cluster, index_of};
 use crate::support::daemon::{Daemon, NetworkLocation, Ports, free_port};
 use crate::support::full_disk::ClusterDisks;
-use crate::support::maelctl::code_and_text;
+use crate::support::maelctl::{address, code_and_text};
 use crate::support::netns::Hosts;
 use crate::support::sample;
 use crate::support::successor::SuccessorProcess;
@@ -669,4 +671,48 @@ fn project_urls_use_https_for_hosts_that_get_a_certificate() {
             "{text}"
         );
     }
+}
+
+#[test]
+#[ignore = "requires root, Pebble and lego"]
+fn lego_recipe_renews_a_wildcard_with_a_token_for_only_that_name() {
+    let mut testbed = AcmeTestbed::start("lego", 1);
+    testbed.start_ca(86_400);
+    let (node, [_, _, acme, _, dns, dns_management]) = (&testbed.cluster.nodes[0], testbed.ports);
+    let token = token(node, "lego", "certificates", &["*.example.com"]);
+    let (_, body) = call(node, &token, "PUT certificates/bank.test", &json!({}));
+    assert!(body.contains("may not use certificate bank.test"), "{body}");
+
+    let provider = format!(
+        r#"#!/bin/sh
+        curl -sd "{{\"host\": \"$2\", \"value\": \"$3\"}}" http://127.0.0.1:{dns_management}/set-txt"#
+    );
+    fs::write(testbed.file("provider"), provider).expect("written");
+    fs::set_permissions(testbed.file("provider"), fs::Permissions::from_mode(0o755)).expect("set");
+    let mut blocks = include_str!("../../docs/guides/https.md").split("```");
+    let flags = format!(
+        "exec --dns.disable-cp --dns.resolvers 127.0.0.1:{dns} --server https://127.0.0.1:{acme}/dir"
+    );
+    let script = blocks
+        .find_map(|block| block.strip_prefix("sh\n#!/bin/sh"))
+        .expect("the recipe")
+        .replace("digitalocean", &flags)
+        .replace("=renew", "='renew --no-random-sleep'")
+        .replace("maelctl", env!("CARGO_BIN_EXE_maelctl"));
+    let mut recipe = Command::new("sh");
+    recipe
+        .args(["-c", &script])
+        .env("HOME", testbed.temp_dir.path())
+        .env("MAEL_NODE", address(node))
+        .env("MAEL_TOKEN", token)
+        .env("LEGO_CA_CERTIFICATES", testbed.file("ca.pem"))
+        .env("EXEC_PATH", testbed.file("provider"))
+        .env("EXEC_POLLING_INTERVAL", "1");
+    for outcome in ["*.example.com created", "*.example.com updated"] {
+        let text = output(&mut recipe);
+        assert!(text.contains(outcome), "{text}");
+    }
+    assert_eq!(testbed.count_in_ca_log("Issued certificate"), 2);
+    testbed.route("a.example.com");
+    testbed.until_served("a.example.com", "root.pem");
 }

@@ -33,11 +33,12 @@ pub(crate) enum Token {
         #[arg(value_parser = cli::name)]
         name: String,
         /// Role of the token: `view` has read-only access without secrets, `deploy` can also change
-        /// and run components without host privileges, and `admin` has full access
+        /// and run components without host privileges, `certificates` can only upload certificates,
+        /// and `admin` has full access
         #[arg(long, value_parser = role)]
         role: Role,
         /// Restrict the token to components, volumes and projects with these names. A trailing `*`
-        /// is a wildcard
+        /// is a wildcard. The `certificates` role takes exact certificate names
         #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
         only: Vec<String>,
         /// Lifetime of the token
@@ -62,7 +63,7 @@ pub(crate) enum Token {
 }
 
 fn role(text: &str) -> Result<Role, &'static str> {
-    serde_json::from_value(text.into()).map_err(|_| "must be view, deploy or admin")
+    serde_json::from_value(text.into()).map_err(|_| "must be view, deploy, certificates or admin")
 }
 
 pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure> {

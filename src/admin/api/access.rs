@@ -14,17 +14,26 @@ use crate::model::authority::CaPublicKey;
 
 const TOKEN_PREFIX: &str = "maelapi1-";
 
-/// The access level of a token. Each role includes the preceding ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+/// The access level of a token. `deploy` includes `view`, and `admin` includes all roles.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Role {
+    /// Can only upload certificates.
+    Certificates,
     /// Read-only access, excluding secrets.
     View,
     /// Can modify and run unprivileged components.
     Deploy,
     Admin,
+}
+
+impl Role {
+    /// Whether this role has all permissions of `other`.
+    pub fn includes(self, other: Self) -> bool {
+        self == other || matches!((self, other), (Self::Admin, _) | (Self::Deploy, Self::View))
+    }
 }
 
 /// A client-side token, containing everything needed to connect. `Display` includes the secret;
@@ -95,7 +104,7 @@ impl FromStr for ApiToken {
 pub struct TokenSpec {
     pub role: Role,
     /// Restricts the token to components, volumes and projects with these names. A trailing `*`
-    /// matches any suffix. Defaults to all.
+    /// matches any suffix. For the `certificates` role, these are certificate names. Defaults to all.
     #[serde(default)]
     pub only: Vec<String>,
     /// The token's lifetime.

@@ -98,7 +98,7 @@ impl Caller {
         ApiError::new(ErrorCode::Unauthorized, message)
     }
 
-    fn require(&self, kind: &str, name: &str) -> Result<(), ApiError> {
+    pub(super) fn require(&self, kind: &str, name: &str) -> Result<(), ApiError> {
         self.has(name)
             .then_some(())
             .ok_or_else(|| self.deny(&format!("use {kind} {name}")))

@@ -6,6 +6,7 @@ use axum::extract::State;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 
+use super::access::Caller;
 use super::{ApiContext, ApiResult, Context, change};
 use crate::admin::api::{
     ApiError, CertificateSpec, CertificateState, CertificateView, List, PutResponse, rfc3339,
@@ -42,6 +43,7 @@ pub(super) async fn put_certificate(
 ) -> Result<PutResponse, ApiError> {
     let name = parse_host(&name)
         .map_err(|rejection| ApiError::invalid(format!("name {name:?} {rejection}")))?;
+    Caller::current()?.require("certificate", &name)?;
     let spec: CertificateSpec = document.read()?;
     let key = PrivateKeyDer::from_pem_slice(spec.key.as_bytes());
     let key =
@@ -55,7 +57,7 @@ pub(super) async fn put_certificate(
         )));
     }
     let edited = context
-        .edit(certificates::put(name.clone(), certificate))
+        .edit_as_node(certificates::put(name.clone(), certificate))
         .await?;
     Ok(change::put_response(&name, edited))
 }

@@ -12,7 +12,8 @@ impl ApiContext {
         self.try_edit(edit).await.map_err(to_api_error)
     }
 
-    /// Like `edit`, for the cleanup after an authorized request, in a task that has no caller.
+    /// Like `edit`, for an authorized request that has no principal: a cleanup task or a
+    /// certificate upload.
     pub(super) async fn edit_as_node(&self, edit: Edit) -> Result<EditOutcome, ApiError> {
         self.audited_writer().edit(edit).await.map_err(to_api_error)
     }

@@ -12,6 +12,7 @@ use crate::base::clock::Clock;
 use crate::base::id::check_name;
 use crate::daemon::config::host_port;
 use crate::daemon::monitor::event_log::AUTHOR;
+use crate::model::address::parse_host;
 use crate::registry::rows::tokens::{self, TokenGrant};
 use crate::transport::token::Secret;
 use crate::transport::trust::api_certificate;
@@ -122,7 +123,12 @@ fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
     check_name(name).map_err(|error| ApiError::invalid(format!("name {name:.80?} {error}")))?;
     let is_pattern =
         |text: &&String| *text == "*" || check_name(text.strip_suffix('*').unwrap_or(text)).is_ok();
-    let problem = if let Some(invalid) = spec.only.iter().find(|text| !is_pattern(text)) {
+    let is_host = |text: &&String| parse_host(text).is_ok_and(|host| host == **text);
+    let takes_hosts = spec.role == Role::Certificates;
+    let problem = if takes_hosts && let Some(invalid) = spec.only.iter().find(|text| !is_host(text))
+    {
+        format!("only: {invalid:.80} is not a lowercase hostname or *.DOMAIN")
+    } else if !takes_hosts && let Some(invalid) = spec.only.iter().find(|text| !is_pattern(text)) {
         format!("only: {invalid:.80} is not a name, or the beginning of names with a * after it")
     } else if spec.only.len() > PATTERNS_MAX {
         format!(

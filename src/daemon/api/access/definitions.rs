@@ -46,7 +46,7 @@ impl ApiContext {
                 {
                     old.user.clone()
                 }
-                (_, Role::View | Role::Deploy) => Some(User::Own),
+                (_, Role::Certificates | Role::View | Role::Deploy) => Some(User::Own),
                 (_, Role::Admin) => Some(User::Auto),
             };
         }
@@ -117,7 +117,7 @@ impl ApiContext {
         match caller.role() {
             Role::Admin => Ok(Principal::Admin),
             Role::Deploy => Ok(Principal::Token(self.token(&caller))),
-            Role::View => Err(caller.deny("make changes")),
+            Role::Certificates | Role::View => Err(caller.deny("make changes")),
         }
     }
 

@@ -8,7 +8,7 @@ use percent_encoding::percent_decode_str;
 
 use super::Caller;
 use super::filter::ScopeFilter;
-use crate::admin::api::Role::{Admin, Deploy, View};
+use crate::admin::api::Role::{Admin, Certificates, Deploy, View};
 use crate::admin::api::{ApiError, Role};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::daemon::api::ApiContext;
@@ -53,7 +53,9 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     // capability.
     ("GET DELETE", "calls/{name}", Deploy, Cluster),
     ("GET", "certificates", View, Cluster),
-    ("PUT DELETE", "certificates/{name}", Admin, Cluster),
+    // The handler checks the name scope, after normalizing the hostname.
+    ("PUT", "certificates/{name}", Certificates, Cluster),
+    ("DELETE", "certificates/{name}", Admin, Cluster),
     ("GET", "cfg", View, Cluster),
     ("GET", "cfg/{name}", View, Setting),
     ("PUT DELETE", "cfg/{name}", Deploy, Setting),
@@ -167,7 +169,7 @@ pub(super) fn scope_filter(method: &Method, uri: &Uri) -> Option<ScopeFilter> {
         (pattern, View, Cluster, _) => Some(ScopeFilter::of(pattern)),
         // `authorize` has checked the owner of the whole response.
         (_, View, ..) => Some(ScopeFilter::Unfiltered),
-        (_, Deploy | Admin, ..) => None,
+        (_, Certificates | Deploy | Admin, ..) => None,
     }
 }
 
@@ -187,7 +189,7 @@ pub(super) fn authorize(
         String::new(),
     );
     let (pattern, role, scope, name) = find(method, path).unwrap_or(other);
-    if caller.role() < role {
+    if !caller.role().includes(role) {
         return Err(caller
             .deny(&format!("{method} {path:.200}"))
             .hint(format!("that needs the role {role}")));
@@ -196,8 +198,8 @@ pub(super) fn authorize(
     let query: BTreeMap<String, String> =
         serde_urlencoded::from_str(uri.query().unwrap_or_default()).unwrap_or_default();
     let component = component_of(&context.catalog, scope, &name, &query);
-    if caller.role() < Admin {
-        let is_change = role > View;
+    if caller.role() != Admin {
+        let is_change = role != View;
         match (&component, scope) {
             (Some(component), _) if is_change => context.may_use(caller, component)?,
             (Some(component), _) => caller.require("component", component.as_str())?,
@@ -246,7 +248,7 @@ pub(super) fn authorize(
         "volumes/{name}/accept" => (Subject::Volume(name), "accepted in its current state"),
         "volumes/{name}/export" => (Subject::Volume(name), "an export was started"),
         "volumes/{name}/import" => (Subject::Volume(name), "an import was started"),
-        "volumes/{name}/move" if role > View => (Subject::Volume(name), "a move was started"),
+        "volumes/{name}/move" if role != View => (Subject::Volume(name), "a move was started"),
         _ => return Ok(None),
     };
     Ok(Some(AuditEntry(subject, component, text)))
