@@ -96,7 +96,7 @@ impl Daemon {
         }
         // Check the node's identity with peers before opening the runtime: if this data directory
         // is a clone, the instances on this machine may belong to the original node.
-        let (cluster, joining, requests) = cluster::start(
+        let (mut cluster, joining, requests) = cluster::start(
             &config,
             &mut saved,
             http,
@@ -104,6 +104,7 @@ impl Daemon {
             rng.child("discovery"),
         )
         .await?;
+        cluster.is_successor = sockets.has_predecessor() && joining.has_peers;
         let ports = ServerSockets::open(&config, sockets).await?;
 
         // Bind only after locking the data directory, because that lock also guards the admin

@@ -87,6 +87,8 @@ pub(crate) struct Cluster {
     pub(crate) transport: Transport,
     pub(crate) members: Arc<ArcSwap<Members>>,
     pub(crate) restarts: Arc<restarts::AnnouncedRestarts>,
+    /// Whether this process replaced a running member of a cluster.
+    pub(crate) is_successor: bool,
 }
 
 impl Cluster {

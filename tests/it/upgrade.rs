@@ -140,15 +140,40 @@ fn a_rolling_daemon_upgrade_serves_every_request_at_every_node() {
     all_served(&cluster, &responses);
 }
 
-#[test]
-fn requests_at_other_nodes_wait_for_the_upgrade_of_the_only_eligible_node() {
-    let cluster = Cluster::start("upgrade-pinned", 2);
+/// Starts two nodes, of which only the first can run `api`.
+fn pinned(test: &str) -> Cluster {
+    let cluster = Cluster::start(test, 2);
     let (owner, other) = (&cluster.nodes[0], &cluster.nodes[1]);
     let component = json!({"command": [sample::testapp()], "constraints": ["node=n0"]});
     owner.put("components", "api", &component.to_string());
     let route = json!({"component": "api", "http": {"host": "api.localhost"}});
     owner.put("sources", "api", &route.to_string());
     cluster.until("it is served", || other.get("api.localhost") == 200);
+    cluster
+}
+
+#[test]
+fn a_successor_holds_requests_for_a_peer_whose_upgrade_began_earlier() {
+    let cluster = pinned("upgrade-overlap");
+    let (owner, other) = (&cluster.nodes[0], &cluster.nodes[1]);
+    owner.signal("USR2");
+    let paused = SuccessorProcess::of(owner);
+    paused.signal("STOP");
+    other.signal("USR2");
+    let _successor = SuccessorProcess::of(other);
+    std::thread::scope(|scope| {
+        let request = scope.spawn(|| other.get("api.localhost"));
+        // Requests are being served once this one is answered.
+        other.get("unknown.localhost");
+        paused.signal("CONT");
+        assert_eq!(request.join().expect("a response"), 200);
+    });
+}
+
+#[test]
+fn requests_at_other_nodes_wait_for_the_upgrade_of_the_only_eligible_node() {
+    let cluster = pinned("upgrade-pinned");
+    let (owner, other) = (&cluster.nodes[0], &cluster.nodes[1]);
     let mut successors = Vec::new();
     let responses = under_load(&[other.http; 2], "/", || {
         owner.signal("USR2");

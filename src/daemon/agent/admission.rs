@@ -236,6 +236,7 @@ impl Admission for AdmissionHandle {
             Some(binding) => restarting.contains_key(&binding.node),
             None => !restarting.is_empty(),
         };
+        let is_affected = is_affected || self.cluster.may_have_missed_restart(self.now());
         // Nodes that restart together would each wait for the other while draining their requests.
         let me = self.view.me();
         let status = self.view.status();

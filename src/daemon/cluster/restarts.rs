@@ -41,6 +41,12 @@ impl RestartPhase {
 }
 
 impl Cluster {
+    /// Whether a peer may be in a restart that it announced to this process's predecessor.
+    pub(crate) fn may_have_missed_restart(&self, now: Mono) -> bool {
+        // The monotonic clock starts with the daemon.
+        self.is_successor && now.since(Mono::default()) < REJOIN_TIMEOUT
+    }
+
     /// The peers that are restarting in place.
     pub(crate) fn restarting(&self, now: Mono) -> BTreeMap<NodeId, RestartPhase> {
         let (members, announced) = (self.members.load(), self.restarts.lock());

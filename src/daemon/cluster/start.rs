@@ -91,6 +91,7 @@ pub(crate) async fn start(
         transport,
         members,
         restarts: Arc::default(),
+        is_successor: false,
     };
     Ok((cluster, joining, requests))
 }
