@@ -78,7 +78,18 @@ impl Definitions {
         let releases = own
             .filter(|one| one.stage == Stage::Done)
             .chain(of_projects.filter(|one| one.put.contains(name)));
-        self.restore_commands(releases.filter(|one| one.began > since && one.undo_to.is_none()))
+        let mut releases =
+            Vec::from_iter(releases.filter(|one| one.began > since && one.undo_to.is_none()));
+        // Skip releases that changed only live fields, such as `peers`: restoring their older
+        // snapshots would discard more writes than necessary.
+        let replaced = self.revisions(name).and_then(|all| {
+            let next = all.iter().find(|one| one.number > revision);
+            next.map(|one| one.at())
+        });
+        let starts = releases.iter().map(|one| one.began);
+        let first = starts.filter(|began| Some(*began) <= replaced).max();
+        releases.retain(|one| Some(one.began) >= first);
+        self.restore_commands(releases)
     }
 }
 
