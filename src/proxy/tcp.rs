@@ -23,8 +23,8 @@ pub(super) use tunnel::Tunnel;
 pub use tunnel::{RESUME_TIMEOUT, TunnelId};
 
 /// TCP keepalive idle time and probe interval. With Linux's nine probes, a dead peer is detected in
-/// 2.5 minutes, and NAT mappings stay alive.
-const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(10));
+/// two minutes. The idle time is below the 60 s after which conntrack forgets a half-closed connection.
+const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(25), Duration::from_secs(10));
 
 /// Enables `TCP_NODELAY` and TCP keepalive.
 pub fn keep_alive(stream: &TcpStream) {
