@@ -21,6 +21,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version, request};
 use http_body::Body as _;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::base::id::InstanceId;
 use crate::base::time::Mono;
@@ -107,6 +108,9 @@ pub struct Forwarder {
     tcp: TcpConnections,
     /// Whether requests forwarded by peers are rejected because of shutdown.
     is_leaving: AtomicBool,
+    /// Peers' requests since the last [`Self::peer_requests_ended`], except for streams.
+    peer_requests: parking_lot::Mutex<TaskTracker>,
+    peer_event_streams: TaskTracker,
     peers: Arc<dyn PeerStreamOpener>,
     files: Option<Arc<AssetCache>>,
 }
@@ -127,6 +131,8 @@ impl Forwarder {
             tunnels: Arc::default(),
             tcp: TcpConnections::default(),
             is_leaving: AtomicBool::new(false),
+            peer_requests: parking_lot::Mutex::default(),
+            peer_event_streams: TaskTracker::new(),
             peers,
             files: None,
         }
@@ -157,6 +163,20 @@ impl Forwarder {
     /// Starts rejecting requests forwarded by peers, which could not be completed before shutdown.
     pub fn reject_peer_requests(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits for the requests that peers forwarded between the previous call and this one. Event
+    /// streams and upgraded connections do not count.
+    pub async fn peer_requests_ended(&self) {
+        let requests = std::mem::take(&mut *self.peer_requests.lock());
+        requests.close();
+        requests.wait().await;
+    }
+
+    /// Waits until no event stream to a peer is open.
+    pub async fn peer_event_streams_ended(&self) {
+        self.peer_event_streams.close();
+        self.peer_event_streams.wait().await;
     }
 
     /// The number of open upgraded connections, such as WebSockets.

@@ -261,27 +261,42 @@ fn a_replaced_instance_is_signaled_and_keeps_its_connections_until_it_exits() {
 }
 
 #[test]
-fn calls_reach_a_pinned_service_while_its_reloading_node_waits_for_a_request() {
+fn pinned_services_respond_while_their_reloading_node_waits_for_requests() {
     let cluster = Cluster::start_with("calls-reload", 2, &["--drain-timeout", "80s"]);
     let (node, reloading) = (&cluster.nodes[0], &cluster.nodes[1]);
     let on = |node: &str| json!({"constraints": [format!("node={node}")], "max": 1});
     echo(node, "db", on("n1"));
-    program(node, "web", on("n1"));
+    put(
+        node,
+        "web",
+        json!({"command": [testapp()], "concurrency": 100}),
+        on("n1"),
+    );
     route(node, "web");
     cluster.routed_everywhere("web");
     let [db] = caller(node, ["db"], on("n0"));
     ping(&connect(db)).expect("a response");
-    let arrived = node.dir.join("arrived");
-    let mut slow = connect(node.http);
-    let path = format!("/record?path={}&ms=80000", arrived.display());
-    write!(slow, "GET {path} HTTP/1.1\r\nHost: web\r\n\r\n").expect("a request");
-    node.until("the request arrives", || arrived.exists());
+    let slow_request = |name: &str| {
+        let arrived = node.dir.join(name);
+        let mut slow = connect(node.http);
+        let path = format!("/record?path={}&ms=80000", arrived.display());
+        write!(slow, "GET {path} HTTP/1.1\r\nHost: web\r\n\r\n").expect("a request");
+        node.until("the request arrives", || arrived.exists());
+        slow
+    };
+    let first = slow_request("first");
 
     reloading.signal("USR2");
     reloading.until("it drains", || {
         reloading.log().contains("preparing the handover")
     });
-    consistently(Duration::from_secs(3), "calls are served", || {
+    consistently(Duration::from_secs(3), "requests are served", || {
+        exchange(connect(node.http), &GET.replace("Host: x", "Host: web")).0 == 200
+    });
+    // The node drains for this one. Peers then hold requests, but not the calls that it may need.
+    let slow = slow_request("second");
+    drop(first);
+    consistently(Duration::from_secs(2), "calls are served", || {
         ping(&connect(db)).is_ok()
     });
 

@@ -74,11 +74,26 @@ impl Daemon {
              running"
         );
         let limit = self.config.drain_timeout;
-        self.send(Message::KeepInstances).await;
         tokio::join!(
             self.servers.close_connections(),
             self.calls.close_connections()
         );
+        let forwarder = Arc::clone(&self.node.services.forwarder);
+        if self.has_peers() {
+            // Streams may never end, so wait for them before draining, during which peers hold the
+            // requests that only this node can serve.
+            let ended = async {
+                tokio::join!(
+                    self.servers.old_connections_closed(),
+                    self.calls.old_connections_closed(),
+                    forwarder.peer_requests_ended()
+                );
+                forwarder.peer_event_streams_ended().await;
+                forwarder.tunnels_ended().await;
+            };
+            let _ = tokio::time::timeout(limit, ended).await;
+        }
+        self.send(Message::KeepInstances).await;
         self.announce_restart(true).await;
         let has_peers = self.has_peers();
         // Without peers this node must still start instances for requests, so it only gives up the
@@ -97,15 +112,7 @@ impl Daemon {
             // Let peers learn of the drain and finish their requests first, because leaving the
             // cluster closes peer connections and aborts in-flight requests.
             tokio::time::sleep(DRAIN_PROPAGATION_DELAY).await;
-            self.finish_peer_requests().await;
-            let ended = async {
-                tokio::join!(
-                    self.servers.old_connections_closed(),
-                    self.calls.old_connections_closed()
-                );
-                self.node.services.forwarder.tunnels_ended().await;
-            };
-            let _ = tokio::time::timeout(limit, ended).await;
+            let _ = tokio::time::timeout(limit, forwarder.peer_requests_ended()).await;
         }
         self.wait_for_queued_requests(limit).await;
         // Stop the admin API last, because its clients then block until the successor is up.

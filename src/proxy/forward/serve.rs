@@ -111,6 +111,7 @@ impl Forwarder {
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,
     ) -> Option<(OnUpgrade, Permit, UpstreamHandle)> {
         let mut buf = BytesMut::with_capacity(hop::HEAD_BUFFER_CAPACITY);
+        let in_flight = self.peer_requests.lock().token();
         let served = match &live {
             Err(failure) => Err(failure.clone()),
             Ok(live) => {
@@ -147,6 +148,10 @@ impl Forwarder {
                 if let Some(instance) = instance {
                     let written = hop::call::write(send, &mut buf, false).await.is_ok();
                     return written.then_some((instance, permit, link));
+                }
+                let _stream = is_events.then(|| self.peer_event_streams.token());
+                if is_events {
+                    drop(in_flight);
                 }
                 let mut body = self.body(body, link, permit, is_events);
                 hop::call::send_rest(&mut body, send, &mut buf).await
