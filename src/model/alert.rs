@@ -68,6 +68,8 @@ pub enum ProblemKind {
     Certificate,
     /// The off-site backup is failing, overdue or paused.
     Offsite,
+    /// A node cannot listen on the port of a TCP event source.
+    Listener,
 }
 
 /// The notification format that an alert receiver accepts.

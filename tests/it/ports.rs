@@ -129,3 +129,16 @@ fn published_ports_keep_client_addresses_their_node_and_their_bind_address() {
         ping(hosts.site(1 - index).host, 25).is_ok()
     });
 }
+
+#[test]
+fn tcp_source_on_a_taken_port_is_a_problem_until_the_port_is_free() {
+    let (node, port) = (Daemon::start("process"), free_port());
+    let taken = TcpListener::bind((LOCALHOST, port)).expect("a free port");
+    put_echo(&node);
+    let source = json!({"component": "echo", "tcp": {"listen": port}});
+    node.put("sources", "echo", &source.to_string());
+    let is_reported = || node.get_json("/v1/overview")["problems"]["listener/echo"].is_object();
+    node.until("it is reported", is_reported);
+    drop(taken);
+    node.until("it is resolved", || !is_reported());
+}

@@ -202,6 +202,18 @@ impl Monitor {
             }));
         }
         found.extend(fencing);
+        found.extend(
+            self.services
+                .tcp_problems
+                .lock()
+                .iter()
+                .map(|(source, reason)| LocalProblem {
+                    kind: ProblemKind::Listener,
+                    subject: source.to_string(),
+                    since: Clock::wall(),
+                    text: format!("Node {}: {reason}.", self.name),
+                }),
+        );
         found.extend(spikes);
         found.extend(outliers);
         // An outage replaces the error spike with which it began.

@@ -468,6 +468,11 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
         ProblemKind::MissingRun => ("source", "A run of {} is missing", &[RUNS, RUN]),
         ProblemKind::Queue => ("source", "Messages of {} pile up", &[QUEUES, LOGS]),
         ProblemKind::DeadLetter => ("source", "{} has dead letters", &[QUEUES, LOGS]),
+        ProblemKind::Listener => (
+            "source",
+            "The port of {} is unavailable",
+            &[["maelctl es ls", "see the ports of event sources"]],
+        ),
         ProblemKind::OomKill => (
             "component",
             "A process of {} was OOM-killed",
