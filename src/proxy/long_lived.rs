@@ -8,6 +8,7 @@
 //! stop counting as use of the instance, which then gets its stop signal and closes them itself.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -94,7 +95,7 @@ impl LongLivedTracker {
 
     /// Holds a TCP connection's permit until the future is dropped or the instance drains. Never
     /// completes: the socket closes when the instance exits, or is killed after its grace period.
-    pub(crate) async fn hold(self: &Arc<Self>, permit: Permit) {
+    pub(crate) async fn hold(self: &Arc<Self>, permit: Permit) -> Infallible {
         let guard = HoldGuard(self, self.next.fetch_add(1, Ordering::Relaxed));
         let since = permit.now();
         self.tcp

@@ -131,13 +131,13 @@ impl Forwarder {
         live: Option<LiveComponent>,
     ) -> Option<io::Result<()>> {
         let instance = route.instance().cloned();
-        let stopped = async {
+        let hold_permit = async {
             let permit = match (permit, instance.zip(live)) {
                 (Some(permit), _) => permit,
                 (None, Some((instance, live))) => Box::pin(self.reacquire(instance, live)).await,
                 (None, None) => pending().await,
             };
-            self.tunnels.long_lived.hold(permit).await;
+            self.tunnels.long_lived.hold(permit).await
         };
         let copied = async {
             match &mut *route {
@@ -161,7 +161,7 @@ impl Forwarder {
             // First, because a busy copy uses up the task's cooperative budget.
             () = self.tcp.reached(Stage::Suspended) => return None,
             result = copied => result,
-            () = stopped => Err(ErrorKind::ConnectionAborted.into()),
+            never = hold_permit => match never {},
         };
         if let (Err(_), Route::Remote { tunnel, .. }) = (&result, route)
             && tunnel.abort().await
