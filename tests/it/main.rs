@@ -25,6 +25,7 @@ mod cfg;
 mod cloned_nodes;
 mod cluster;
 mod compose;
+mod compose_parity;
 mod containers;
 mod cron;
 mod cross_node;

@@ -43,9 +43,15 @@ impl DockerHosts {
 
     /// Starts a node on each machine.
     pub fn cluster(&self) -> Cluster {
+        self.cluster_of(self.engines.len())
+    }
+
+    /// Starts a node on each of the first `count` machines.
+    pub fn cluster_of(&self, count: usize) -> Cluster {
+        let sites = Vec::from_iter((0..count).map(|index| self.hosts.site(index)));
         let socket = format!("unix://{}/{{index}}/docker.sock", self.dir.display());
         let flags = ["--docker-host", &socket];
-        Cluster::start_on(&self.test, self.hosts.sites(), "docker", &flags)
+        Cluster::start_on(&self.test, sites, "docker", &flags)
     }
 }
 
