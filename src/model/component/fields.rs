@@ -368,8 +368,8 @@ fields! { HealthCheckConfig {
     /// Interval between health checks [default: 10s]
     #[flag(Health, 3, "DURATION")]
     // The 10 s default matches Kubernetes and the original Maelstrom. Intervals below 100 ms would
-    // cost a small instance noticeable CPU, and intervals above an hour are useless.
-    interval: live "health.interval" duration(Duration::from_millis(100)..=HOUR)
+    // cost a small instance noticeable CPU. Compose files use daily checks to test only the start.
+    interval: live "health.interval" duration(Duration::from_millis(100)..=Duration::from_hours(24 * 365))
         = Duration::from_secs(10),
     /// Timeout for each health check [default: 5s]
     #[flag(Health, 4, "DURATION")]
