@@ -11,6 +11,7 @@ use crate::admin::api::ProjectSpec;
 use crate::base::id::check_name;
 
 mod blob;
+mod build_options;
 mod call_graph;
 mod diagnostics;
 mod docker;
@@ -18,6 +19,7 @@ mod export;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod keys;
+mod loader;
 mod mounts;
 mod permissions;
 mod ports;
@@ -48,9 +50,6 @@ const FILE_NAMES: [&str; 4] = [
     "docker-compose.yaml",
 ];
 
-/// Maximum length of an `extends` chain.
-const EXTENDS_MAX: usize = 16;
-
 /// Command-line options for loading a project.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
@@ -76,6 +75,9 @@ pub struct ComposeFiles {
     pub dir: PathBuf,
     /// Translation reads nothing outside the project directory that this does not cover.
     pub consent: Consent,
+    /// The files as written.
+    documents: Vec<Node>,
+    /// The merged files. Translation resolves `include` and `extends`, which may need consent.
     root: Node,
     variables: Variables,
     profiles: BTreeSet<String>,
@@ -136,17 +138,16 @@ impl ComposeFiles {
         }
         let dir = mounts::normal(&dir);
         let variables = Variables::read(options, &dir, diagnostics);
-        let mut root: Option<Node> = None;
+        let mut documents = Vec::new();
         for path in &paths {
             let display_name = path.strip_prefix(&options.working_dir).unwrap_or(path);
-            let mut file = Node::read(path, &display_name.to_string_lossy(), diagnostics)?;
-            extend_services(&mut file, &dir, diagnostics)?;
-            match &mut root {
-                Some(root) => root.merge(file),
-                None => root = Some(file),
-            }
+            documents.push(Node::read(
+                path,
+                &display_name.to_string_lossy(),
+                diagnostics,
+            )?);
         }
-        let root = root?;
+        let root = Node::merged(documents.clone())?;
         let in_file = root
             .get("name")
             .map(|name| variables.interpolated(name, diagnostics));
@@ -159,10 +160,11 @@ impl ComposeFiles {
                 "the name of the project, {name:?}, {error}; choose one with --project-name"
             ));
         }
+        // Without any, the profile with the empty name is active, which `${PROFILE:-}` relies on.
         let listed = variables
             .get("COMPOSE_PROFILES")
-            .into_iter()
-            .flat_map(|all| all.split(','));
+            .unwrap_or_default()
+            .split(',');
         let profiles = if options.profiles.is_empty() {
             listed.map(|one| one.trim().to_owned()).collect()
         } else {
@@ -173,10 +175,21 @@ impl ComposeFiles {
             name,
             dir,
             consent: Consent::default(),
+            documents,
             root,
             variables,
             profiles,
         })
+    }
+
+    /// Resolves a path of the compose file on this machine.
+    fn local_path(&self, path: &str) -> PathBuf {
+        mounts::normal(
+            &match path.strip_prefix("~/").zip(self.variables.get("HOME")) {
+                Some((rest, home)) => self.dir.join(home).join(rest),
+                None => self.dir.join(path),
+            },
+        )
     }
 }
 
@@ -220,55 +233,4 @@ fn project_name_from_dir(dir: &Path) -> String {
             .filter(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)),
     );
     name.trim_start_matches(['-', '_']).to_owned()
-}
-
-/// Resolves `extends` by merging each service over its base service.
-fn extend_services(file: &mut Node, dir: &Path, diagnostics: &Diagnostics) -> Option<()> {
-    let original = file.clone();
-    for (_, service) in file
-        .get_mut("services")
-        .into_iter()
-        .flat_map(Node::entries_mut)
-    {
-        let mut from = None;
-        for depth in 0.. {
-            let Some(extends) = service.take("extends") else {
-                break;
-            };
-            if let Some(other) = extends.get("file").and_then(Node::text) {
-                if Path::new(other.trim_start_matches("./")).parent() != Some(Path::new(""))
-                    || escapes(&dir.join(other), dir)
-                {
-                    diagnostics.error(
-                        &extends,
-                        "extends takes only a file in the folder of the project; copy the keys",
-                    );
-                    return None;
-                }
-                from = Some(Node::read(&dir.join(other), other, diagnostics)?);
-            }
-            let name = extends
-                .get("service")
-                .unwrap_or(&extends)
-                .text()
-                .unwrap_or_default();
-            let base = from
-                .as_ref()
-                .unwrap_or(&original)
-                .get("services")
-                .and_then(|all| all.child(name));
-            let Some(mut base) = base.filter(|_| depth < EXTENDS_MAX).cloned() else {
-                diagnostics.error(
-                    &extends,
-                    format!("extends: there is no service {name:?}, or it extends this one"),
-                );
-                return None;
-            };
-            diagnostics.charge(base.size()).then_some(())?;
-            base.location = service.location.clone();
-            base.merge(service.clone());
-            *service = base;
-        }
-    }
-    Some(())
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -52,9 +53,18 @@ pub struct BuildSpec {
     /// The values of `--build-arg`, which other users must not see on a command line.
     variables: BTreeMap<String, String>,
     pub(super) platform: Option<String>,
+    /// The content of an inline Dockerfile.
+    pub(super) dockerfile: Option<String>,
 }
 
 impl BuildSpec {
+    /// Passes a value in the environment of `docker`, and returns the variable's generated name.
+    pub(super) fn add_variable(&mut self, value: &str) -> String {
+        let name = format!("MAEL_BUILD_SECRET_{}", self.variables.len());
+        self.variables.insert(name.clone(), value.to_owned());
+        name
+    }
+
     /// Passes a build argument in the environment of `docker`, where other users cannot read it.
     /// Returns false, and adds nothing, if the variable could change what `docker` runs.
     pub(super) fn try_add_secret(&mut self, name: &str, value: &str) -> bool {
@@ -154,7 +164,15 @@ impl Docker {
             .platform
             .clone()
             .or_else(|| other.map(|other| format!("linux/{other}")));
+        let dockerfile = build.dockerfile.as_ref().map(|text| {
+            let file = tempfile::tempfile()?;
+            file.write_all_at(text.as_bytes(), 0).map(|()| file)
+        });
+        let dockerfile = dockerfile.transpose().map_err(DockerError::Spawn)?;
         let built = run(&["build", "--tag", image], |command| {
+            if let Some(dockerfile) = dockerfile {
+                command.arg("--file=-").stdin(dockerfile);
+            }
             command.args(
                 platform
                     .iter()

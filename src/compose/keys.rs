@@ -24,8 +24,9 @@ use KeySupport::{Harmless, Ignored, Supported, Unsupported};
 #[rustfmt::skip]
 pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("image", Supported("Sets the component field `image`. A local image is uploaded to the cluster if no registry has it")),
-    ("build build.context build.dockerfile build.args build.target build.network build.pull build.no_cache platform", Supported("The image is built by your local Docker daemon and uploaded to the cluster")),
-    ("pull_policy", Supported("Image tags are resolved on every `maelctl apply`, regardless of the pull policy")),
+    ("build build.context build.dockerfile build.args build.target build.network build.pull build.no_cache build.dockerfile_inline build.extra_hosts build.shm_size build.ulimits build.isolation platform", Supported("The image is built by your local Docker daemon and uploaded to the cluster")),
+    ("build.additional_contexts build.secrets build.ssh build.privileged build.entitlements", Supported("Passed to `docker build`, which needs Buildx for them. SSH access and entitlements need `--allow build`. A `service:` context is rejected")),
+    ("pull_policy pull_refresh_after", Supported("Image tags are resolved on every `maelctl apply`, regardless of the pull policy")),
     ("command entrypoint init user hostname read_only cap_add cap_drop security_opt ulimits sysctls shm_size pids_limit extra_hosts devices labels", Supported("Maps to the component field of the same name")),
     ("working_dir", Supported("Sets the component field `cwd`")),
     ("environment env_file env_file[].path env_file[].required env_file[].format", Supported("Sets the component field `env`. Variables that appear to contain passwords, tokens or keys are stored as encrypted secrets")),
@@ -44,7 +45,7 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("deploy.update_config deploy.update_config.order", Supported("Sets the update strategy (`start-first` or `stop-first`)")),
     ("stop_signal stop_grace_period", Supported("Sets the component field `stop`")),
     ("logging logging.driver logging.options", Supported("Sets the component field `log`")),
-    ("profiles extends", Supported("Works as in Docker Compose")),
+    ("profiles extends label_file", Supported("Works as in Docker Compose")),
     ("privileged network_mode", Supported("Privileged mode and host networking are rejected unless you also set `privileged: true` or `network: host`, respectively, in the service's `x-maelstrom` section")),
     ("tty stdin_open attach develop annotations cpu_shares cpu_count cpu_percent domainname deploy.labels deploy.endpoint_mode deploy.rollback_config deploy.placement.preferences deploy.update_config.parallelism deploy.update_config.delay deploy.update_config.failure_action deploy.update_config.monitor deploy.update_config.max_failure_ratio deploy.restart_policy.delay deploy.restart_policy.max_attempts deploy.restart_policy.window deploy.resources.reservations.cpus depends_on.*.restart healthcheck.start_interval ports[].mode ports[].name volumes[].consistency volumes[].bind.selinux networks.*.priority networks.*.gw_priority build.cache_from build.cache_to build.tags build.labels build.platforms build.provenance build.sbom secrets[].uid secrets[].gid secrets[].mode configs[].uid configs[].gid configs[].mode", Harmless),
     ("dns dns_search dns_opt", Ignored("containers use the resolver of their node's Docker; set it in /etc/docker/daemon.json")),
@@ -54,13 +55,13 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("memswap_limit mem_swappiness oom_kill_disable oom_score_adj", Ignored("an instance with a memory limit gets no swap, and is killed above the limit; raise `mem_limit`")),
     ("cpu_period cpu_quota cpu_rt_period cpu_rt_runtime cpuset blkio_config storage_opt cgroup cgroup_parent", Ignored("only memory and processor time are limited; use `cpus` and `mem_limit`")),
     ("deploy.placement.max_replicas_per_node", Ignored("instances may share a node; write `x-maelstrom: {instances: {per_node: N}}`")),
-    ("volumes[].volume.nocopy volumes[].bind.propagation volumes[].bind.recursive label_file", Ignored("Docker's default applies; leave the key out")),
+    ("volumes[].volume.nocopy volumes[].bind.propagation volumes[].bind.recursive", Ignored("Docker's default applies; leave the key out")),
     ("post_start pre_stop", Ignored("the hook does not run; move it into the command, or into a job")),
     ("volumes_from", Unsupported("a service cannot take the mounts of another one; list the same named volumes in both")),
     ("volumes[].volume.subpath volumes[].image", Unsupported("only whole volumes are mounted; use a volume of its own")),
     ("pid ipc uts userns_mode isolation credential_spec device_cgroup_rules use_api_socket", Unsupported("a container has namespaces of its own, and Docker's defaults; run this one with docker itself")),
     ("gpus runtime deploy.resources.reservations.devices deploy.resources.reservations.generic_resources models provider", Unsupported("instances use the default runtime of their node's Docker; list the files of a GPU under `devices`")),
-    ("build.dockerfile_inline build.additional_contexts build.secrets build.ssh build.extra_hosts build.shm_size build.ulimits build.privileged build.entitlements build.isolation", Unsupported("the build would lack it; run `docker compose build`, and then `maelctl apply --no-build`")),
+    ("pre_start", Unsupported("move each step into a service of its own, and depend on it with `condition: service_completed_successfully`")),
 ];
 
 /// The top-level keys.
@@ -73,7 +74,7 @@ pub(super) const TOP_LEVEL_KEYS: &[(&str, KeySupport)] = &[
     ("secrets secrets.*.file secrets.*.environment secrets.*.external secrets.*.name", Supported("Defines secrets that services can mount")),
     ("configs configs.*.file configs.*.content configs.*.environment configs.*.external configs.*.name", Supported("Defines configuration files that services can mount")),
     ("version volumes.*.labels networks.*.driver networks.*.driver_opts networks.*.attachable networks.*.labels networks.*.ipam networks.*.enable_ipv4 networks.*.enable_ipv6 secrets.*.labels configs.*.labels", Harmless),
-    ("include", Unsupported("other files are not read; name each with -f")),
+    ("include", Supported("Works as in Docker Compose for local files")),
     ("models", Unsupported("no model is run; add its server as a service")),
 ];
 
@@ -109,13 +110,11 @@ fn choices(path: &str, value: &Node) -> Option<&'static str> {
         .then_some(allowed)
 }
 
-/// Reports unknown, unsupported and malformed keys under `node`. `builds` is whether images will be
-/// built.
+/// Reports unknown, unsupported and malformed keys under `node`.
 pub(super) fn check(
     table: &[(&str, KeySupport)],
     node: &Node,
     prefix: &str,
-    builds: bool,
     diagnostics: &Diagnostics,
 ) {
     let all = || {
@@ -144,7 +143,6 @@ pub(super) fn check(
                 );
             }
             Some(_) if matches!(value.value, Value::Null) => {}
-            Some(Unsupported(_)) if prefix == "build." && !builds => {}
             Some(Harmless) => diagnostics.harmless(&display_name),
             Some(Ignored(reason)) => {
                 diagnostics.warn(value, format!("{display_name} is ignored: {reason}"))
@@ -164,7 +162,7 @@ pub(super) fn check(
                 diagnostics.error(value, format!("{display_name} must be one of {allowed}"));
             }
             Some(Supported(_)) => {
-                let below = |node, prefix: String| check(table, node, &prefix, builds, diagnostics);
+                let below = |node, prefix: String| check(table, node, &prefix, diagnostics);
                 if has_below(&format!("{path}[].")) {
                     value
                         .items()

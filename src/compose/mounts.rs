@@ -478,7 +478,7 @@ impl MountTranslator<'_> {
             .into_owned();
         let file = declared
             .get_text("file")
-            .map(|file| self.files.dir.join(file));
+            .map(|file| self.files.local_path(file));
         let variable = declared.get_text("environment");
         let value = match (file, variable, declared.get("content").and_then(Node::text)) {
             (Some(path), ..) if kind == "configs" => {

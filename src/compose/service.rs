@@ -10,7 +10,7 @@ use super::diagnostics::Diagnostics;
 use super::docker::BuildSpec;
 use super::mounts::normal;
 use super::permissions::{Consent, Permission, PermissionKind, escapes};
-use super::variables::{COMMAND_KEYS, argument_setting};
+use super::variables::{COMMAND_KEYS, VariableLookup, argument_setting, parse_env_file};
 use super::yaml::{Node, Value, read_text};
 use crate::model::cfg::{CfgName, VALUE_MAX};
 use crate::model::component::START_TIMEOUT;
@@ -122,6 +122,7 @@ impl Service<'_> {
 
     /// Translates the keys that do not depend on other services.
     pub(super) fn read(&mut self, files: &ComposeFiles) {
+        self.read_label_files(files);
         let node = self.node.clone();
         for (key, field) in DIRECT_MAPPED_KEYS {
             let is_limit = ["pids_limit", "cpu"].contains(&field);
@@ -284,27 +285,47 @@ impl Service<'_> {
         }
     }
 
-    fn read_environment(&mut self, node: &Node, files: &ComposeFiles) {
-        for one in node.list("env_file") {
+    /// Adds the labels of `label_file` to the service's `labels`.
+    fn read_label_files(&mut self, files: &ComposeFiles) {
+        let Some(list) = self.node.get("label_file").cloned() else {
+            return;
+        };
+        let labels = self
+            .read_env_files(list.items(), &|_| None, files)
+            .into_iter();
+        let mut labels =
+            BTreeMap::from_iter(labels.map(|(name, value)| (name, list.with(Value::Text(value)))));
+        labels.extend(self.node.get("labels").map(Node::pairs).unwrap_or_default());
+        self.node.insert(
+            "labels",
+            list.with(Value::Map(labels.into_iter().collect())),
+        );
+    }
+
+    /// Reads env files, each of which may reference `lookup` and the files before it.
+    fn read_env_files(
+        &mut self,
+        list: &[Node],
+        lookup: VariableLookup<'_, '_>,
+        files: &ComposeFiles,
+    ) -> BTreeMap<String, String> {
+        let mut all = BTreeMap::new();
+        for one in list {
             let path = one.get("path").unwrap_or(one).text().unwrap_or_default();
-            let file = files.dir.join(path);
+            let file = files.local_path(path);
             if !self.may_read(&file, &files.dir) {
                 continue;
             }
             match read_text(&file) {
-                Ok(text) if !self.diagnostics.charge(text.len()) => return,
+                Ok(text) if !self.diagnostics.charge(text.len()) => break,
                 Ok(text) if one.get_text("format") == Some("raw") => {
                     let pairs = text
                         .lines()
                         .filter(|line| !line.starts_with('#'))
                         .filter_map(|line| line.split_once('='));
-                    self.environment
-                        .extend(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+                    all.extend(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
                 }
-                Ok(text) => {
-                    self.environment
-                        .extend(files.variables.env_file(&text, path, self.diagnostics))
-                }
+                Ok(text) => parse_env_file(&text, path, lookup, &mut all, self.diagnostics),
                 Err(_)
                     if one
                         .get("required")
@@ -313,11 +334,20 @@ impl Service<'_> {
                     .diagnostics
                     .error(one, format!("cannot read {path}: {error}")),
             }
-            self.origins.insert("env".to_owned(), one.clone());
         }
-        for (name, value) in node.get("environment").map(Node::pairs).unwrap_or_default() {
+        all
+    }
+
+    fn read_environment(&mut self, node: &Node, files: &ComposeFiles) {
+        let own = BTreeMap::from_iter(node.get("environment").map(Node::pairs).unwrap_or_default());
+        if let Some(list) = node.get("env_file") {
+            let lookup = |name: &str| files.variables.get(name).or_else(|| own.get(name)?.text());
+            self.environment = self.read_env_files(list.items(), &lookup, files);
+            self.origins.insert("env".to_owned(), list.clone());
+        }
+        for (name, value) in own {
             self.origins.insert(format!("env.{name}"), value.clone());
-            match (&value.value, files.variables.get(&name)) {
+            match (&value.value, files.variables.get_at(&value, &name)) {
                 (Value::Text(text), _) => drop(self.environment.insert(name, text.clone())),
                 (Value::Null, Some(text)) if !self.diagnostics.charge(text.len()) => return,
                 (Value::Null, Some(text)) => drop(self.environment.insert(name, text.to_owned())),
@@ -417,7 +447,12 @@ impl Service<'_> {
     }
 
     /// Sets the image and returns its build parameters, if any.
-    pub(super) fn read_image(&mut self, files: &ComposeFiles) -> Option<BuildSpec> {
+    pub(super) fn read_image(
+        &mut self,
+        files: &ComposeFiles,
+        top: &Node,
+        builds: bool,
+    ) -> Option<BuildSpec> {
         let node = self.node.clone();
         let image = node.get("image").filter(|image| image.text() != Some(""));
         image
@@ -451,7 +486,7 @@ impl Service<'_> {
             .any(|scheme| context.starts_with(scheme))
             && !Path::new(context).exists();
         // Docker removes `..` before it resolves symlinks, so check the paths in that form.
-        let dir = normal(&files.dir.join(context));
+        let dir = files.local_path(context);
         let file = normal(&dir.join(build.get_text("dockerfile").unwrap_or("Dockerfile")));
         if !is_remote && !file.exists() && build.get("dockerfile_inline").is_none() {
             let missing = format!("there is no {}", file.display());
@@ -467,16 +502,7 @@ impl Service<'_> {
             self.set("image", build, self.component.clone());
         }
         let mut is_allowed = if is_remote {
-            // The URL may contain a token.
-            let url = context.split_once("://").map_or(context, |(_, rest)| rest);
-            let login = url
-                .split(['/', '?', '#'])
-                .next()
-                .and_then(|host| host.rfind('@'));
-            self.request(
-                PermissionKind::Build,
-                url[login.map_or(0, |at| at + 1)..].to_owned(),
-            )
+            self.request_remote_context(context)
         } else {
             self.may_read(&dir, &files.dir)
         };
@@ -488,10 +514,14 @@ impl Service<'_> {
         {
             is_allowed &= self.request(PermissionKind::Build, format!("network:{network}"));
         }
+        let mut new = BuildSpec::default();
+        if builds {
+            is_allowed &= self.read_build_options(build, top, files, &mut new);
+        }
         if !is_allowed {
             return None;
         }
-        let mut new = BuildSpec::default();
+        new.dockerfile = build.get_text("dockerfile_inline").map(str::to_owned);
         new.platform = node.get_text("platform").map(str::to_owned);
         let named = build.get_text("dockerfile").map(|name| {
             if is_remote {
@@ -502,9 +532,15 @@ impl Service<'_> {
         });
         new.arguments
             .extend(named.map(|file| format!("--file={file}")));
-        let values = ["target", "network"]
+        let values = ["target", "network", "shm_size", "isolation"]
             .iter()
-            .filter_map(|key| Some(format!("--{key}={}", build.get_text(key)?)));
+            .filter_map(|key| {
+                Some(format!(
+                    "--{}={}",
+                    key.replace('_', "-"),
+                    build.get_text(key)?
+                ))
+            });
         new.arguments.extend(values);
         let flags = ["pull", "no_cache"].iter().filter(|key| build.is_on(key));
         new.arguments

@@ -9,6 +9,8 @@ use super::*;
 use crate::base::reference;
 use crate::model::blob::Manifest;
 
+mod loader;
+
 /// Translates the given files in a temporary directory. Returns the project and its diagnostics.
 fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
     let dir = tempfile::tempdir().expect("a folder");
@@ -27,7 +29,7 @@ fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
     };
     let diagnostics = Diagnostics::default();
     let project = ComposeFiles::open(&options, &diagnostics)
-        .and_then(|files| files.translate(None, true, &diagnostics));
+        .and_then(|mut files| files.translate(None, true, &diagnostics));
     (
         project,
         String::from_iter(diagnostics.take().iter().map(|note| format!("{note}\n"))),
@@ -106,8 +108,7 @@ const ALTERNATIVES: &[(&str, &str)] = &[
     ("volumes_from", "To share data between two services, mount the same named volume in both"),
     ("volumes[].volume.subpath", "Instead of mounting a subdirectory of a volume, use a separate volume"),
     ("gpus", "To give a container access to a GPU, list the GPU's device files under `devices`"),
-    ("build.dockerfile_inline", "To use advanced build options, run `docker compose build` and then `maelctl apply --no-build`"),
-    ("include", "To merge several Compose files, pass each file to `maelctl apply` with `-f`"),
+    ("pre_start", "Move each step into a service, and depend on it with `condition: service_completed_successfully`"),
 ];
 
 #[test]
@@ -159,7 +160,7 @@ fn interpolation_matches_docker_compose() {
         let (project, diagnostics) = read(&[("compose.yaml", &file), (".env", env)]);
         assert_eq!(
             doc(&project.expect(&diagnostics), "a")["env"],
-            json!({"V": value, "N": "1.10", "O": "no"})
+            json!({"V": value, "N": "1.1", "O": "no"})
         );
         assert_eq!(diagnostics, "");
     }
@@ -668,6 +669,9 @@ fn outside_paths_are_listed_and_not_read_without_consent() {
         json!({"secrets": ["s"]}),
         json!({"configs": ["s"]}),
         json!({"build": dir}),
+        json!({"label_file": file}),
+        json!({"build": {"dockerfile_inline": "FROM x", "secrets": ["s"]}}),
+        json!({"build": {"dockerfile_inline": "FROM x", "additional_contexts": {"c": dir}}}),
         json!({"build": {"dockerfile": file}}),
         json!({"volumes": [format!("{dir}:/a:ro")]}),
         json!({"volumes": [format!("{dir}:/data")]}),

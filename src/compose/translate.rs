@@ -11,7 +11,7 @@ use super::diagnostics::Diagnostics;
 use super::mounts::{self, MountTranslator};
 use super::service::Service;
 use super::yaml::{Node, Value};
-use super::{ComposeFiles, Permission, Project, keys, ports, snapshots};
+use super::{ComposeFiles, Permission, Project, keys, loader, ports, snapshots};
 use crate::admin::api::ComponentSpec;
 use crate::deploy::release::find_cycle;
 use crate::model::address::parse_host;
@@ -27,22 +27,36 @@ impl ComposeFiles {
     /// Translates the project. `host` overrides the host name in the file; `builds` is whether
     /// images will be built. On failure, records an error in `diagnostics` and returns `None`.
     pub fn translate(
+        &mut self,
+        host: Option<&str>,
+        builds: bool,
+        diagnostics: &Diagnostics,
+    ) -> Option<Project> {
+        let (root, permissions) = loader::load(self, diagnostics)?;
+        self.root = root;
+        let mut project = self.translate_root(host, builds, diagnostics)?;
+        project.permissions.extend(permissions);
+        Some(project)
+    }
+
+    fn translate_root(
         &self,
         host: Option<&str>,
         builds: bool,
         diagnostics: &Diagnostics,
     ) -> Option<Project> {
-        keys::check(keys::TOP_LEVEL_KEYS, &self.root, "", builds, diagnostics);
+        keys::check(keys::TOP_LEVEL_KEYS, &self.root, "", diagnostics);
         let kept = ["volumes", "networks", "secrets", "configs", "x-maelstrom"];
         let top = self
             .root
             .entries()
             .iter()
             .filter(|(key, _)| kept.contains(&&**key));
-        let top = self.variables.interpolated(
+        let mut top = self.variables.interpolated(
             &self.root.with(Value::Map(top.cloned().collect())),
             diagnostics,
         );
+        loader::rebase(&mut top, &self.dir, diagnostics);
         for (key, node) in top
             .get("x-maelstrom")
             .map(Node::entries)
@@ -61,9 +75,9 @@ impl ComposeFiles {
         project.spec.host = host
             .or_else(|| top.get_text("x-maelstrom.host"))
             .map(str::to_owned);
-        let mut services = self.services(builds, diagnostics)?;
+        let mut services = self.services(diagnostics)?;
         for service in &mut services {
-            let build = service.read_image(self);
+            let build = service.read_image(self, &top, builds);
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
             project.builds.extend(build.map(|build| (image, build)));
             service.read(self);
@@ -138,11 +152,7 @@ impl ComposeFiles {
     }
 
     /// The services enabled by the active profiles.
-    fn services<'a>(
-        &'a self,
-        builds: bool,
-        diagnostics: &'a Diagnostics,
-    ) -> Option<Vec<Service<'a>>> {
+    fn services<'a>(&'a self, diagnostics: &'a Diagnostics) -> Option<Vec<Service<'a>>> {
         let mut services: Vec<Service<'_>> = Vec::new();
         for (name, node) in self
             .root
@@ -150,9 +160,12 @@ impl ComposeFiles {
             .map(Node::entries)
             .unwrap_or_default()
         {
-            let mut profiles = node
-                .list("profiles")
+            let profiles = node
+                .get("profiles")
+                .map(|all| self.variables.interpolated(all, diagnostics));
+            let mut profiles = profiles
                 .iter()
+                .flat_map(Node::items)
                 .filter_map(Node::text)
                 .peekable();
             let has_none = profiles.peek().is_none();
@@ -166,7 +179,8 @@ impl ComposeFiles {
                 );
                 continue;
             }
-            let node = self.variables.interpolated_service(node, diagnostics);
+            let mut node = self.variables.interpolated_service(node, diagnostics);
+            loader::rebase(&mut node, &self.dir, diagnostics);
             if ["deploy.replicas", "scale"]
                 .iter()
                 .any(|key| node.get_text(key) == Some("0"))
@@ -177,7 +191,7 @@ impl ComposeFiles {
                 );
                 continue;
             }
-            keys::check(keys::SERVICE_KEYS, &node, "", builds, diagnostics);
+            keys::check(keys::SERVICE_KEYS, &node, "", diagnostics);
             let component = format!(
                 "{}-{}",
                 self.name,

@@ -3,7 +3,7 @@
 //! Diagnostics never include variable values.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use super::Options;
@@ -38,31 +38,42 @@ impl Variables {
         let mut environment = options.environment.clone();
         // A file could otherwise pass the caller's credentials to its own containers.
         environment.remove("MAEL_TOKEN");
-        let mut all = Self(environment.clone());
-        if options.env_files.is_empty()
-            && dir.join(".env").is_file()
-            && escapes(&dir.join(".env"), dir)
-        {
-            diagnostics.fail(
-                ".env resolves outside the project directory; to use it, add --env-file .env",
-            );
-            return all;
+        let shell = |name: &str| environment.get(name).map(String::as_str);
+        let mut names = options.env_files.clone();
+        if names.is_empty() {
+            let listed = shell("COMPOSE_ENV_FILES").unwrap_or_default().split(',');
+            names.extend(listed.filter(|name| !name.is_empty()).map(PathBuf::from));
         }
-        let given = options
-            .env_files
-            .iter()
-            .map(|file| (options.working_dir.join(file), file.to_string_lossy()));
-        let fallback = Some((dir.join(".env"), ".env".into())).filter(|(path, _)| path.is_file());
-        for (path, display_name) in given.chain(fallback.filter(|_| options.env_files.is_empty())) {
-            match read_text(&path) {
-                Ok(text) => all
-                    .0
-                    .extend(all.env_file(&text, &display_name, diagnostics)),
-                Err(error) => diagnostics.fail(format!("cannot read {display_name}: {error}")),
+        let mut base = options.working_dir.as_path();
+        let is_disabled = matches!(
+            shell("COMPOSE_DISABLE_ENV_FILE"),
+            Some("1" | "true" | "True" | "TRUE")
+        );
+        if names.is_empty() && !is_disabled && dir.join(".env").is_file() {
+            if escapes(&dir.join(".env"), dir) {
+                diagnostics.fail(
+                    ".env resolves outside the project directory; to use it, add --env-file .env",
+                );
+            } else {
+                base = dir;
+                names.push(".env".into());
             }
-            all.0.extend(environment.clone());
         }
-        all
+        let mut all = BTreeMap::new();
+        for name in names {
+            match read_text(&base.join(&name)) {
+                Ok(text) => parse_env_file(
+                    &text,
+                    &name.to_string_lossy(),
+                    &shell,
+                    &mut all,
+                    diagnostics,
+                ),
+                Err(error) => diagnostics.fail(format!("cannot read {}: {error}", name.display())),
+            }
+        }
+        all.extend(environment);
+        Self(all)
     }
 
     pub(super) fn with(mut self, name: &str, value: &str) -> Self {
@@ -74,8 +85,13 @@ impl Variables {
         self.0.get(name).map(String::as_str)
     }
 
+    /// Looks up a variable for the file that contains `node`.
+    pub(super) fn get_at<'a>(&'a self, node: &'a Node, name: &str) -> Option<&'a str> {
+        self.get(name).or_else(|| included_default(node, name))
+    }
+
     /// Returns the names and values of the secret variables referenced under `node`.
-    pub(super) fn secrets_in(&self, node: &Node) -> Vec<(String, &str)> {
+    pub(super) fn secrets_in<'a>(&'a self, node: &'a Node) -> Vec<(String, &'a str)> {
         match &node.value {
             Value::Null => Vec::new(),
             Value::Text(text) => {
@@ -84,7 +100,8 @@ impl Variables {
                     let is_other = |c: char| !c.is_ascii_alphanumeric() && c != '_';
                     rest.trim_start_matches('{').split(is_other).next()
                 });
-                let named = names.filter_map(|name| Some((name.to_owned(), self.get(name)?)));
+                let named =
+                    names.filter_map(|name| Some((name.to_owned(), self.get_at(node, name)?)));
                 named
                     .filter(|(name, value)| name != "PWD" && is_secret(name, value))
                     .collect()
@@ -130,79 +147,86 @@ impl Variables {
     pub(super) fn interpolated(&self, node: &Node, diagnostics: &Diagnostics) -> Node {
         interpolate_tree(node, &|name| self.get(name), diagnostics)
     }
+}
 
-    /// Parses a `.env` file. Values may reference variables from `self` and from earlier lines.
-    pub(super) fn env_file(
-        &self,
-        text: &str,
-        display_name: &str,
-        diagnostics: &Diagnostics,
-    ) -> BTreeMap<String, String> {
-        let (mut all, mut rest) = (
-            BTreeMap::<String, String>::new(),
-            text.trim_start_matches('\u{feff}'),
-        );
-        let mut location = SourceLocation {
-            file: Rc::from(display_name),
-            line: 1,
-        };
-        while !rest.is_empty() {
-            let (line, mut next) = rest.split_once('\n').unwrap_or((rest, ""));
-            let statement = line.trim();
-            let statement = statement
-                .strip_prefix("export ")
-                .unwrap_or(statement)
-                .trim_start();
-            let (name, value) =
-                statement.split_at(statement.find(['=', ':']).unwrap_or(statement.len()));
-            let name = name.trim_end();
-            let is_name = |b: u8| b.is_ascii_alphanumeric() || b"_.-[]".contains(&b);
-            let lookup = |name: &str| self.get(name).or_else(|| all.get(name).map(String::as_str));
-            let value = if statement.is_empty() || statement.starts_with('#') {
-                None
-            } else if name.is_empty() || !name.bytes().all(is_name) {
-                diagnostics.add(
-                    Severity::Error,
-                    Some(&location),
-                    "the line is not NAME=VALUE",
-                );
-                None
-            } else if value.is_empty() {
-                self.get(name)
-                    .filter(|value| diagnostics.charge(value.len()))
-                    .map(str::to_owned)
-            } else {
-                // A quoted value may span multiple lines.
-                let from =
-                    rest[line.trim_end().len() - value.len() + 1..].trim_start_matches([' ', '\t']);
-                match quoted(from) {
-                    Some(Ok((text, after))) => {
-                        next = after.split_once('\n').map_or("", |(_, next)| next);
-                        Some(if from.starts_with('"') {
-                            interpolate(&text, &lookup, (diagnostics, &location), 0)
-                        } else {
-                            text
-                        })
-                    }
-                    Some(Err(())) => {
-                        diagnostics.add(
-                            Severity::Error,
-                            Some(&location),
-                            format!("the quote of {name} is not closed"),
-                        );
-                        None
-                    }
-                    None => {
-                        let text = value[1..].split(" #").next().unwrap_or_default().trim();
-                        Some(interpolate(text, &lookup, (diagnostics, &location), 0))
-                    }
+fn included_default<'a>(node: &'a Node, name: &str) -> Option<&'a str> {
+    node.scope.as_ref()?.variables.get(name).map(String::as_str)
+}
+
+/// Parses an env file into `all`. References resolve to `outer` first, and then to `all`.
+pub(super) fn parse_env_file(
+    text: &str,
+    display_name: &str,
+    outer: VariableLookup<'_, '_>,
+    all: &mut BTreeMap<String, String>,
+    diagnostics: &Diagnostics,
+) {
+    let mut rest = text.trim_start_matches('\u{feff}');
+    let mut location = SourceLocation {
+        file: Rc::from(display_name),
+        line: 1,
+    };
+    while !rest.is_empty() {
+        let (line, mut next) = rest.split_once('\n').unwrap_or((rest, ""));
+        let statement = line.trim();
+        let statement = statement
+            .strip_prefix("export")
+            .filter(|rest| rest.starts_with(char::is_whitespace))
+            .unwrap_or(statement)
+            .trim_start();
+        let (name, value) =
+            statement.split_at(statement.find(['=', ':']).unwrap_or(statement.len()));
+        let name = name.trim_end();
+        let is_name = |c: char| c.is_alphanumeric() || "_.-[]".contains(c);
+        let lookup = |name: &str| outer(name).or_else(|| all.get(name).map(String::as_str));
+        let value = if name.is_empty() || statement.starts_with('#') {
+            None
+        } else if !name.chars().all(is_name) {
+            diagnostics.add(
+                Severity::Error,
+                Some(&location),
+                "the line is not NAME=VALUE",
+            );
+            None
+        } else if value.is_empty() {
+            outer(name)
+                .filter(|value| diagnostics.charge(value.len()))
+                .map(str::to_owned)
+        } else {
+            // A quoted value may span multiple lines.
+            let from =
+                rest[line.trim_end().len() - value.len() + 1..].trim_start_matches([' ', '\t']);
+            match quoted(from) {
+                Some(Ok((text, after))) => {
+                    next = after.split_once('\n').map_or("", |(_, next)| next);
+                    Some(if from.starts_with('"') {
+                        interpolate(&text, &lookup, (diagnostics, &location), 0)
+                    } else {
+                        text
+                    })
                 }
-            };
-            all.extend(value.map(|value| (name.to_owned(), value)));
-            location.line += rest[..rest.len() - next.len()].matches('\n').count();
-            rest = next;
-        }
-        all
+                Some(Err(())) => {
+                    diagnostics.add(
+                        Severity::Error,
+                        Some(&location),
+                        format!("the quote of {name} is not closed"),
+                    );
+                    None
+                }
+                None => {
+                    let text = value[1..]
+                        .trim_start()
+                        .split(" #")
+                        .next()
+                        .unwrap_or_default()
+                        .trim();
+                    Some(interpolate(text, &lookup, (diagnostics, &location), 0))
+                }
+            }
+        };
+        all.extend(value.map(|value| (name.to_owned(), value)));
+        location.line += rest[..rest.len() - next.len()].matches('\n').count();
+        rest = next;
     }
 }
 
@@ -213,7 +237,15 @@ pub fn read_env_file(
     environment: BTreeMap<String, String>,
     diagnostics: &Diagnostics,
 ) -> BTreeMap<String, String> {
-    Variables(environment).env_file(text, display_name, diagnostics)
+    let (environment, mut all) = (Variables(environment), BTreeMap::new());
+    parse_env_file(
+        text,
+        display_name,
+        &|name| environment.get(name),
+        &mut all,
+        diagnostics,
+    );
+    all
 }
 
 /// Parses a leading quoted string and returns it with the remaining input. `None` if there is no
@@ -234,6 +266,22 @@ fn quoted(text: &str) -> Option<Result<(String, &str), ()>> {
             ('\\', Some('r')) if quote == '"' => "\r",
             ('\\', Some('t')) if quote == '"' => "\t",
             ('\\', Some('\\')) if quote == '"' => "\\",
+            ('\\', Some('\\')) => r"\\",
+            ('\\', Some('a')) if quote == '"' => "\x07",
+            ('\\', Some('b')) if quote == '"' => "\x08",
+            ('\\', Some('f')) if quote == '"' => "\x0c",
+            ('\\', Some('v')) if quote == '"' => "\x0b",
+            ('\\', Some('0'))
+                if quote == '"'
+                    && let Some(Ok(code)) = rest
+                        .as_str()
+                        .get(..4)
+                        .map(|octal| u8::from_str_radix(octal, 8)) =>
+            {
+                value.push(code.into());
+                rest.nth(3);
+                continue;
+            }
             ('\\', Some('$')) if quote == '"' => "$$",
             _ => {
                 value.push(found);
@@ -246,7 +294,7 @@ fn quoted(text: &str) -> Option<Result<(String, &str), ()>> {
     Some(Err(()))
 }
 
-type VariableLookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
+pub(super) type VariableLookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v str>;
 
 fn interpolate_tree(
     node: &Node,
@@ -257,7 +305,8 @@ fn interpolate_tree(
     node.with(match &node.value {
         Value::Null => Value::Null,
         Value::Text(text) => {
-            Value::Text(interpolate(text, lookup, (diagnostics, &node.location), 0))
+            let lookup = |name: &str| lookup(name).or_else(|| included_default(node, name));
+            Value::Text(interpolate(text, &lookup, (diagnostics, &node.location), 0))
         }
         Value::List(items) => Value::List(items.iter().map(child).collect()),
         Value::Map(entries) => Value::Map(

@@ -1,17 +1,18 @@
 //! A YAML tree with line numbers. Anchors and `<<` merge keys are resolved. Scalars are kept
-//! verbatim as strings, so `1.10` and `no` are not coerced.
+//! verbatim as strings, unless [`Node::canonicalize_scalar`] is called.
 //!
 //! Also merges trees by Docker Compose's rules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use serde_json::Value as Json;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
+use crate::base::hash::hash64;
 
 /// Maximum compose file size in bytes. For comparison, the largest of 98 real-world files sampled
 /// is 30 KiB.
@@ -28,7 +29,8 @@ const DEPTH_MAX: usize = 64;
 const REPLACE_ON_MERGE_KEYS: [&str; 3] = ["command", "entrypoint", "test"];
 
 /// The keys that may be a map, or a list of `NAME` or `NAME=VALUE`.
-const MAP_OR_LIST_KEYS: [&str; 6] = [
+const MAP_OR_LIST_KEYS: [&str; 7] = [
+    "additional_contexts",
     "environment",
     "labels",
     "args",
@@ -45,6 +47,19 @@ pub(super) struct Node {
     /// Whether the value is tagged `!override` or `!reset`, and so replaces the value from an
     /// earlier file.
     replaces: bool,
+    /// Whether the value is an unquoted, untagged scalar.
+    is_plain: bool,
+    /// Set if the value comes from an included or extended file.
+    pub(super) scope: Option<Rc<Scope>>,
+}
+
+/// What the values of an included or extended file refer to.
+#[derive(Debug)]
+pub(super) struct Scope {
+    /// The base of relative paths.
+    pub(super) dir: PathBuf,
+    /// Defaults for the variables that the project does not set.
+    pub(super) variables: Rc<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Clone)]
@@ -61,7 +76,10 @@ impl Node {
     pub(super) fn read(path: &Path, display_name: &str, diagnostics: &Diagnostics) -> Option<Self> {
         let read = read_text(path)
             .map_err(|error| diagnostics.fail(format!("cannot read {display_name}: {error}")));
-        let text = read.ok()?;
+        Self::parse(&read.ok()?, display_name, diagnostics)
+    }
+
+    pub(super) fn parse(text: &str, display_name: &str, diagnostics: &Diagnostics) -> Option<Self> {
         let mut reader = TreeBuilder {
             events: Parser::new_from_str(text.trim_start_matches('\u{feff}')),
             location: SourceLocation {
@@ -87,12 +105,14 @@ impl Node {
         read.ok().filter(|root| diagnostics.charge(root.size()))
     }
 
-    /// Creates a node with this node's source location.
+    /// Creates a node with this node's source location and scope.
     pub(super) fn with(&self, value: Value) -> Self {
         Self {
             location: self.location.clone(),
             value,
             replaces: false,
+            is_plain: false,
+            scope: self.scope.clone(),
         }
     }
 
@@ -189,6 +209,71 @@ impl Node {
         Some(entries.remove(at).1)
     }
 
+    /// Sets a key of a map.
+    pub(super) fn insert(&mut self, key: &str, node: Self) {
+        self.take(key);
+        if let Value::Map(entries) = &mut self.value {
+            entries.push((key.to_owned(), node));
+        }
+    }
+
+    /// Calls `change` on each value at a path, where `*` is any key and `[]` is any of [`Self::items`].
+    pub(super) fn visit(&mut self, path: &str, change: &mut dyn FnMut(&mut Self)) {
+        let (key, rest) = path.split_once('.').unwrap_or((path, ""));
+        match (key, &mut self.value) {
+            ("", _) => change(self),
+            ("[]", Value::List(items)) => {
+                items.iter_mut().for_each(|item| item.visit(rest, change))
+            }
+            ("[]", _) => self.visit(rest, change),
+            _ => {
+                for (name, node) in self.entries_mut() {
+                    if key == "*" || name == key {
+                        node.visit(rest, change);
+                    }
+                }
+            }
+        }
+    }
+
+    pub(super) fn set_scope(&mut self, scope: &Rc<Scope>) {
+        self.scope = Some(Rc::clone(scope));
+        match &mut self.value {
+            Value::Null | Value::Text(_) => {}
+            Value::List(items) => items.iter_mut().for_each(|item| item.set_scope(scope)),
+            Value::Map(entries) => entries
+                .iter_mut()
+                .for_each(|(_, node)| node.set_scope(scope)),
+        }
+    }
+
+    /// Removes the values tagged `!reset`, once all files are merged.
+    pub(super) fn remove_resets(&mut self) {
+        let keep = |node: &mut Self| {
+            node.remove_resets();
+            !(node.replaces && matches!(node.value, Value::Null))
+        };
+        match &mut self.value {
+            Value::Null | Value::Text(_) => {}
+            Value::List(items) => items.retain_mut(keep),
+            Value::Map(entries) => entries.retain_mut(|(_, node)| keep(node)),
+        }
+    }
+
+    /// Rewrites an unquoted boolean, number or date as Docker Compose passes it to a container: `True`
+    /// becomes `true`, `022` becomes `18`, and `1.10` becomes `1.1`.
+    pub(super) fn canonicalize_scalar(&mut self) {
+        if let (true, Value::Text(text)) = (self.is_plain, &mut self.value) {
+            if ["True", "TRUE", "False", "FALSE"].contains(&text.as_str()) {
+                text.make_ascii_lowercase();
+            } else if let Some(number) = canonical_number(text) {
+                *text = number;
+            } else if text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok() {
+                text.push_str(" 00:00:00 +0000 UTC");
+            }
+        }
+    }
+
     /// Converts to JSON. Scalars become strings, which all definition fields accept.
     pub(super) fn json(&self) -> Json {
         match &self.value {
@@ -200,6 +285,14 @@ impl Node {
                 .map(|(key, one)| (key.clone(), one.json()))
                 .collect(),
         }
+    }
+
+    /// Merges each file into the ones before it.
+    pub(super) fn merged(documents: Vec<Self>) -> Option<Self> {
+        documents.into_iter().reduce(|mut root, later| {
+            root.merge(later);
+            root
+        })
     }
 
     /// Merges the tree of a later file into this one.
@@ -219,7 +312,10 @@ impl Node {
                                 } else if key == "build" && side.text().is_some() {
                                     side.value =
                                         Value::Map(vec![("context".to_owned(), side.clone())]);
-                                } else if key == "env_file" {
+                                } else if ["env_file", "label_file", "tmpfs", "dns", "dns_search"]
+                                    .contains(&&*key)
+                                    && side.text().is_some()
+                                {
                                     side.value = Value::List(side.items().to_vec());
                                 }
                             }
@@ -228,9 +324,21 @@ impl Node {
                     }
                 }
             }
-            (Value::List(items), Value::List(new), false) => items.extend(new),
+            (Value::List(items), Value::List(new), false) => {
+                // Equal relative paths from different directories are not duplicates.
+                let key = |item: &Self| {
+                    let dir = item
+                        .scope
+                        .as_ref()
+                        .map(|scope| hash64(scope.dir.as_os_str().as_encoded_bytes()));
+                    (item.json().to_string(), dir)
+                };
+                let repeated = BTreeSet::from_iter(new.iter().map(key));
+                items.retain(|item| !repeated.contains(&key(item)));
+                items.extend(new);
+            }
             (Value::Map(_) | Value::List(_), Value::Null, false) => {}
-            (_, value, _) => (self.value, self.location) = (value, later.location),
+            (_, value, _) => *self = Self { value, ..later },
         }
     }
 
@@ -255,6 +363,31 @@ impl Node {
         };
         1 + inner.unwrap_or(0)
     }
+}
+
+/// Parses a number as go-yaml does, and formats it like Go's `%v`.
+fn canonical_number(text: &str) -> Option<String> {
+    if text.starts_with('_') {
+        return None;
+    }
+    let text = text.replace('_', "").to_ascii_lowercase();
+    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(&text);
+    let (digits, radix) = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8), ("", 10)]
+        .into_iter()
+        .find_map(|(prefix, radix)| Some((unsigned.strip_prefix(prefix)?, radix)))?;
+    if !digits.starts_with('+')
+        && let Ok(number) = u64::from_str_radix(digits, radix)
+    {
+        let sign = if text.starts_with('-') { -1 } else { 1 };
+        return Some((i128::from(number) * sign).to_string());
+    }
+    let number: f64 = text.parse().ok()?;
+    let scientific = format!("{number:e}");
+    let (mantissa, exponent) = scientific.split_once('e')?;
+    Some(match exponent.parse::<i32>().ok()? {
+        -4..6 => number.to_string(),
+        exponent => format!("{mantissa}e{exponent:+03}"),
+    })
 }
 
 /// Reads a text file of at most [`FILE_MAX`] bytes.
@@ -372,6 +505,8 @@ impl<'a> TreeBuilder<'a> {
             location,
             value: if tag == "reset" { Value::Null } else { value },
             replaces: ["reset", "override"].contains(&tag),
+            is_plain: tag.is_empty() && matches!(event.scalar(), Some((_, ScalarStyle::Plain))),
+            scope: None,
         };
         if let Some(id) = event.anchor_id() {
             self.size += node.size();
@@ -385,7 +520,7 @@ impl<'a> TreeBuilder<'a> {
 
     fn entries(&mut self, depth: usize) -> Result<Vec<(String, Node)>, ParseError> {
         let (mut entries, mut merged) = (Vec::new(), Vec::new());
-        let mut keys = std::collections::BTreeSet::new();
+        let mut keys = BTreeSet::new();
         while let Some(key) = self.node(depth)? {
             let name = key.text().ok_or(ParseError::NonScalarKey)?.to_owned();
             if name != "<<" && !keys.insert(name.clone()) {

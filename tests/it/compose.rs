@@ -435,6 +435,34 @@ fn build_arguments_reach_the_build_and_run_nothing_on_the_host() {
     assert_eq!(shown["Config"]["Labels"]["seen"], "hush,tools/docker");
 }
 
+#[test]
+#[ignore = "requires Docker"]
+fn inline_dockerfile_is_built_in_the_directory_of_its_included_file() {
+    use crate::support::image::{self, TestImage};
+
+    let base = TestImage::get();
+    let (laptop, node) = (Workstation::new(), Daemon::start("docker"));
+    let built = TestImage {
+        name: format!("{}-inline", base.name),
+    };
+    let build = serde_json::json!({
+        "dockerfile_inline": format!("FROM {}\nCOPY marker /\nLABEL seen=inline", base.name),
+        "extra_hosts": ["db=10.0.0.1"],
+        "shm_size": "128m",
+        "ulimits": {"nofile": 1024},
+    });
+    let part = serde_json::json!({"services": {"web": {"image": built.name, "build": build}}});
+    laptop.write("part/marker", "");
+    laptop.write("part/web.yaml", &part.to_string());
+    laptop.write("compose.yaml", "{name: inline, include: [part/web.yaml]}");
+
+    let (code, text) = laptop.run(&node, "diff --build");
+
+    assert_eq!(code, 3, "{text}");
+    let shown = image::json("GET", &format!("/images/{}/json", built.name), None);
+    assert_eq!(shown["Config"]["Labels"]["seen"], "inline");
+}
+
 /// `scripts/package-test` covers the earlier steps of the tutorial.
 #[test]
 #[ignore = "requires root and dockerd"]

@@ -193,18 +193,18 @@ impl PlanArgs {
             rules: self.allow,
             granted: consent::load().remove(&files.dir).unwrap_or_default(),
         };
-        let translate = |files: &ComposeFiles| {
+        let translate = |files: &mut ComposeFiles| {
             let project = files.translate(host.as_deref(), !self.no_build, &diagnostics);
             report_diagnostics(project, &diagnostics, context)
         };
-        let mut project = translate(&files)?;
+        let mut project = translate(&mut files)?;
         // Report a failed project lookup only after printing the compose diagnostics, which are
         // useful even if no node is reachable.
         before?;
         let builds = match mode {
             Mode::Apply => {
                 while consent::obtain(&project.permissions, &mut files.consent, context).await? {
-                    project = translate(&files)?;
+                    project = translate(&mut files)?;
                 }
                 if let Err(error) = consent::remember(&files.dir, &project.permissions) {
                     context

@@ -67,6 +67,31 @@ fn consent_comes_from_the_caller_and_is_remembered_per_service_and_value() {
 }
 
 #[test]
+fn include_and_extends_read_outside_files_only_with_consent() {
+    let node = &Daemon::start("process");
+    let job = json!({"command": ["true"], "x-maelstrom": {"kind": "job", "run": false}});
+    for file in [
+        json!({"include": ["../base.yaml"]}),
+        json!({"include": [{"path": "base.yaml", "env_file": "../.env"}]}),
+        json!({"include": [{"path": "base.yaml", "project_directory": ".."}]}),
+        json!({"services": {"a": {"extends": {"file": "../base.yaml", "service": "a"}}}}),
+    ] {
+        let laptop = &Workstation::new();
+        for name in ["base.yaml", "p/base.yaml"] {
+            laptop.write(name, &json!({"services": {"a": job}}).to_string());
+        }
+        laptop.write(".env", "A=1");
+        laptop.write("p/compose.yaml", &file.to_string());
+        assert_has(
+            &run(1, laptop, node, "diff"),
+            &["compose.yaml:1", "`--allow local-paths`"],
+        );
+        run(0, laptop, node, "apply --allow host-process,local-paths");
+        run(0, laptop, node, "diff");
+    }
+}
+
+#[test]
 fn diff_lists_permissions_and_builds_nothing() {
     let (node, laptop) = (&Daemon::start("process"), &Workstation::new());
     laptop.write("private", "not an env file");
@@ -102,11 +127,6 @@ fn project_files_cannot_be_redirected_outside_the_project() {
         if name == "listed.yaml" {
             laptop.write("p/.env", "COMPOSE_FILE=../private");
         }
-        let expected = if name == "base.yaml" {
-            "extends takes only"
-        } else {
-            "outside the project"
-        };
-        assert_has(&run(1, laptop, node, "diff"), &[expected]);
+        assert_has(&run(1, laptop, node, "diff"), &["outside the project"]);
     }
 }
