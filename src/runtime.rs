@@ -354,6 +354,11 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Node labels that describe optional features of the engine.
+    fn labels(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
     /// CPU architecture required of images, such as `amd64`. Empty if unknown.
     fn architecture(&self) -> &'static str {
         ""

@@ -173,7 +173,7 @@ fn component_reference_is_up_to_date() {
         for field in group {
             rows.push(row(field.path, field));
             if let FieldType::List(item) = &field.value
-                && let FieldType::StringOrObject(parts) = &**item
+                && let FieldType::StringOrObject(parts) | FieldType::Object(parts) = &**item
             {
                 for part in parts {
                     rows.push(row(&format!("{}[].{}", field.path, part.path), part));

@@ -35,6 +35,10 @@ pub enum PermissionKind {
     SecurityOptions,
     Ulimits,
     Logging,
+    HostNamespaces,
+    Priority,
+    Runtime,
+    VolumeDrivers,
     /// Publishing a well-known database port to other machines.
     DatabasePorts,
 }
@@ -98,6 +102,10 @@ impl Permission {
                 PrivilegeKind::Device => PermissionKind::Devices,
                 PrivilegeKind::SecurityOption => PermissionKind::SecurityOptions,
                 PrivilegeKind::Ulimit => PermissionKind::Ulimits,
+                PrivilegeKind::HostNamespace => PermissionKind::HostNamespaces,
+                PrivilegeKind::Priority => PermissionKind::Priority,
+                PrivilegeKind::Runtime => PermissionKind::Runtime,
+                PrivilegeKind::VolumeDriver => PermissionKind::VolumeDrivers,
                 PrivilegeKind::Logging => {
                     // Option values are omitted, because they include tokens.
                     let name = value.split('=').next()?;

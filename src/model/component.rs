@@ -17,6 +17,7 @@ use crate::model::volume_move::VolumeMove;
 
 mod container;
 mod document;
+mod engine;
 mod fields;
 mod mesh;
 mod node_binding;
@@ -31,8 +32,9 @@ mod volumes;
 mod warnings;
 mod workload;
 
-pub use container::{ContainerOptions, ulimit};
+pub use container::{ContainerOptions, ENGINE_SOCKET_PATHS, PID_MAX, ulimit};
 pub use document::merge;
+pub use engine::{DeviceRequest, GPU_LABEL, VolumeDriver, runtime_label};
 pub(in crate::model) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
 pub use mesh::{Protocol, ServiceDependency};
@@ -458,6 +460,24 @@ pub struct Volume {
     /// mount.
     pub options: String,
 }
+
+impl Volume {
+    pub fn has_option(&self, option: &str) -> bool {
+        self.options.split(',').any(|one| one == option)
+    }
+
+    /// The options of a bind mount that are among [`BIND_FLAGS`].
+    pub fn bind_flags(&self) -> impl Iterator<Item = &str> {
+        self.options
+            .split(',')
+            .filter(|one| BIND_FLAGS.contains(one))
+    }
+}
+
+/// Bind mount options that Docker interprets: propagation modes and relabeling.
+pub const BIND_FLAGS: [&str; 8] = [
+    "shared", "rshared", "slave", "rslave", "private", "rprivate", "z", "Z",
+];
 
 /// Bind mount option: create the host directory if it is missing.
 pub const CREATE: &str = "create";

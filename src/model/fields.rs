@@ -248,6 +248,7 @@ as_json!(
     bool,
     u8,
     u32,
+    i64,
     NonZeroU32,
     String,
     ComponentName,

@@ -133,12 +133,16 @@ impl SchedulingSpec {
 
 /// Returns a component's node requirements.
 pub fn needs(component: &Component) -> NodeRequirements<'_> {
+    let mut constraints = constraints(component);
+    for implied in component.engine_constraints() {
+        constraints.to_mut().push(implied);
+    }
     NodeRequirements {
         engine: match component.workload {
             Workload::Image(_) => Engine::Docker,
             Workload::Command(_) => Engine::Process,
         },
-        constraints: constraints(component),
+        constraints,
         reserve: component.memory_reserve,
     }
 }

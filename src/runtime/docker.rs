@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bollard::models::SystemInfoCgroupDriverEnum;
+use bollard::models::{SystemInfo, SystemInfoCgroupDriverEnum};
 use bollard::query_parameters::RemoveImageOptions;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -23,7 +23,7 @@ use super::{
 };
 use crate::base::disk::on_disk;
 use crate::base::id::{InstanceId, NodeId};
-use crate::model::component::Image;
+use crate::model::component::{GPU_LABEL, Image, runtime_label};
 use crate::model::failure::Phase;
 use crate::model::instance::ResourceUsage;
 use crate::model::session::Exec;
@@ -53,6 +53,7 @@ mod retry;
 mod signals;
 mod start;
 mod termination;
+mod tty_logs;
 mod volumes;
 
 pub use super::volume::CopyError;
@@ -96,6 +97,7 @@ struct Shared {
     freeze_locks: quiesce::FreezeLocks,
     /// The engine's default log driver.
     log_driver: String,
+    labels: BTreeMap<String, String>,
     /// CPU architecture of the Docker host (OCI name). Empty if unknown.
     processor: &'static str,
     /// Whether `adopt` was called. Until then, untracked containers must not be removed as orphans.
@@ -128,6 +130,12 @@ impl DockerRuntime {
             .call("info", LONG_TIMEOUT, async |docker| docker.info().await)
             .await;
         let info = info.map_err(|error| error.at(Phase::Start))?;
+        // `--gpus` needs only this hook, which Docker does not report.
+        let has_hook = || Path::new("/usr/bin/nvidia-container-runtime-hook").exists();
+        let labels = engine_labels(
+            &info,
+            client.is_local() && on_disk(has_hook).await == Some(true),
+        );
         let data_root = info
             .docker_root_dir
             .filter(|_| client.is_local())
@@ -139,6 +147,7 @@ impl DockerRuntime {
         let shared = Arc::new(Shared {
             data_root,
             volumes_dir,
+            labels,
             freeze_locks: quiesce::FreezeLocks::new(data_dir),
             client: Arc::new(client),
             owner,
@@ -179,6 +188,20 @@ impl DockerRuntime {
     }
 }
 
+fn engine_labels(info: &SystemInfo, has_gpu_hook: bool) -> BTreeMap<String, String> {
+    let runtimes = || {
+        info.runtimes
+            .iter()
+            .flatten()
+            .map(|(name, _)| name.as_str())
+    };
+    let has_gpu = has_gpu_hook || runtimes().any(|name| ["nvidia", "amd"].contains(&name));
+    let labels = runtimes()
+        .filter_map(runtime_label)
+        .chain(has_gpu.then(|| GPU_LABEL.to_owned()));
+    labels.map(|label| (label, "true".to_owned())).collect()
+}
+
 impl Drop for DockerRuntime {
     fn drop(&mut self) {
         self.detach();
@@ -188,6 +211,10 @@ impl Drop for DockerRuntime {
 impl Runtime for DockerRuntime {
     fn name(&self) -> &'static str {
         "docker"
+    }
+
+    fn labels(&self) -> BTreeMap<String, String> {
+        self.0.labels.clone()
     }
 
     fn architecture(&self) -> &'static str {

@@ -120,6 +120,8 @@ pub(super) fn qualified_hostname(component: &Component) -> Option<&str> {
         return None;
     };
     let hostname = image.container.hostname.as_deref();
+    // In the node's UTS namespace, restoring the hostname would rename the node.
+    let hostname = hostname.filter(|_| image.container.uts.is_none());
     hostname.filter(|name| name.contains('.') && component.network.is_none())
 }
 

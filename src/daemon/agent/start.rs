@@ -262,7 +262,11 @@ fn new_node(
             name: config.name.to_string(),
             runtime: runtime.name().to_owned(),
             memory: config.memory.unwrap_or_else(share),
-            labels: config.labels.iter().cloned().collect(),
+            labels: runtime
+                .labels()
+                .into_iter()
+                .chain(config.labels.iter().cloned())
+                .collect(),
             acme_ca: config.acme().map(|acme| acme.id),
             shares_user: runtime.name() == "process" && !config.has_users(),
             ports: config.ports().collect(),

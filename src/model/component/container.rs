@@ -4,12 +4,24 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
+use std::sync::LazyLock;
 
 use crate::model::component::publish::{PortMapping, read_mappings};
-use crate::model::component::{values, volumes};
+use crate::model::component::{DeviceRequest, VolumeDriver, values, volumes};
 use crate::model::fields::fields;
 use crate::model::reader::{Errors, Field};
+use crate::model::units::parse_bytes;
 use crate::model::validation::ValueError;
+
+/// Well-known container engine socket paths, whose mounts require `host_access`.
+pub const ENGINE_SOCKET_PATHS: [&str; 3] = [
+    "/run/docker.sock",
+    "/var/run/docker.sock",
+    "/run/containerd",
+];
+
+/// The maximum number of processes on Linux.
+pub const PID_MAX: u32 = 4_194_304;
 
 /// Container options. Unset ones use the image's or Docker's defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -42,26 +54,39 @@ pub struct ContainerOptions {
     /// Devices of the node, each as `PATH:PATH_INSIDE:PERMISSIONS`.
     pub devices: Vec<String>,
     pub publish: Vec<PortMapping>,
+    pub tty: bool,
+    pub stdin_open: bool,
+    pub domainname: Option<String>,
+    pub dns: Vec<String>,
+    pub dns_search: Vec<String>,
+    pub dns_opt: Vec<String>,
+    pub group_add: Vec<String>,
+    pub pid: Option<String>,
+    pub ipc: Option<String>,
+    pub uts: Option<String>,
+    pub userns_mode: Option<String>,
+    pub cgroup: Option<String>,
+    pub cpu_shares: Option<u32>,
+    pub cpuset: Option<String>,
+    pub memswap_limit: Option<i64>,
+    pub mem_swappiness: Option<u32>,
+    pub oom_score_adj: Option<i64>,
+    pub oom_kill_disable: bool,
+    pub device_cgroup_rules: Vec<String>,
+    pub gpus: Vec<DeviceRequest>,
+    pub runtime: Option<String>,
+    pub volume_drivers: Vec<VolumeDriver>,
 }
 
 impl ContainerOptions {
     /// Container-only fields: all except `cwd` and `user`.
-    pub(super) const FIELDS: [&str; 14] = [
-        "host_access",
-        "hostname",
-        "read_only",
-        "privileged",
-        "cap_add",
-        "cap_drop",
-        "security_opt",
-        "ulimits",
-        "sysctls",
-        "shm_size",
-        "pids_limit",
-        "extra_hosts",
-        "devices",
-        "publish",
-    ];
+    pub(super) fn exclusive_fields() -> &'static [&'static str] {
+        static FIELDS: LazyLock<Vec<&str>> = LazyLock::new(|| {
+            let all = ContainerOptions::specs().into_iter().map(|spec| spec.path);
+            all.filter(|name| !["cwd", "user"].contains(name)).collect()
+        });
+        &FIELDS
+    }
 }
 
 fields! { ContainerOptions {
@@ -92,7 +117,8 @@ fields! { ContainerOptions {
     /// Add a Linux capability, such as NET_ADMIN
     #[flag(Security, 3, "NAME")]
     cap_add: "cap_add" with(|field, e| list(field, e, capability)) = Vec::new(),
-    /// Drop a Linux capability, or ALL. NET_RAW is dropped unless you add it explicitly
+    /// Drop a Linux capability, or ALL. NET_RAW is dropped unless you add it or NET_ADMIN, or use
+    /// the host network
     #[flag(Security, 4, "NAME")]
     cap_drop: "cap_drop" with(|field, e| list(field, e, capability)) = Vec::new(),
     /// Docker security option, such as no-new-privileges
@@ -111,8 +137,7 @@ fields! { ContainerOptions {
     shm_size: "shm_size" bytes(4096..=1 << 40),
     /// Maximum number of processes and threads in a container [default: 4096]
     #[flag(Resources, 4, "N")]
-    // The upper bound is Linux's maximum PID.
-    pids_limit: "pids_limit" whole(1..=4_194_304),
+    pids_limit: "pids_limit" whole(1..=PID_MAX),
     /// Add an entry to the container's /etc/hosts file
     #[flag(Networking, 6, "NAME:ADDRESS", long = "add-host")]
     extra_hosts: "extra_hosts" with(|field, e| list(field, e, host_line)) = Vec::new(),
@@ -124,6 +149,72 @@ fields! { ContainerOptions {
     /// pinned to its node and updated stop-first
     #[flag(Networking, 9, "[IP:]PORT:PORT[/udp]")]
     publish: "publish" with(read_mappings) = Vec::new(),
+    /// Allocate a pseudo-TTY, which merges standard error into standard output
+    #[flag(Runtime, 30, "BOOL", implicit_value = "true")]
+    tty: "tty" flag() = false,
+    /// Keep standard input open
+    #[flag(Runtime, 30, "BOOL", implicit_value = "true")]
+    stdin_open: "stdin_open" flag() = false,
+    /// Domain name of the container
+    #[flag(Networking, 30, "NAME")]
+    domainname: "domainname" parsed(volumes::check_name),
+    /// DNS servers for names other than service names
+    #[flag(Networking, 30, "ADDRESS")]
+    dns: "dns" with(|field, e| ordered(field, e, ip_address)) = Vec::new(),
+    /// DNS search domains
+    #[flag(Networking, 30, "DOMAIN")]
+    dns_search: "dns_search" with(words) = Vec::new(),
+    /// DNS resolver options
+    #[flag(Networking, 30, "OPTION")]
+    dns_opt: "dns_opt" with(words) = Vec::new(),
+    /// Supplementary groups, by name or GID
+    #[flag(Security, 30, "GROUP")]
+    group_add: "group_add" with(words) = Vec::new(),
+    /// Set to `host` to share the node's PID namespace
+    #[flag(Security, 30, "MODE")]
+    pid: "pid" parsed(|text| one_of(text, &["host"])),
+    /// IPC namespace: `host`, `private`, `shareable` or `none`
+    #[flag(Security, 30, "MODE")]
+    ipc: "ipc" parsed(|text| one_of(text, &["host", "private", "shareable", "none"])),
+    /// Set to `host` to share the node's hostname
+    #[flag(Security, 30, "MODE")]
+    uts: "uts" parsed(|text| one_of(text, &["host"])),
+    /// Set to `host` to disable the engine's user namespace remapping
+    #[flag(Security, 30, "MODE")]
+    userns_mode: "userns_mode" parsed(|text| one_of(text, &["host"])),
+    /// Cgroup namespace: `host` or `private`
+    #[flag(Security, 30, "MODE")]
+    cgroup: "cgroup" parsed(|text| one_of(text, &["host", "private"])),
+    /// CPU weight relative to other containers [default: 1024]
+    #[flag(Resources, 30, "N")]
+    cpu_shares: "cpu_shares" whole(0..=262_144),
+    /// CPUs that the container may use, such as 0-3
+    #[flag(Resources, 30, "CPUS")]
+    cpuset: "cpuset" parsed(|text| values::key(text, "a list of CPUs")),
+    /// Limit of memory plus swap, or -1 for unlimited swap [default: the memory limit]
+    #[flag(Resources, 30, "SIZE")]
+    memswap_limit: "memswap_limit" parsed(swap_limit),
+    /// Tendency of the kernel to swap out the container's memory
+    #[flag(Resources, 30, "N")]
+    mem_swappiness: "mem_swappiness" whole(0..=100),
+    /// OOM score adjustment, from -1000 to 1000
+    #[flag(Resources, 30, "N")]
+    oom_score_adj: "oom_score_adj" parsed(oom_score),
+    /// Disable the OOM killer for the container
+    #[flag(Resources, 30, "BOOL", implicit_value = "true")]
+    oom_kill_disable: "oom_kill_disable" flag() = false,
+    /// Device cgroup rules, such as `c 188:* rwm`
+    #[flag(Security, 30, "RULE", long = "device-cgroup-rule")]
+    device_cgroup_rules: "device_cgroup_rules" with(words) = Vec::new(),
+    /// GPU requests, which require a node with the label `engine/gpu=true`
+    #[flag(Resources, 30, "all|N|JSON")]
+    gpus: "gpus" with(DeviceRequest::read_all) = Vec::new(),
+    /// OCI runtime, which requires a node with the label `engine/runtime.NAME=true`
+    #[flag(Runtime, 30, "NAME")]
+    runtime: "runtime" parsed(volumes::check_name),
+    /// Drivers with which Docker creates missing named volumes
+    #[flag(Runtime, 30, "JSON", long = "volume-driver")]
+    volume_drivers: "volume_drivers" with(VolumeDriver::read_all) = Vec::new(),
 }}
 
 /// Reads an unordered list, sorting and deduplicating it.
@@ -132,11 +223,49 @@ fn list(
     e: &mut Errors,
     parse: impl Fn(&str) -> Result<String, ValueError>,
 ) -> Vec<String> {
-    let items = field.items(e, "a list of texts");
-    let mut all = Vec::from_iter(items.iter().filter_map(|item| item.parsed(e, &parse)));
+    let mut all = ordered(field, e, parse);
     all.sort();
     all.dedup();
     all
+}
+
+fn ordered(
+    field: &Field<'_>,
+    e: &mut Errors,
+    parse: impl Fn(&str) -> Result<String, ValueError>,
+) -> Vec<String> {
+    let items = field.items(e, "a list of texts");
+    Vec::from_iter(items.iter().filter_map(|item| item.parsed(e, &parse)))
+}
+
+/// Reads an ordered list whose items Docker validates.
+pub(super) fn words(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
+    ordered(field, e, |text| Ok(text.to_owned()))
+}
+
+fn one_of(text: &str, modes: &[&str]) -> Result<String, ValueError> {
+    let mode = modes.contains(&text).then(|| text.to_owned());
+    mode.ok_or_else(|| ValueError::new("is not a supported mode", modes.join(", ")))
+}
+
+fn ip_address(text: &str) -> Result<String, ValueError> {
+    let address = text.parse::<IpAddr>().is_ok().then(|| text.to_owned());
+    address.ok_or_else(|| ValueError::new("is not an IP address", "an address such as 192.0.2.53"))
+}
+
+fn swap_limit(text: &str) -> Result<i64, ValueError> {
+    match text {
+        "-1" => Ok(-1),
+        size => parse_bytes(size).map(|bytes| i64::try_from(bytes).unwrap_or(-1)),
+    }
+}
+
+fn oom_score(text: &str) -> Result<i64, ValueError> {
+    let score = text
+        .parse()
+        .ok()
+        .filter(|score| (-1000..=1000).contains(score));
+    score.ok_or_else(|| ValueError::new("is not an OOM score adjustment", "-1000 to 1000"))
 }
 
 fn hostname(text: &str) -> Result<String, ValueError> {

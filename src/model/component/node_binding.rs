@@ -113,7 +113,7 @@ impl Component {
     pub fn data_mounts(&self) -> impl Iterator<Item = &Volume> {
         self.volumes.iter().filter(|volume| {
             volume.kind == VolumeKind::Bind
-                && volume.options != UNPINNED
+                && !volume.has_option(UNPINNED)
                 && !is_system_path(Path::new(&volume.source))
                 && !self.spans_nodes()
         })

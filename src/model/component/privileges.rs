@@ -14,6 +14,8 @@ use crate::model::component::{
 use crate::model::fields::ToDocValue;
 use crate::model::validation::ValueError;
 
+const DEFAULT_CPU_SHARES: u32 = 1024;
+
 /// The user that a process runs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum User {
@@ -74,6 +76,10 @@ pub enum PrivilegeKind {
     SecurityOption,
     Ulimit,
     Logging,
+    HostNamespace,
+    Priority,
+    Runtime,
+    VolumeDriver,
 }
 
 impl PrivilegeKind {
@@ -90,6 +96,10 @@ impl PrivilegeKind {
             Self::SecurityOption => "security_opt",
             Self::Ulimit => "the ulimit rtprio or nice",
             Self::Logging => "a log driver or its options",
+            Self::HostNamespace => "a namespace of its node",
+            Self::Priority => "a raised CPU or OOM priority",
+            Self::Runtime => "runtime",
+            Self::VolumeDriver => "a volume driver or its options",
         }
     }
 }
@@ -193,7 +203,10 @@ impl Volume {
         } = self;
         match kind {
             VolumeKind::Bind => {
-                let value = format!("{source}{}", if *read_only { ":ro" } else { "" });
+                let parts = [source.as_str()]
+                    .into_iter()
+                    .chain(read_only.then_some("ro"));
+                let value = Vec::from_iter(parts.chain(self.bind_flags())).join(":");
                 Some(Privilege::new(PrivilegeKind::HostPath, "volumes", value))
             }
             VolumeKind::Volume | VolumeKind::Tmpfs | VolumeKind::Files => None,
@@ -213,13 +226,41 @@ impl Image {
             pull: _,
             credentials: _,
         } = self;
-        let ContainerOptions {
+        container.privileges()
+    }
+}
+
+impl ContainerOptions {
+    fn privileges(&self) -> Vec<Privilege> {
+        let Self {
             privileged,
             host_access,
             cap_add,
             devices,
             security_opt,
             ulimits,
+            pid,
+            ipc,
+            uts,
+            userns_mode,
+            cgroup,
+            cpu_shares,
+            oom_score_adj,
+            oom_kill_disable,
+            device_cgroup_rules,
+            gpus,
+            runtime,
+            volume_drivers,
+            tty: _,
+            stdin_open: _,
+            domainname: _,
+            dns: _,
+            dns_search: _,
+            dns_opt: _,
+            group_add: _,
+            cpuset: _,
+            memswap_limit: _,
+            mem_swappiness: _,
             user: _,
             cwd: _,
             hostname: _,
@@ -232,7 +273,7 @@ impl Image {
             extra_hosts: _,
             // `registry::access` checks who owns each port.
             publish: _,
-        } = container;
+        } = self;
         let mut all = Vec::new();
         let mut add = |kind, field, value: &str| all.push(Privilege::new(kind, field, value));
         if *privileged {
@@ -246,6 +287,41 @@ impl Image {
         }
         for device in devices {
             add(PrivilegeKind::Device, "devices", device);
+        }
+        for rule in device_cgroup_rules {
+            add(PrivilegeKind::Device, "device_cgroup_rules", rule);
+        }
+        for request in gpus {
+            add(PrivilegeKind::Device, "gpus", &request.describe());
+        }
+        if let Some(name) = runtime {
+            add(PrivilegeKind::Runtime, "runtime", name);
+        }
+        // The options of the `local` driver can mount any path or device of the node.
+        for one in volume_drivers {
+            add(
+                PrivilegeKind::VolumeDriver,
+                "volume_drivers",
+                &one.describe(),
+            );
+        }
+        let namespaces = ["pid", "ipc", "uts", "userns_mode", "cgroup"];
+        for (field, mode) in namespaces
+            .into_iter()
+            .zip([pid, ipc, uts, userns_mode, cgroup])
+        {
+            if mode.as_deref() == Some("host") {
+                add(PrivilegeKind::HostNamespace, field, field);
+            }
+        }
+        for (field, is_raised) in [
+            ("cpu_shares", *cpu_shares > Some(DEFAULT_CPU_SHARES)),
+            ("oom_score_adj", oom_score_adj.is_some_and(i64::is_negative)),
+            ("oom_kill_disable", *oom_kill_disable),
+        ] {
+            if is_raised {
+                add(PrivilegeKind::Priority, field, field);
+            }
         }
         for option in security_opt {
             if !matches!(
@@ -348,6 +424,7 @@ impl Component {
         all.extend(
             network
                 .iter()
+                .filter(|name| *name != "none")
                 .map(|name| Privilege::new(PrivilegeKind::Network, "network", name)),
         );
         all.extend(
@@ -384,6 +461,32 @@ impl Component {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn container_options_that_affect_the_node_need_admin() {
+        let admin = serde_json::json!({
+            "pid": "host", "ipc": "host", "uts": "host", "userns_mode": "host", "cgroup": "host",
+            "cpu_shares": 1025, "oom_score_adj": -1, "oom_kill_disable": true, "runtime": "runc",
+            "gpus": [{}], "device_cgroup_rules": ["b *:* rwm"],
+            "volume_drivers": [{"volume": "v", "options": {"o": "bind", "device": "/"}}],
+        });
+        let deploy = serde_json::json!({
+            "ipc": "private", "cpu_shares": 1024, "oom_score_adj": 1, "tty": true, "network": "none",
+            "dns": ["192.0.2.2", "192.0.2.1"], "memswap_limit": "1GiB",
+        });
+        let parse = |doc: &Value| Component::parse(&"a".parse().unwrap(), doc);
+        for (fields, expected) in [(admin, true), (deploy, false)] {
+            for (field, value) in fields.as_object().unwrap() {
+                let doc = serde_json::json!({"image": "app:1", "kind": "worker", field: value});
+                let component = parse(&doc).unwrap();
+                assert_eq!(component.privilege(true).is_some(), expected, "{field}");
+                assert_eq!(parse(&component.to_doc()).unwrap(), component);
+            }
+        }
+        for field in ["pid", "ipc"] {
+            parse(&serde_json::json!({"image": "app:1", field: "container:other"})).unwrap_err();
+        }
+    }
 
     #[test]
     fn scheduling_ulimits_need_admin() {

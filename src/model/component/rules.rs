@@ -52,6 +52,12 @@ impl Component {
             let problem = format!("would start several instances on port {port} of one node");
             per_node.reject(e, problem, "1; more only without a fixed port");
         }
+        if self.network.as_deref() == Some("none") && self.kind != Kind::Worker {
+            let problem =
+                "works only for a worker, because services and jobs are invoked over the network";
+            top.get("network")
+                .reject(e, problem, "leave it out, or kind: worker");
+        }
         let health = &self.health;
         for (field, is_given) in [
             ("health.host", health.host.is_some()),

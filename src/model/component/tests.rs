@@ -100,8 +100,18 @@ fn an_image_alone_gets_every_default() {
         "user": null, "cwd": null, "hostname": null, "peers": [], "read_only": false, "privileged": false, "host_access": false, "cap_add": [], "cap_drop": [], "security_opt": [],
         "ulimits": {}, "sysctls": {}, "shm_size": null, "pids_limit": null, "extra_hosts": [], "publish": [], "devices": [],
     });
+    let engine = json!({
+        "tty": false, "stdin_open": false, "domainname": null, "dns": [], "dns_search": [],
+        "dns_opt": [], "group_add": [], "pid": null, "ipc": null, "uts": null,
+        "userns_mode": null, "cgroup": null, "cpu_shares": null, "cpuset": null, "memswap_limit": null,
+        "mem_swappiness": null, "oom_score_adj": null, "oom_kill_disable": false, "device_cgroup_rules": [], "gpus": [],
+        "runtime": null, "volume_drivers": [],
+    });
     let mut shown = component.redacted();
-    for (name, default) in container.as_object().expect("an object") {
+    for (name, default) in [&container, &engine]
+        .into_iter()
+        .flat_map(|all| all.as_object().expect("an object"))
+    {
         let value = shown.as_object_mut().and_then(|all| all.remove(name));
         assert_eq!(value.as_ref(), Some(default), "{name}");
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::model::blob::Digest;
-use crate::model::component::{CREATE, UNPINNED, Volume, VolumeKind};
+use crate::model::component::{BIND_FLAGS, CREATE, UNPINNED, Volume, VolumeKind};
 use crate::model::fields::{NamedEnum, ToDocValue};
 use crate::model::reader::{Errors, Field, Object};
 use crate::model::schema::{FieldSpec, FieldType};
@@ -121,7 +121,7 @@ impl ToDocValue for Volume {
             FieldSpec::new("read_only", FieldType::Boolean)
                 .with_help("Mount the volume read-only [default: false]"),
             FieldSpec::scalar("options").with_help(
-                "Mount options of a tmpfs mount. For a bind mount, the option `create` creates the host directory if it does not exist, and `unpinned` lets the component run on any node, for example with a network file system",
+                "Mount options of a tmpfs mount. For a bind mount, the option `create` creates the host directory if it does not exist, and `unpinned` lets the component run on any node, for example with a network file system. Propagation modes such as `rslave`, and `z` and `Z`, work as in Docker",
             ),
         ])
     }
@@ -140,10 +140,12 @@ fn check_options(kind: VolumeKind, text: &str) -> Result<String, ValueError> {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"=,%_".contains(&b);
     let fits = match kind {
         VolumeKind::Tmpfs => text.bytes().all(is_plain),
-        VolumeKind::Bind => text == CREATE || text == UNPINNED,
+        VolumeKind::Bind => text
+            .split(',')
+            .all(|one| [CREATE, UNPINNED].contains(&one) || BIND_FLAGS.contains(&one)),
         VolumeKind::Volume | VolumeKind::Files => false,
     };
-    let allowed = "for tmpfs its mount options, such as size=64m,exec; for bind create or unpinned";
+    let allowed = "for tmpfs its mount options, such as size=64m,exec; for bind create, unpinned, z, Z or a propagation mode";
     let error = || ValueError::new("is not an option of this type of mount", allowed);
     fits.then(|| text.to_owned()).ok_or_else(error)
 }

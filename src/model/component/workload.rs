@@ -32,7 +32,10 @@ impl Workload {
             return Self::Image(image);
         }
         let image_fields = ["pinned", "pull", "credentials", "entrypoint", "init"];
-        for field in image_fields.into_iter().chain(ContainerOptions::FIELDS) {
+        for &field in image_fields
+            .iter()
+            .chain(ContainerOptions::exclusive_fields())
+        {
             let field = top.get(field).secret();
             if field.is_given() {
                 let allowed = "leave it out, or add an image";

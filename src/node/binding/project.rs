@@ -233,6 +233,7 @@ pub fn combined_needs(components: &[&Component]) -> NodeRequirements<'static> {
             constraints
                 .filter(|one| !one.names_node())
                 .cloned()
+                .chain(components.iter().flat_map(|one| one.engine_constraints()))
                 .collect(),
         ),
         reserve: reserves.fold(0, u64::saturating_add),

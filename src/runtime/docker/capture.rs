@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use bollard::container::LogOutput;
 use bollard::query_parameters::LogsOptionsBuilder;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryFutureExt as _};
 
-use super::Shared;
 use super::instance::Instance;
 use super::retry::RetryBackoff;
+use super::{Shared, tty_logs};
 use crate::base::disk::on_disk;
 use crate::base::id::InstanceId;
 use crate::base::time::{Backoff, Wall};
 use crate::runtime::logs::{LINE_MAX, Line, Stream};
 
 /// Docker splits longer lines into fragments of this many bytes.
-const FRAGMENT_BYTES: usize = 16 * 1024;
+pub(super) const FRAGMENT_BYTES: usize = 16 * 1024;
 
 /// Maximum lines or fragments per log store write. Bounds memory; batches never wait to fill.
 const BATCH_LINES_MAX: usize = 64;
@@ -156,6 +156,7 @@ pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: 
     } else {
         LogCursors::from_log_store(shared, &instance.id).await
     };
+    let has_tty = instance.has_tty.get().copied();
     let mut retry = RetryBackoff::new(RETRY);
     loop {
         // Check for exit before reading, so that the final pass sees all output.
@@ -163,7 +164,7 @@ pub(super) async fn follow(shared: &Shared, instance: &Instance, new: bool, at: 
         let before = position;
         let end = tokio::select! {
             biased;
-            end = read(shared, &instance.id, container, !last, &mut position) => end,
+            end = read(shared, &instance.id, container, has_tty, !last, &mut position) => end,
             () = is_overdue(instance), if !last => ReadOutcome::Closed,
         };
         match end {
@@ -198,7 +199,7 @@ async fn is_overdue(instance: &Instance) {
 pub(super) async fn copy_rest(shared: &Shared, id: &InstanceId, container: &str) {
     let mut position = LogCursors::from_log_store(shared, id).await;
     // An error is ignored: the container is removed next, so there is no later attempt.
-    let _: ReadOutcome = read(shared, id, container, false, &mut position).await;
+    let _: ReadOutcome = read(shared, id, container, None, false, &mut position).await;
 }
 
 fn unreadable_log_message(reason: &str) -> String {
@@ -221,6 +222,7 @@ async fn read(
     shared: &Shared,
     id: &InstanceId,
     container: &str,
+    has_tty: Option<bool>,
     follow: bool,
     position: &mut LogCursors,
 ) -> ReadOutcome {
@@ -234,9 +236,22 @@ async fn read(
         .since(since)
         .build();
     let docker = shared.client.docker();
-    let mut chunks = docker
-        .logs(container, Some(options))
-        .ready_chunks(BATCH_LINES_MAX);
+    let has_tty = match has_tty {
+        Some(known) => known,
+        None => match shared.client.inspect(container).await {
+            Ok(inspected) => inspected.config.and_then(|config| config.tty) == Some(true),
+            Err(error) if error.is_missing() => return ReadOutcome::Gone,
+            Err(_) => return ReadOutcome::Closed,
+        },
+    };
+    let messages = if has_tty {
+        tty_logs::open(&shared.client, container, follow, since)
+            .try_flatten_stream()
+            .boxed()
+    } else {
+        docker.logs(container, Some(options)).boxed()
+    };
+    let mut chunks = messages.ready_chunks(BATCH_LINES_MAX);
     let component = id.component();
     let mut skip = DuplicateFilter {
         until: *position,

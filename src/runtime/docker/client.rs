@@ -175,6 +175,11 @@ impl Client {
         self.local
     }
 
+    /// The URL of the engine.
+    pub(super) fn host(&self) -> &str {
+        &self.host
+    }
+
     /// Returns the raw client for streaming calls. The caller enforces timeouts.
     pub(super) fn docker(&self) -> Arc<Docker> {
         self.docker.load_full()

@@ -5,9 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use bollard::models::{
-    ContainerCreateBody, ContainerInspectResponse, DeviceMapping, EndpointSettings, HostConfig,
-    HostConfigLogConfig, Mount, MountType, NetworkingConfig, PortBinding, ResourcesUlimits,
-    RestartPolicy, RestartPolicyNameEnum,
+    ContainerCreateBody, ContainerInspectResponse, DeviceMapping, DeviceRequest, EndpointSettings,
+    HostConfig, HostConfigLogConfig, Mount, MountBindOptions, MountType,
+    MountVolumeOptionsDriverConfig, NetworkingConfig, PortBinding, ResourcesUlimits, RestartPolicy,
+    RestartPolicyNameEnum,
 };
 use serde_json::Value;
 
@@ -116,7 +117,8 @@ pub(super) fn body(
 ) -> Result<ContainerCreateBody, RuntimeError> {
     let component = &*spec.component;
     if let Some(network) = component.network.as_deref()
-        && (network == "none" || network.starts_with("container:"))
+        && ((network == "none" && component.kind != Kind::Worker)
+            || network.starts_with("container:"))
     {
         let reason = format!(
             "with network {network:?}, an instance has no address of its own; use bridge, host or \
@@ -127,9 +129,12 @@ pub(super) fn body(
     let limit = component.memory_limit.map(signed);
     let mut host_config = HostConfig {
         memory: limit,
-        // Disable swap. By default Docker allows swap equal to the memory limit, which would defeat
-        // the limit.
-        memory_swap: limit,
+        // Swap is opt-in. By default Docker allows swap equal to the memory limit, which would
+        // defeat the limit.
+        memory_swap: limit.map(|limit| match image.container.memswap_limit {
+            Some(-1) => -1,
+            total => total.unwrap_or(limit).max(limit),
+        }),
         memory_reservation: Some(component.memory_reserve)
             .filter(|reserve| *reserve >= SMALLEST_RESERVATION)
             .map(signed),
@@ -146,12 +151,13 @@ pub(super) fn body(
         }),
         // `None` uses the engine's configuration, which adds no init process by default.
         init: image.init.then_some(true),
-        ..options(&image.container)
+        ..options(&image.container, component.uses_host_network())
     };
     for volume in (component.volumes.iter()).chain(component.persistent_image_volumes()) {
         mount(volume, &mut host_config);
     }
     let container = &image.container;
+    add_volume_drivers(container, &mut host_config);
     let (host, domain) = qualified_hostname(component)
         .and_then(|name| name.split_once('.'))
         .unzip();
@@ -180,9 +186,16 @@ pub(super) fn body(
         },
         user: container.user.clone(),
         working_dir: container.cwd.clone(),
-        // Docker rejects a hostname with host networking.
-        hostname: hostname.filter(|_| !component.uses_host_network()),
-        domainname: domain.map(str::to_owned),
+        // Docker rejects a hostname in the node's UTS namespace.
+        hostname: hostname.filter(|_| container.uts.is_none()),
+        domainname: container
+            .domainname
+            .as_deref()
+            .or(domain)
+            .filter(|_| container.uts.is_none())
+            .map(str::to_owned),
+        tty: container.tty.then_some(true),
+        open_stdin: container.stdin_open.then_some(true),
         env: Some(env(spec, owner, port)),
         labels: Some(labels(spec, owner, port).collect()),
         // Defaults to the image's stop signal.
@@ -195,7 +208,7 @@ pub(super) fn body(
 
 /// Maps container options to a `HostConfig`. Unset options are omitted, except for the PID limit
 /// and dropped capabilities.
-fn options(container: &ContainerOptions) -> HostConfig {
+fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
     fn given<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
         Some(Vec::from_iter(items)).filter(|all| !all.is_empty())
     }
@@ -215,11 +228,21 @@ fn options(container: &ContainerOptions) -> HostConfig {
             cgroup_permissions: parts.next(),
         }
     });
+    let gpus = container.gpus.iter().map(|request| DeviceRequest {
+        driver: request.driver.clone(),
+        count: request
+            .device_ids
+            .is_empty()
+            .then(|| request.count.map_or(-1, i64::from)),
+        device_ids: given(request.device_ids.clone()),
+        capabilities: given(request.capabilities.clone()).map(|all| vec![all]),
+        options: given(request.options.clone()).map(FromIterator::from_iter),
+    });
     HostConfig {
         readonly_rootfs: container.read_only.then_some(true),
         privileged: container.privileged.then_some(true),
         cap_add: given(container.cap_add.clone()),
-        cap_drop: given(dropped_capabilities(container)),
+        cap_drop: given(dropped_capabilities(container, is_on_host)),
         security_opt: given(container.security_opt.clone()),
         ulimits: given(ulimits),
         sysctls: given(container.sysctls.clone()).map(FromIterator::from_iter),
@@ -231,18 +254,52 @@ fn options(container: &ContainerOptions) -> HostConfig {
         ),
         extra_hosts: given(container.extra_hosts.clone()),
         devices: given(devices),
+        device_requests: given(gpus),
+        device_cgroup_rules: given(container.device_cgroup_rules.clone()),
+        dns: given(container.dns.clone()),
+        dns_search: given(container.dns_search.clone()),
+        dns_options: given(container.dns_opt.clone()),
+        group_add: given(container.group_add.clone()),
+        runtime: container.runtime.clone(),
+        pid_mode: container.pid.clone(),
+        ipc_mode: container.ipc.clone(),
+        uts_mode: container.uts.clone(),
+        userns_mode: container.userns_mode.clone(),
+        cpuset_cpus: container.cpuset.clone(),
+        cgroupns_mode: container.cgroup.as_ref().and_then(|mode| mode.parse().ok()),
+        cpu_shares: container.cpu_shares.map(i64::from),
+        memory_swappiness: container.mem_swappiness.map(i64::from),
+        oom_score_adj: container.oom_score_adj,
+        oom_kill_disable: container.oom_kill_disable.then_some(true),
         ..HostConfig::default()
+    }
+}
+
+fn add_volume_drivers(container: &ContainerOptions, host_config: &mut HostConfig) {
+    for mount in host_config.mounts.iter_mut().flatten() {
+        let mut drivers = container.volume_drivers.iter();
+        if let Some(one) = drivers.find(|one| mount.source.as_ref() == Some(&one.volume)) {
+            mount.volume_options.get_or_insert_default().driver_config =
+                Some(MountVolumeOptionsDriverConfig {
+                    name: Some(one.driver.clone()),
+                    options: Some(one.options.clone().into_iter().collect()),
+                });
+        }
     }
 }
 
 /// Drops `NET_RAW` unless the definition asks for it: raw sockets allow ARP spoofing on the shared
 /// bridge, which `enable_icc=false` does not filter. `ping` can use ICMP datagram sockets instead,
 /// which Docker enables since 20.10.
-fn dropped_capabilities(container: &ContainerOptions) -> Vec<String> {
+fn dropped_capabilities(container: &ContainerOptions, is_on_host: bool) -> Vec<String> {
     const NET_RAW: &str = "NET_RAW";
     let mut dropped = container.cap_drop.clone();
     let mut named = container.cap_add.iter().chain(&container.cap_drop);
-    if !container.privileged && !named.any(|name| name == NET_RAW || name == "ALL") {
+    // iptables and network discovery need raw sockets, and only an admin can grant these.
+    let manages_network = container.privileged
+        || is_on_host
+        || container.cap_add.iter().any(|name| name == "NET_ADMIN");
+    if !manages_network && !named.any(|name| name == NET_RAW || name == "ALL") {
         dropped.push(NET_RAW.to_owned());
     }
     dropped
@@ -252,7 +309,7 @@ fn dropped_capabilities(container: &ContainerOptions) -> Vec<String> {
 /// networks do not support aliases.
 fn names(component: &Component) -> Option<NetworkingConfig> {
     let network = component.network.as_deref();
-    let network = network.filter(|name| ![HOST, "bridge", "default"].contains(name))?;
+    let network = network.filter(|name| ![HOST, "bridge", "none", "default"].contains(name))?;
     let endpoint = EndpointSettings {
         aliases: Some(vec![component.name.to_string()]),
         ..EndpointSettings::default()
@@ -457,7 +514,8 @@ fn labels<'a>(
     )
 }
 
-/// Adds a mount. tmpfs options and creation of missing paths require Docker's legacy mount syntax.
+/// Adds a mount. tmpfs options, relabeling and creation of missing paths require Docker's legacy
+/// mount syntax.
 fn mount(volume: &Volume, host_config: &mut HostConfig) {
     let Volume {
         source,
@@ -467,7 +525,8 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
     } = volume;
     let mode = if volume.read_only { "ro" } else { "rw" };
     let (typ, source) = match volume.kind {
-        VolumeKind::Bind if options == CREATE => {
+        VolumeKind::Bind if [CREATE, "z", "Z"].iter().any(|one| volume.has_option(one)) => {
+            let mode = Vec::from_iter(volume.bind_flags().chain([mode])).join(",");
             let binds = host_config.binds.get_or_insert_default();
             return binds.push(format!("{source}:{target}:{mode}"));
         }
@@ -486,6 +545,10 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
         source,
         typ: Some(typ),
         read_only: Some(volume.read_only),
+        bind_options: volume.bind_flags().next().map(|flag| MountBindOptions {
+            propagation: flag.parse().ok(),
+            ..MountBindOptions::default()
+        }),
         volume_options: (volume.kind == VolumeKind::Volume && !volume.read_only)
             .then(marker::label),
         ..Mount::default()

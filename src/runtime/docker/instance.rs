@@ -34,6 +34,8 @@ pub(super) struct Instance {
     pub(super) container: OnceLock<String>,
     /// Process id on this machine; 0 if unknown.
     pub(super) pid: OnceLock<i64>,
+    /// Whether the container has a TTY. Not set for an adopted container.
+    pub(super) has_tty: OnceLock<bool>,
     /// The port that the container listens on. Set only with host networking.
     host_port: OnceLock<u16>,
     /// The command and timeout of the image's health check.
@@ -73,6 +75,7 @@ impl Instance {
         Self {
             id,
             container: OnceLock::new(),
+            has_tty: OnceLock::new(),
             pid: OnceLock::new(),
             host_port: OnceLock::new(),
             check: OnceLock::new(),

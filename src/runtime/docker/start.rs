@@ -285,7 +285,10 @@ async fn run(
             Some(shared.parent.name().to_owned());
     }
     add_files(shared, spec, &mut body, progress).await?;
-    if spec.component.network.as_deref() == Some(create::HOST) && !spec.is_temporary() {
+    if spec.component.network.as_deref() == Some(create::HOST)
+        && spec.component.kind != Kind::Worker
+        && !spec.is_temporary()
+    {
         claim_port(shared, instance, port)?;
     }
     if spec.component.network.is_none() {
@@ -331,6 +334,7 @@ async fn run(
         }
     };
     _ = instance.container.set(container.clone());
+    _ = instance.has_tty.set(image.container.tty);
     let writable = spec.component.writable_volumes();
     let _no_freeze = shared.freeze_locks.for_start(&writable).await;
     if reply.is_closed() {

@@ -82,6 +82,7 @@ fn arg(flag: Flag, field: &FieldSpec) -> Arg {
         .aliases(flag.aliases)
         .help(field.help)
         .value_name(flag.value_name)
+        .allow_negative_numbers(matches!(field.value, FieldType::Scalar))
         .value_delimiter(flag.delimiter)
         .value_parser(parser(&field.value));
     match flag.implicit_value {
@@ -107,6 +108,12 @@ fn parser(value: &FieldType) -> ValueParser {
         FieldType::Integer(_) => value_parser!(u32).map(Value::from).into(),
         FieldType::Map => cli::pair.map(|pair| json!(pair)).into(),
         FieldType::List(item) => parser(item),
+        FieldType::Object(_) | FieldType::StringOrObject(_) => StringValueParser::new()
+            .map(|text| {
+                serde_json::from_str(&text)
+                    .map_or_else(|_| Value::from(text.as_str()), Value::Object)
+            })
+            .into(),
         _ => StringValueParser::new().map(Value::from).into(),
     }
 }

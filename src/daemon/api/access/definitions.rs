@@ -9,16 +9,9 @@ use crate::base::id::{ComponentName, InstanceId};
 use crate::daemon::api::{ApiContext, change};
 use crate::deploy::release::ProjectResources;
 use crate::model::Component;
-use crate::model::component::{Command, User, Workload};
+use crate::model::component::{Command, ENGINE_SOCKET_PATHS, User, Workload};
 use crate::registry::access::{self, Authors, Change, Principal, Token};
 use crate::registry::rows::releases::ProjectSnapshot;
-
-/// Well-known container engine socket paths.
-const ENGINE_SOCKET_PATHS: [&str; 3] = [
-    "/run/docker.sock",
-    "/var/run/docker.sock",
-    "/run/containerd",
-];
 
 fn program(component: &Component) -> Option<&Command> {
     match &component.workload {

@@ -199,8 +199,33 @@ impl ApiContext {
         let (bound, _) = self.bind(new.clone(), None)?;
         let (placement, needs) = (self.view.placement(), needs(&bound));
         if !placement.fits_anywhere(&needs) {
+            self.check_engine_support(new)?;
             let reason = placement.explain_no_fit(&needs);
             warnings.push(format!("no node can run {} now: {reason}", new.name));
+        }
+        Ok(())
+    }
+
+    /// Fails if there are Docker engines, and all lack a feature that the component requests.
+    fn check_engine_support(&self, new: &Component) -> Result<(), ApiError> {
+        let status = self.view.status();
+        let engines = Vec::from_iter(
+            status
+                .nodes
+                .values()
+                .filter(|node| node.runtime == "docker"),
+        );
+        for label in new.engine_constraints() {
+            if !engines.is_empty() && !engines.iter().any(|node| label.is_met(&node.labels)) {
+                let message = format!(
+                    "component {} requests a GPU or runtime, but no node has the label {label}",
+                    new.name
+                );
+                let hint = format!(
+                    "remove the request, or set up Docker for it on a node and run `maelctl node label NODE {label}`"
+                );
+                return Err(ApiError::invalid(message).hint(hint));
+            }
         }
         Ok(())
     }

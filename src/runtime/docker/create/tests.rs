@@ -99,6 +99,21 @@ fn user_defined_network_gets_component_alias() {
 }
 
 #[test]
+fn gpu_requests_and_runtime_are_passed_to_docker() {
+    let gpus = serde_json::json!([{}, {"driver": "nvidia", "device_ids": ["1"]}]);
+    let doc = serde_json::json!({"image": "app:1", "runtime": "nvidia", "gpus": gpus});
+    let body =
+        made(|component| *component = Component::parse(&component.name, &doc).expect("valid"));
+    let host = body.host_config.expect("a host config");
+    assert_eq!(host.runtime.as_deref(), Some("nvidia"));
+    let expected = serde_json::json!([
+        {"Count": -1, "Capabilities": [["gpu"]]},
+        {"Driver": "nvidia", "DeviceIDs": ["1"], "Capabilities": [["gpu"]]},
+    ]);
+    assert_eq!(serde_json::json!(host.device_requests), expected);
+}
+
+#[test]
 fn a_network_without_an_address_is_refused() {
     let error = body_with("", |component| component.network = Some("none".into()));
     let error = error.expect_err("refused");
