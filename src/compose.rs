@@ -21,6 +21,7 @@ pub(crate) mod fuzz;
 mod keys;
 mod loader;
 mod mounts;
+mod options;
 mod permissions;
 mod ports;
 mod service;

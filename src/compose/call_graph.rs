@@ -57,8 +57,13 @@ impl Service<'_> {
             .map(Node::pairs)
             .unwrap_or_default();
         let mut all = BTreeMap::from_iter(named.into_iter().map(|(name, node)| (name, Some(node))));
-        if all.is_empty() {
-            all.insert("default".to_owned(), None);
+        if all.is_empty() && !self.is_detached() {
+            // `network_mode: bridge` takes a service off the project's default network.
+            let name = self
+                .node
+                .get_text("network_mode")
+                .filter(|mode| *mode == "bridge");
+            all.insert(name.unwrap_or("default").to_owned(), None);
         }
         all
     }
@@ -203,6 +208,9 @@ impl<'n> CallGraph<'_, 'n> {
             ]
             .iter()
             .any(|key| service.extension(key).is_some());
+        if service.is_detached() && !has_port {
+            return ServiceRole::Worker;
+        }
         let is_named_job = (service.name.split(|c: char| !c.is_ascii_alphabetic())).any(|word| {
             JOB_WORDS.contains(&word) || JOB_STEMS.iter().any(|stem| word.starts_with(stem))
         }) && !service.is_always_restarted();

@@ -14,7 +14,6 @@ use super::yaml::{Node, read_text};
 use super::{Blob, ComposeFiles, Project};
 use crate::base::hash::hash64;
 use crate::model::cfg::VALUE_MAX;
-use crate::model::component::CREATE;
 
 /// Name prefixes that indicate a data directory, even inside a build context.
 const DATA_WORDS: &str = "data db upload media storage log files backup volume state cache pg postgres mysql maria \
@@ -312,23 +311,23 @@ impl MountTranslator<'_> {
         let is_bind = declared
             .get_text("driver_opts.o")
             .is_some_and(|options| options.contains("bind"));
-        let has_driver = declared
-            .get_text("driver")
-            .is_some_and(|driver| driver != "local");
         match declared.get_text("driver_opts.device") {
             Some(device) if is_bind && device.starts_with('/') => node_path(service, mount, device),
-            _ if has_driver || declared.get("driver_opts").is_some() => service.diagnostics.error(
-                declared,
-                format!(
-                    "volume {source} has a driver or options, which are not supported; create it with `docker volume \
-                     create` on the nodes, and write `external: true`"
-                ),
-            ),
+            Some(device) if is_bind => {
+                let text = format!(
+                    "the device of volume {source} is a relative path; mount it directly, as ./{}:{}",
+                    device.trim_start_matches("./"),
+                    mount.target
+                );
+                service.diagnostics.error(mount.node, text);
+            }
             _ => {
                 let name = volume_name(&self.files.name, source, declared);
                 volume(service, mount, &name);
                 if is_external(declared) {
                     self.project.spec.external_volumes.insert(name);
+                } else {
+                    service.read_volume_driver(&name, declared);
                 }
             }
         }
@@ -563,34 +562,8 @@ fn node_path(service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
         read_only,
         ..
     } = mount;
-    if source.ends_with("docker.sock") {
-        let own = service
-            .extension("volumes")
-            .map(Node::items)
-            .unwrap_or_default();
-        if !own
-            .iter()
-            .filter_map(Mount::parse)
-            .any(|own| own.target == *target)
-        {
-            let text = format!(
-                "the socket of Docker shows only the containers of one node, and gives power over that node; a proxy \
-                 that reads their labels is not needed, because `ports` and event sources route requests. If the \
-                 socket is meant, move this line to `x-maelstrom: {{volumes: [{source}:{target}{}]}}`",
-                if *read_only { ":ro" } else { "" }
-            );
-            service.diagnostics.error(node, text);
-        }
-        return;
-    }
-    let is_system = ["/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"]
-        .iter()
-        .any(|one| source.starts_with(one));
-    let creates = node.text().is_some() || node.is_on("bind.create_host_path");
-    let (source, options) = (
-        normal(Path::new(source)),
-        (creates && !is_system).then_some(CREATE),
-    );
+    let source = normal(Path::new(source));
+    let options = service.read_bind_options(node, &source);
     let bind = json!({"type": "bind", "source": source, "target": target, "read_only": read_only, "options": options});
     service.push("volumes", node, bind);
 }

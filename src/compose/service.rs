@@ -150,12 +150,6 @@ impl Service<'_> {
                     .error(one, "this is not an amount of bytes, such as 512m or 2g"),
             }
         }
-        for (key, one) in ["init", "read_only"]
-            .iter()
-            .filter_map(|key| Some((key, node.get(key)?)))
-        {
-            self.set(key, one, one.is_true());
-        }
         if let Some(labels) = node.get("labels") {
             let pairs = labels.pairs().into_iter();
             let pairs =
@@ -175,7 +169,7 @@ impl Service<'_> {
         self.read_lists(&node);
         self.read_health(&node);
         self.read_environment(&node, files);
-        self.read_privileges(&node);
+        self.read_options(&node);
         let words = ["command", "entrypoint", "healthcheck.test"]
             .iter()
             .map(|key| node.list(key));
@@ -214,6 +208,15 @@ impl Service<'_> {
             }
         }
         for one in node.list("devices") {
+            // A Container Device Interface name, such as `nvidia.com/gpu=all`.
+            if let Some(name) = one
+                .text()
+                .filter(|text| !text.starts_with('/') && text.contains('='))
+            {
+                let request = json!({"driver": "cdi", "device_ids": [name], "capabilities": []});
+                self.push("gpus", one, request);
+                continue;
+            }
             let parts = ["source", "target", "permissions"]
                 .iter()
                 .filter_map(|key| one.get_text(key));
@@ -410,40 +413,6 @@ impl Service<'_> {
         let pairs = pairs.map(Node::pairs).unwrap_or_default().into_iter();
         let secret = pairs.filter(|(_, value)| !files.variables.secrets_in(value).is_empty());
         secret.map(|(name, _)| name).collect()
-    }
-
-    /// Requires host-level privileges to be confirmed in `x-maelstrom`.
-    fn read_privileges(&self, node: &Node) {
-        if let Some(one) = node
-            .get("privileged")
-            .filter(|one| one.is_true() && self.extension("privileged").is_none())
-        {
-            let text = "privileged gives the container all of whichever node it runs on; if that is meant, add \
-                        `x-maelstrom: {privileged: true}`, else use cap_add and devices";
-            self.diagnostics.error(one, text);
-        }
-        let Some(mode) = node
-            .get("network_mode")
-            .filter(|_| self.extension("network").is_none())
-        else {
-            return;
-        };
-        match mode.text().unwrap_or_default() {
-            "" | "bridge" | "default" => self.diagnostics.harmless("network_mode"),
-            "none" => self.diagnostics.warn(mode, "network_mode none is ignored: the container can reach the internet"),
-            "host" => self.diagnostics.error(
-                mode,
-                "network_mode host opens the ports of the container on whichever node it runs on, and allows one \
-                 instance per node; if that is meant, add `x-maelstrom: {network: host}`, else publish its ports",
-            ),
-            other => self.diagnostics.error(
-                mode,
-                format!(
-                    "network_mode {other} is not supported: instances may be on different nodes, and share no \
-                     network; call the other service by its name, or run both programs in one container"
-                ),
-            ),
-        }
     }
 
     /// Sets the image and returns its build parameters, if any.

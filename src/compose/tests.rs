@@ -97,17 +97,13 @@ const REJECTED: &str = "**Not supported:** `maelctl apply` rejects the Compose f
 /// Workarounds for unsupported keys, by the first key of the table row.
 #[rustfmt::skip]
 const ALTERNATIVES: &[(&str, &str)] = &[
-    ("dns", "To use custom DNS servers, configure them in `/etc/docker/daemon.json` on each node"),
     ("networks.*.ipv4_address", "Containers have no static addresses, so connect to a service by its name"),
     ("external_links", "To connect to a component outside the project, list it in `x-maelstrom: {uses: [NAME]}`"),
-    ("group_add", "To set the container's primary group, use `user: USER:GROUP`"),
-    ("memswap_limit", "A container with a memory limit cannot use swap, and is killed if it exceeds the limit"),
-    ("cpu_period", "To limit CPU and memory usage, use `cpus` and `mem_limit`"),
+    ("cpu_rt_period", "To limit CPU and memory usage, use `cpus` and `mem_limit`"),
     ("deploy.placement.max_replicas_per_node", "To limit the replicas per node, set `x-maelstrom: {instances: {per_node: N}}`"),
     ("post_start", "Move lifecycle hook commands into the container's entrypoint script or into a job"),
     ("volumes_from", "To share data between two services, mount the same named volume in both"),
     ("volumes[].volume.subpath", "Instead of mounting a subdirectory of a volume, use a separate volume"),
-    ("gpus", "To give a container access to a GPU, list the GPU's device files under `devices`"),
     ("pre_start", "Move each step into a service, and depend on it with `condition: service_completed_successfully`"),
 ];
 
@@ -199,10 +195,13 @@ fn errors_include_line_numbers() {
             "error: compose.yaml:4: a ${ is not closed",
         ),
         (
-            service("dns: 1.1.1.1"),
-            "warning: compose.yaml:4: dns is ignored",
+            service("cgroup_parent: a"),
+            "warning: compose.yaml:4: cgroup_parent is ignored",
         ),
-        (service("tty: true"), "not needed here, and ignored: tty"),
+        (
+            service("attach: true"),
+            "not needed here, and ignored: attach",
+        ),
         (
             service("stop_signal: NONE"),
             "error: compose.yaml:4: field stop.signal",
@@ -264,6 +263,45 @@ fn errors_include_line_numbers() {
             "{note:?} is not in:\n{diagnostics}"
         );
     }
+}
+
+#[test]
+fn host_privileges_need_consent_but_no_edit() {
+    let file = "services:
+  a:
+    image: x
+    privileged: true
+    network_mode: host
+    pid: host
+    ports: ['80:80']
+    gpus: all
+    devices: [nvidia.com/gpu=0]
+    deploy: {resources: {reservations: {devices: [{driver: nvidia, count: 1, capabilities: [gpu]}]}}}
+    volumes: ['/:/host:ro,rslave', 'share:/share', 'plain:/plain']
+volumes:
+  plain: {driver: local, driver_opts: {}}
+  share: {driver_opts: {type: cifs, o: 'password=hunter2,ro'}}
+";
+    let project = good(&[("compose.yaml", file)]);
+    let requested = project
+        .permissions
+        .iter()
+        .map(|one| format!("{}={}", one.kind, one.value));
+    assert_eq!(
+        Vec::from_iter(requested),
+        [
+            "host-paths=/:ro:rslave",
+            "host-access=",
+            "privileged=",
+            "network=host",
+            "devices=cdi:nvidia.com/gpu=0",
+            "devices=gpu:all",
+            "devices=nvidia:count=1",
+            "host-namespaces=pid",
+            "volume-drivers=local password=*** ro type=cifs"
+        ]
+    );
+    assert!(project.spec.sources.is_empty());
 }
 
 #[test]

@@ -387,6 +387,8 @@ impl Service<'_> {
             && replicas == Some(1)
             && role != ServiceRole::Job
             && self.doc.get("hostname").is_none()
+            && self.doc["network"] != "host"
+            && self.extension("network").and_then(Node::text) != Some("host")
             && self.name.len() < 64
         {
             self.set("hostname", &node, self.name);

@@ -259,11 +259,7 @@ fn not_as_it_is(sample: &SampleProject<'_>) {
             .split(':')
             .next()
     });
-    assert_eq!(
-        Vec::from_iter(lines),
-        ["7", "10", "13", "14", "17", "20"],
-        "{output}"
-    );
+    assert_eq!(Vec::from_iter(lines), ["10", "17", "20"], "{output}");
     sample.run(5, "project show refused");
 }
 
@@ -327,6 +323,76 @@ fn sample_projects_work_on_one_node() {
 #[ignore = "requires root and dockerd"]
 fn sample_projects_work_on_three_nodes() {
     run_samples("samples3", 3);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn container_options_take_effect_after_one_consent() {
+    let machines = DockerHosts::start("options", 1);
+    let (cluster, laptop) = (machines.cluster(), laptop());
+    let node = &cluster.nodes[0];
+    laptop.write(
+        "compose.yaml",
+        r#"name: opt
+x-shell: &shell {image: 'sample-web:1', command: sh, tty: true, stdin_open: true, stop_grace_period: 1s}
+services:
+  tools:
+    <<: *shell
+    command: [sh, -c, 'tty; printf "%040000d|\n" 0; printf "%01100000d" 0; exec sh']
+    dns_search: example.test
+    group_add: [4242]
+    oom_score_adj: 900
+    pid: host
+    volumes: ['ram:/ram', '/var/run/docker.sock:/docker.sock']
+  host1: {<<: *shell, network_mode: host, uts: host}
+  host2: {<<: *shell, network_mode: host, hostname: other}
+  offline: {<<: *shell, network_mode: none}
+volumes:
+  ram: {driver_opts: {type: tmpfs, device: tmpfs, o: size=3m}}
+"#,
+    );
+    let allow = "--allow host-access,host-namespaces,network,volume-drivers";
+    assert_has(&laptop.expect(1, node, "apply"), &[allow]);
+    laptop.expect(0, node, &format!("apply {allow},host-paths"));
+    let exec = |line: &str| laptop.expect(0, node, &format!("exec opt-{line}"));
+    assert_has(
+        &exec(
+            "tools -- cat /etc/resolv.conf /proc/mounts /proc/self/status /proc/self/oom_score_adj",
+        ),
+        &[
+            "search example.test",
+            "size=3072k",
+            "/docker.sock",
+            "4242",
+            "\n900",
+        ],
+    );
+    assert_has(&exec("tools -- ps"), &["dockerd"]);
+    assert_has(&exec("host2 -- hostname"), &["other"]);
+    assert!(!exec("offline -- ls /sys/class/net").contains("eth0"));
+    let mut logs = String::new();
+    node.until(
+        "output without a line feed is not buffered indefinitely",
+        || {
+            logs = laptop.expect(0, node, "logs opt-tools");
+            logs.len() > 1_000_000
+        },
+    );
+    assert_has(
+        &logs,
+        &["/dev/pts/0\n", &format!("{}|\n", "0".repeat(40_000))],
+    );
+
+    laptop.edit("compose.yaml", "network_mode: none", "gpus: all");
+    assert_has(
+        &laptop.expect(1, node, "apply --allow devices"),
+        &["node label NODE engine/gpu=true"],
+    );
+    laptop.expect(0, node, "node label n0 engine/gpu=true");
+    node.until("the labeled node is eligible", || {
+        let (code, plan) = laptop.run(node, "diff");
+        code == 3 && !plan.contains("no node")
+    });
 }
 
 #[test]

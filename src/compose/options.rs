@@ -1,0 +1,197 @@
+//! Translates the keys that configure a container's namespaces, devices and access to its node.
+//! `permissions` derives the required consent from the resulting definition.
+
+use std::path::Path;
+
+use serde_json::{Value as Json, json};
+
+use super::service::{Service, bytes, is_secret};
+use super::yaml::Node;
+use crate::model::component::{BIND_FLAGS, CREATE, ENGINE_SOCKET_PATHS, PID_MAX};
+
+/// Keys that have a component field of the same name, by type.
+const FLAG_KEYS: &str = "init read_only privileged tty stdin_open oom_kill_disable";
+const LIST_KEYS: &str = "dns dns_search dns_opt group_add device_cgroup_rules";
+const SCALAR_KEYS: &str = "domainname runtime cpuset cpu_shares mem_swappiness oom_score_adj";
+const NAMESPACE_KEYS: &str = "pid ipc uts userns_mode cgroup";
+
+/// The default CFS period in microseconds.
+const CPU_PERIOD: f64 = 100_000.0;
+
+/// The data directory of a node that runs as root.
+const DATA_DIR: &str = "/var/lib/maelstrom";
+
+impl Service<'_> {
+    pub(super) fn read_options(&mut self, node: &Node) {
+        let given = |keys: &'static str| {
+            let all = keys
+                .split(' ')
+                .filter_map(move |key| Some((key, node.get(key)?)));
+            all.filter(|(_, one)| one.text() != Some(""))
+        };
+        for (key, one) in given(FLAG_KEYS) {
+            self.set(key, one, one.is_true());
+        }
+        for (key, one) in given(LIST_KEYS) {
+            let items = one.items().iter().filter(|item| item.text() != Some(""));
+            self.set(key, one, Json::from_iter(items.map(Node::json)));
+        }
+        for (key, one) in given(SCALAR_KEYS) {
+            self.set(key, one, one.json());
+        }
+        for (key, one) in given(NAMESPACE_KEYS).chain(given("network_mode")) {
+            match one.text().unwrap_or_default() {
+                mode if mode.contains(':') => self.reject_shared_namespace(key, one, mode),
+                mode if key == "network_mode" => self.read_network_mode(one, mode),
+                _ => self.set(key, one, one.json()),
+            }
+        }
+        self.read_limits(node);
+        self.read_gpus(node);
+    }
+
+    fn reject_shared_namespace(&self, key: &str, at: &Node, mode: &str) {
+        // Removing `network_mode` is no remedy: traffic would bypass a VPN sidecar.
+        let remedy = if key == "network_mode" {
+            "add `profiles: [local]` to the services that share the network, and start them on a node with \
+             `docker compose up -d --no-deps SERVICE...`"
+                .to_owned()
+        } else {
+            format!(
+                "set `{key}: host` and the same `node.hostname` placement constraint in both services"
+            )
+        };
+        let text = format!(
+            "{key} {mode} is not supported, because containers are placed and replaced independently; {remedy}"
+        );
+        self.diagnostics.error(at, text);
+    }
+
+    fn read_network_mode(&mut self, at: &Node, mode: &str) {
+        if self.extension("network").is_some() || ["bridge", "default"].contains(&mode) {
+            return;
+        }
+        self.set("network", at, mode);
+        if mode == "host" {
+            let text = format!(
+                "{} listens on the addresses of its node. Through localhost it reaches only the ports that are \
+                 published on that node, and no routes or private ports",
+                self.name
+            );
+            self.diagnostics.note(at, text);
+        }
+        if self.is_detached() {
+            self.node.take("expose");
+            if let Some(ports) = self.node.take("ports") {
+                let text = format!("as in Docker, ports has no effect with network_mode {mode}");
+                self.diagnostics.note(&ports, text);
+            }
+        }
+    }
+
+    /// Whether the service is on no Docker network, and so neither has nor resolves service names.
+    pub(super) fn is_detached(&self) -> bool {
+        matches!(self.node.get_text("network_mode"), Some("host" | "none"))
+            && self.extension("network").is_none()
+    }
+
+    fn read_limits(&mut self, node: &Node) {
+        let number = |key| node.get_text(key)?.parse().ok().filter(|n: &f64| *n > 0.0);
+        if let Some((at, quota)) = node.get("cpu_quota").zip(number("cpu_quota")) {
+            let cpus = quota / number("cpu_period").unwrap_or(CPU_PERIOD);
+            self.set("cpu", at, format!("{cpus:.3}"));
+        }
+        for key in ["pids_limit", "deploy.resources.limits.pids"] {
+            if let Some(at) = node
+                .get(key)
+                .filter(|at| matches!(at.text(), Some("0" | "-1")))
+            {
+                self.set("pids_limit", at, PID_MAX);
+            }
+        }
+        let at = node.get("memswap_limit").unwrap_or(node);
+        match node
+            .get_text("memswap_limit")
+            .map(|text| (text, bytes(text)))
+        {
+            Some((text @ "-1", _) | (text, None)) => self.set("memswap_limit", at, text),
+            Some((_, Some(size @ 1..))) => self.set("memswap_limit", at, size),
+            // By default, Docker allows as much swap as memory.
+            None | Some((_, Some(0))) => {
+                if let Some(limit) = self.doc["memory"]["limit"]
+                    .as_u64()
+                    .filter(|_| self.doc["image"].is_string())
+                {
+                    self.set("memswap_limit", at, limit.saturating_mul(2));
+                }
+            }
+        }
+    }
+
+    fn read_gpus(&mut self, node: &Node) {
+        for one in node.list("gpus") {
+            let mut request = one.json();
+            if let Some(Json::Array(capabilities)) = request.get_mut("capabilities") {
+                capabilities.push("gpu".into());
+            }
+            self.push("gpus", one, request);
+        }
+        for one in node.list("deploy.resources.reservations.devices") {
+            self.push("gpus", one, one.json());
+        }
+    }
+
+    /// Translates the driver of the top-level volume `declared`, whose name in the cluster is `name`.
+    pub(super) fn read_volume_driver(&mut self, name: &str, declared: &Node) {
+        let driver = declared.get_text("driver").unwrap_or("local");
+        let options = declared
+            .get("driver_opts")
+            .filter(|all| !all.entries().is_empty());
+        if driver == "local" && options.is_none() {
+            return;
+        }
+        let text = format!(
+            "volume {name} has a driver or driver options, so it has no snapshots and cannot be moved"
+        );
+        self.diagnostics.note(declared, text);
+        for (key, value) in options.into_iter().flat_map(Node::entries) {
+            if is_secret(key, value.text().unwrap_or_default()) {
+                let text = "driver_opts is not encrypted, and `comp show` prints it; to keep this password secret, \
+                            create the volume with `docker volume create` and set `external: true`";
+                self.diagnostics.warn(value, text);
+            }
+        }
+        let entry = json!({"volume": name, "driver": driver, "options": options.map(Node::json)});
+        self.push("volume_drivers", declared, entry);
+    }
+
+    /// Requests `host_access` if a host path needs it, and returns the options of its bind mount.
+    pub(super) fn read_bind_options(&mut self, mount: &Node, source: &Path) -> Option<String> {
+        let overlaps =
+            |path: &&str| source.starts_with(path) || Path::new(path).starts_with(source);
+        let is_socket = source.ends_with("docker.sock");
+        if is_socket || ENGINE_SOCKET_PATHS.iter().chain(&[DATA_DIR]).any(overlaps) {
+            self.set("host_access", mount, true);
+        }
+        if is_socket {
+            let text = "the Docker socket shows only the containers of one node, which are named \
+                        maelstrom-INSTANCE and are replaced if they stop";
+            self.diagnostics.warn(mount, text);
+        }
+        let is_system = ["/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"]
+            .iter()
+            .any(|path| source.starts_with(path));
+        let creates = mount.text().is_some() || mount.is_on("bind.create_host_path");
+        let short = mount.text().and_then(|text| text.split(':').nth(2));
+        let short = short
+            .unwrap_or_default()
+            .split(',')
+            .filter(|flag| BIND_FLAGS.contains(flag));
+        let long = ["bind.propagation", "bind.selinux"]
+            .into_iter()
+            .filter_map(|key| mount.get_text(key));
+        let create = (creates && !is_system && !is_socket).then_some(CREATE);
+        let options = Vec::from_iter(create.into_iter().chain(short).chain(long));
+        (!options.is_empty()).then(|| options.join(","))
+    }
+}
