@@ -18,6 +18,7 @@ mod docker;
 mod export;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
+mod inputs;
 mod keys;
 mod loader;
 mod mounts;
@@ -36,6 +37,7 @@ pub use blob::Blob;
 pub use diagnostics::{Diagnostic, Diagnostics, Severity};
 pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
 pub use export::export;
+pub use inputs::check_inputs;
 pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
 pub use variables::read_env_file;
 
@@ -119,6 +121,7 @@ impl ComposeFiles {
             let listed = variables
                 .get("COMPOSE_FILE")
                 .filter(|list| !list.is_empty());
+            diagnostics.input("COMPOSE_FILE", listed, None);
             paths = find(&dir, listed, diagnostics)?;
             dir = mounts::normal(paths.first()?.parent()?);
             // Only the caller may select files elsewhere; `.env` and symlinks belong to the project.

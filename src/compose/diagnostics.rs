@@ -1,10 +1,11 @@
 //! Diagnostics for compose files, with source locations.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
+use super::inputs::Input;
 use super::yaml::Node;
 
 /// Maximum size in bytes of a project after expanding aliases, `extends`, env files and variables.
@@ -54,6 +55,7 @@ pub struct Diagnostics {
     all: RefCell<BTreeSet<Diagnostic>>,
     harmless: RefCell<BTreeSet<String>>,
     expanded: Cell<usize>,
+    pub(super) inputs: RefCell<BTreeMap<String, Input>>,
 }
 
 impl Diagnostics {
@@ -91,6 +93,18 @@ impl Diagnostics {
     /// Records a note without a location.
     pub(super) fn note_global(&self, text: impl Into<String>) {
         self.add(Severity::Note, None, text);
+    }
+
+    /// Records a reference to a variable or an optional env file, for [`super::check_inputs`].
+    pub(super) fn input(&self, name: &str, value: Option<&str>, at: Option<&SourceLocation>) {
+        let mut inputs = self.inputs.borrow_mut();
+        let input = inputs.entry(name.to_owned()).or_insert_with(|| Input {
+            value: String::new(),
+            location: at.cloned(),
+        });
+        if input.value.is_empty() {
+            input.value.push_str(value.unwrap_or_default());
+        }
     }
 
     /// Records a key that is safe to ignore.

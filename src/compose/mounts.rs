@@ -487,8 +487,11 @@ impl MountTranslator<'_> {
             (Some(path), ..) => read_secret(&path)
                 .map_err(|error| format!("cannot read {}: {error}", path.display())),
             (_, Some(name), _) => {
-                let value = self.files.variables.get(name).map(Vec::from);
-                value.ok_or_else(|| {
+                let value = self.files.variables.get(name);
+                service
+                    .diagnostics
+                    .input(name, value, Some(&declared.location));
+                value.map(Vec::from).ok_or_else(|| {
                     format!("variable {name} has no value; set it in .env or in the shell")
                 })
             }

@@ -319,6 +319,9 @@ impl Service<'_> {
             if !self.may_read(&file, &files.dir) {
                 continue;
             }
+            let has_content = file.metadata().is_ok_and(|found| found.len() > 0);
+            self.diagnostics
+                .input(path, has_content.then_some(path), Some(&one.location));
             match read_text(&file) {
                 Ok(text) if !self.diagnostics.charge(text.len()) => break,
                 Ok(text) if one.get_text("format") == Some("raw") => {
@@ -346,10 +349,24 @@ impl Service<'_> {
         if let Some(list) = node.get("env_file") {
             let lookup = |name: &str| files.variables.get(name).or_else(|| own.get(name)?.text());
             self.environment = self.read_env_files(list.items(), &lookup, files);
+            // A copy of `.env.example` has the names of the secrets, but no values.
+            for (name, value) in &self.environment {
+                if !own.contains_key(name) && (value.is_empty() || is_secret(name, value)) {
+                    self.diagnostics
+                        .input(name, Some(value), Some(&list.location));
+                }
+            }
             self.origins.insert("env".to_owned(), list.clone());
         }
         for (name, value) in own {
             self.origins.insert(format!("env.{name}"), value.clone());
+            if matches!(value.value, Value::Null) {
+                self.diagnostics.input(
+                    &name,
+                    files.variables.get_at(&value, &name),
+                    Some(&value.location),
+                );
+            }
             match (&value.value, files.variables.get_at(&value, &name)) {
                 (Value::Text(text), _) => drop(self.environment.insert(name, text.clone())),
                 (Value::Null, Some(text)) if !self.diagnostics.charge(text.len()) => return,
@@ -515,6 +532,10 @@ impl Service<'_> {
         new.arguments
             .extend(flags.map(|key| format!("--{}", key.replace('_', "-"))));
         for (name, value) in build.get("args").map(Node::pairs).unwrap_or_default() {
+            if value.text().is_none() {
+                self.diagnostics
+                    .input(&name, files.variables.get(&name), Some(&value.location));
+            }
             let Some(value) = value.text().or_else(|| files.variables.get(&name)) else {
                 continue;
             };

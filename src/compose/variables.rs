@@ -189,6 +189,7 @@ pub(super) fn parse_env_file(
             );
             None
         } else if value.is_empty() {
+            diagnostics.input(name, lookup(name), Some(&location));
             outer(name)
                 .filter(|value| diagnostics.charge(value.len()))
                 .map(str::to_owned)
@@ -353,6 +354,7 @@ fn interpolate(
         if !at.0.charge(value.map_or(0, str::len)) {
             return String::new();
         }
+        at.0.input(name, value, Some(at.1));
         let mut word = operation.strip_prefix(':').unwrap_or(operation).chars();
         let (sign, word) = (word.next(), || {
             interpolate(word.as_str(), lookup, at, depth + 1)

@@ -57,6 +57,57 @@ fn runs(laptop: &Workstation) -> usize {
 }
 
 #[test]
+fn checkout_without_env_files_does_not_replace_stored_values() {
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    laptop.write(
+        "compose.yaml",
+        "name: shop
+services:
+  job:
+    command: [echo, '${IN_COMMAND}', '${ONE_OFF:-1}', '${NEVER_SET:-}']
+    env_file: [{path: extra.env, required: false}]
+    environment:
+      DATABASE: postgres://shop:${IN_URL}@db
+      SECRET_KEY: ${WITH_DEFAULT:-insecure}
+      PASSED:
+    x-maelstrom: {kind: job, run: false}
+",
+    );
+    laptop.write(".env", "IN_COMMAND=a\nWITH_DEFAULT=b\nPASSED=c\n");
+    laptop.write("extra.env", "API_TOKEN=d\n");
+    let mut first = laptop.command("apply");
+    first.env("MAEL_NODE", maelctl::address(node));
+    let (code, text) = outcome(first.envs([("IN_URL", "hush"), ("ONE_OFF", "2")]));
+    assert_eq!(code, 0, "{text}");
+
+    laptop.write("extra.env", "API_TOKEN=\n");
+    assert_has(&laptop.expect(1, node, "apply"), &["--unset API_TOKEN"]);
+    laptop.write(".env", "WITH_DEFAULT=\n");
+    std::fs::remove_file(laptop.path("extra.env")).expect("a file");
+    let refusal = laptop.expect(1, node, "apply --yes");
+    assert_has(
+        &refusal,
+        &[
+            ":4: IN_COMMAND was",
+            ":5: extra.env was",
+            ":7: IN_URL was",
+            ":8: WITH_DEFAULT was",
+            "--unset PASSED",
+        ],
+    );
+    assert_eq!(node.get_json("/v1/projects/shop")["number"], 1);
+
+    laptop.expect(
+        0,
+        node,
+        "apply --unset IN_COMMAND,extra.env,IN_URL,WITH_DEFAULT,PASSED",
+    );
+    assert_has(&laptop.expect(0, node, "apply"), &["no changes"]);
+    laptop.expect(0, node, "rollback shop");
+    assert_has(&laptop.expect(1, node, "apply"), &["--unset IN_URL"]);
+}
+
+#[test]
 fn release_is_planned_applied_once_and_undone_with_its_secrets() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     let arguments = laptop.path("arguments");

@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use maelstrom::admin::ErrorCode;
 use maelstrom::admin::api::{ProjectPlan, ReleaseQuery};
 use maelstrom::admin::client::ClientError;
-use maelstrom::compose::{AllowRule, ComposeFiles, Consent, Diagnostics, Docker, Options};
+use maelstrom::compose::{
+    AllowRule, ComposeFiles, Consent, Diagnostics, Docker, Options, check_inputs,
+};
 
 use super::project::{self, ConfirmArgs};
 use crate::context::Context;
@@ -87,6 +89,9 @@ struct PlanArgs {
     /// Remove components that are no longer in the Compose file, but keep their volumes
     #[arg(long)]
     prune: bool,
+    /// Deploy without a variable or env file that an earlier release had
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    unset: Vec<String>,
     /// Use existing local images instead of building them
     #[arg(long)]
     no_build: bool,
@@ -183,12 +188,12 @@ impl PlanArgs {
         let (name, client) = (&files.name.clone(), &context.client);
         let before = match client.project(name).await {
             Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => Ok(None),
-            view => view.map(|view| view.host),
+            view => view.map(Some),
         };
         let host = self
             .host
             .or_else(|| files.host())
-            .or_else(|| before.as_ref().ok()?.clone());
+            .or_else(|| before.as_ref().ok()?.as_ref()?.host.clone());
         files.consent = Consent {
             rules: self.allow,
             granted: consent::load().remove(&files.dir).unwrap_or_default(),
@@ -200,7 +205,8 @@ impl PlanArgs {
         let mut project = translate(&mut files)?;
         // Report a failed project lookup only after printing the compose diagnostics, which are
         // useful even if no node is reachable.
-        before?;
+        let mut required = before?.map(|view| view.inputs).unwrap_or_default();
+        required.retain(|name| !self.unset.contains(name));
         let builds = match mode {
             Mode::Apply => {
                 while consent::obtain(&project.permissions, &mut files.consent, context).await? {
@@ -225,6 +231,13 @@ impl PlanArgs {
                 build
             }
         };
+        let inputs = check_inputs(
+            &project.spec,
+            required,
+            &crate::input::environment(),
+            &diagnostics,
+        );
+        project.spec.inputs = report_diagnostics(inputs, &diagnostics, context)?;
         let docker = Docker {
             cache: crate::contexts::xdg_dir("XDG_CACHE_HOME", ".cache")
                 .map(|dir| dir.join("images")),

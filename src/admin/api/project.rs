@@ -29,6 +29,9 @@ pub struct ProjectSpec {
     pub snapshot_policies: BTreeMap<String, PolicyUpdate>,
     /// The host name of the project, which is remembered for its next release.
     pub host: Option<String>,
+    /// The names of the variables and env files that `maelctl apply` requires for the next release.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub inputs: BTreeSet<String>,
 }
 
 /// One component of a project.
@@ -160,6 +163,9 @@ pub struct ProjectView {
     /// The host name of the project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// The names of the variables and env files that `maelctl apply` requires for the next release.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub inputs: BTreeSet<String>,
     /// The components that the rollback of the latest release left in place, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kept: BTreeMap<String, String>,

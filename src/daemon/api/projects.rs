@@ -502,6 +502,10 @@ impl ApiContext {
             host: definitions
                 .current_content(name)
                 .and_then(|content| content.host.clone()),
+            inputs: definitions
+                .current_content(name)
+                .map(|content| content.inputs.clone())
+                .unwrap_or_default(),
             kept: release
                 .kept
                 .iter()

@@ -67,6 +67,8 @@ pub(crate) struct ProjectSnapshot {
     /// Whether to remove project components absent from this snapshot.
     pub(crate) prune: bool,
     pub(crate) host: Option<String>,
+    /// The names of the variables and env files that the client provided.
+    pub(crate) inputs: BTreeSet<String>,
     /// Call ID with which the client can interrupt the `before` job. Single-component releases
     /// only.
     pub(crate) call: Option<CallId>,
@@ -160,6 +162,7 @@ impl ProjectSnapshot {
         before.components.extend(self.components);
         before.sources.extend(self.sources);
         before.host = self.host;
+        before.inputs = self.inputs;
         before.policies = self.policies;
         before
     }
@@ -292,6 +295,10 @@ impl Definitions {
             components: members.components.iter().filter_map(component).collect(),
             sources: members.sources.iter().filter_map(source).collect(),
             host: known.first().and_then(|content| content.host.clone()),
+            inputs: known
+                .first()
+                .map(|content| content.inputs.clone())
+                .unwrap_or_default(),
             prune: true,
             ..ProjectSnapshot::default()
         }

@@ -100,6 +100,7 @@ impl ApiContext {
         }
         content.reused = self.catalog.read().authors.of_all(kept);
         content.host = spec.host;
+        content.inputs = spec.inputs;
         content.policies = spec.snapshot_policies;
         content.external_volumes = spec.external_volumes;
         Ok((content, Vec::from_iter(unresolved)))
