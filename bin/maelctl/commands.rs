@@ -36,6 +36,7 @@ mod run;
 mod scale;
 mod status;
 mod stop;
+mod targets;
 mod token;
 mod top;
 mod ui;
@@ -109,13 +110,13 @@ pub(crate) enum Command {
     Top(top::Args),
     /// List instances
     Ps(ps::Args),
-    /// Restart components by replacing their instances
+    /// Restart projects or components by replacing their instances
     Restart(restart::Args),
     /// Set a component's instance count or autoscaling range
     Scale(scale::Args),
-    /// Stop components or individual instances
+    /// Stop projects, components or individual instances
     Stop(stop::Stop),
-    /// Start stopped components
+    /// Start stopped projects or components
     Start(stop::Start),
     /// Show, follow or search component logs
     Logs(logs::Args),

@@ -108,6 +108,38 @@ services:
 }
 
 #[test]
+fn everyday_commands_take_a_project_and_follow_its_dependencies() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    // Make the dependency order differ from the alphabetical one.
+    laptop.edit("compose.yaml", "api:", "zone:");
+    laptop.edit("compose.yaml", "[api]", "[zone]");
+    laptop.expect(0, node, "apply");
+    let other = serde_json::json!({"command": [sample::testapp()]});
+    node.put("components", "shop-other", &other.to_string());
+    laptop.expect(0, node, "start shop-other --wait");
+    let run = |line: &str| maelctl::expect(0, node, line);
+    for line in ["ps shop", "logs shop"] {
+        node.until(line, || {
+            let text = run(line);
+            assert!(!text.contains("shop-other"), "{text}");
+            text.contains("shop-zone-") && text.contains("shop-web-")
+        });
+    }
+    assert_has(
+        &run("stop shop -o name"),
+        &["shop-web\nshop-migrate\nshop-zone\n"],
+    );
+    assert_eq!(node.get("shop.example"), 503);
+    for line in ["start shop --wait", "restart shop --wait"] {
+        let text = run(line);
+        let positions = ["shop-zone", "shop-web"].map(|name| text.find(name).expect(name));
+        assert!(positions.is_sorted(), "{text}");
+        assert_eq!(node.get("shop.example"), 200);
+    }
+    assert_eq!(runs(&laptop), 1);
+}
+
+#[test]
 fn release_is_planned_applied_once_and_undone_with_its_secrets() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     let arguments = laptop.path("arguments");

@@ -27,7 +27,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Names of components [default: all]
+    /// Names of projects or components [default: all]
     #[arg(value_name = "NAME", value_parser = cli::name, add = names::components())]
     names: Vec<String>,
     /// Stream new log lines as they are written
@@ -73,8 +73,10 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .hint("use -o json, which prints one object per line"));
     }
     let (since, until) = time_spec::range(args.since, args.until, context.now)?;
+    let targets = super::targets::resolve(&args.names, context).await?;
+    let components = Vec::from_iter(targets.into_iter().map(|target| target.name));
     let query = LogQuery {
-        components: Some(args.names.join(",")),
+        components: Some(components.join(",")),
         since,
         until,
         grep: args.grep,
@@ -102,7 +104,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if args.follow {
         context.print_status("the node closed the connection");
     } else if count == 0 {
-        context.print_status(&no_lines_message(&args.names, args.access));
+        context.print_status(&no_lines_message(&components, args.access));
     } else if count == TAIL_MAX && args.tail.is_none() {
         context.print_status(&format!(
             "these are the last {TAIL_MAX} lines; --until shows earlier ones"

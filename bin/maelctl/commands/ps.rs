@@ -10,13 +10,21 @@ use crate::output::{age, bytes, optional};
 #[derive(Debug, clap::Args)]
 #[command(before_help = "Examples:\n  maelctl ps\n  maelctl ps hello -o wide\n")]
 pub(crate) struct Args {
-    /// Filter instances by component
-    #[arg(value_name = "COMPONENT", add = names::components())]
+    /// Filter instances by project or component
+    #[arg(value_name = "NAME", add = names::components())]
     component: Option<ComponentName>,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let list = context.client.instances(args.component.as_ref()).await?;
+    let names = Vec::from_iter(args.component.iter().map(ToString::to_string));
+    let targets = super::targets::resolve(&names, context).await?;
+    let is_project = targets.iter().any(|target| target.spec.is_some());
+    let component = args.component.as_ref().filter(|_| !is_project);
+    let mut list = context.client.instances(component).await?;
+    if is_project {
+        list.items
+            .retain(|one| targets.iter().any(|target| target.name == one.component));
+    }
     let table = context
         .table(&list.items, |instance| &instance.id)
         .column("INSTANCE", |instance| &instance.id)

@@ -8,7 +8,7 @@ use maelstrom::admin::client::ClientError;
 use maelstrom::base::id::{InstanceId, NameError};
 
 use crate::cli;
-use crate::commands::comp;
+use crate::commands::{comp, targets};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::names;
@@ -25,7 +25,8 @@ use crate::wait::WaitOptions;
                   starts a replacement when one is needed."
 )]
 pub(crate) struct Stop {
-    /// Component names, or instance IDs from `maelctl ps`
+    /// Names of projects or components, or instance IDs from `maelctl ps`. A project stops in
+    /// reverse dependency order
     #[arg(required = true, value_name = "NAME", value_parser = name_or_instance, add = names::components())]
     names: Vec<String>,
     /// Exit without waiting for the instances to stop
@@ -38,7 +39,7 @@ pub(crate) struct Stop {
 #[derive(Debug, clap::Args)]
 #[command(before_help = "Examples:\n  maelctl start hello\n  maelctl start hello --wait\n")]
 pub(crate) struct Start {
-    /// Names of the components
+    /// Names of projects or components. A project starts in dependency order
     #[arg(required = true, value_name = "NAME", value_parser = cli::name, add = names::components())]
     names: Vec<String>,
     /// Wait for an instance to become ready, and exit with code 1 if it fails
@@ -63,10 +64,21 @@ enum StopResponse {
 }
 
 pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> {
-    // Send all stop requests first, so that none waits for an earlier target's instances to exit.
+    let targets = targets::resolve(&args.names, context).await?;
+    let targets = targets::sorted(targets, |one, other| other.depends_on(one));
+    // Send all stop requests first, so that each waits only for the instances of its dependents.
     let mut responses = VecDeque::new();
-    for name in &args.names {
-        let response = request_stop(name, context).await;
+    for target in &targets {
+        let response = async {
+            for dependent in targets
+                .iter()
+                .filter(|one| !args.no_wait && one.depends_on(target))
+            {
+                until_empty(&dependent.name, args.time, context).await?;
+            }
+            request_stop(&target.name, context).await
+        };
+        let response = response.await;
         let is_fatal = response
             .as_ref()
             .is_err_and(|failure| failure.exit == Exit::Unreachable);
@@ -76,7 +88,8 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
         }
     }
     context
-        .each(&args.names, async |name| {
+        .each(&targets, async |target| {
+            let name = &target.name;
             match responses.pop_front().transpose()? {
                 Some(StopResponse::Component(response)) => {
                     if !args.no_wait {
@@ -144,8 +157,10 @@ async fn until_gone(
 }
 
 pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure> {
+    let targets = targets::resolve(&args.names, context).await?;
     context
-        .each(&args.names, async |name| {
+        .each(&targets, async |target| {
+            let name = &target.name;
             let response = context.client.set_stopped(name, false).await?;
             let view = context.client.component(name).await?;
             if view.definition["kind"] == "service" {
@@ -158,7 +173,8 @@ pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure
                 PutOutcome::Created | PutOutcome::Updated => format!("component {name} is started"),
             };
             context.show(&response, name, text)?;
-            if args.wait {
+            let has_dependents = targets.iter().any(|other| other.depends_on(target));
+            if (args.wait || has_dependents) && !target.runs_on_demand() {
                 comp::wait(name, args.time, context).await?;
             }
             Ok(())
