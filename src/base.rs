@@ -16,6 +16,8 @@ pub(crate) mod clock;
 pub mod connections;
 #[cfg(feature = "daemon")]
 pub(crate) mod disk;
+#[cfg(any(feature = "client", feature = "supervisor"))]
+pub mod file_copy;
 #[cfg(feature = "client")]
 pub mod man;
 #[path = "../tests/support/reference.rs"]

@@ -3,7 +3,7 @@
 //! names; for a service or worker it then execs the command.
 //!
 //! Shipped as a small standalone binary, because it runs inside containers and survives daemon
-//! restarts. It therefore depends on no other module except the `session` frames.
+//! restarts. It therefore depends on no other module except the `session` frames and `file_copy`.
 
 mod body;
 mod clock;

@@ -17,6 +17,7 @@ mod cluster;
 mod comp;
 mod completions;
 mod context;
+mod cp;
 mod cron;
 mod es;
 mod events;
@@ -133,6 +134,8 @@ pub(crate) enum Command {
     Run(run::Args),
     /// Run a command or a shell in an instance
     Exec(exec::Args),
+    /// Copy files to or from an instance
+    Cp(cp::Args),
     /// Forward a local port to a component
     PortForward(port_forward::Args),
     /// Manage saved cluster connections
@@ -199,6 +202,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Events(args) => events::run(args, context).await,
         Command::Invoke(args) => invoke::run(*args, context).await,
         Command::Run(args) => run::run(args, context).await,
+        Command::Cp(args) => cp::run(args, context).await,
         Command::Exec(args) => exec::run(args, context).await,
         Command::PortForward(args) => port_forward::run(args, context).await,
         Command::Completions(args) => completions::run(&args, context),

@@ -41,6 +41,25 @@ pub struct Exec {
     pub terminal: Option<TerminalSize>,
     /// The value of the variable `TERM`.
     pub term: Option<String>,
+    /// The user in the container, as `USER` or `USER:GROUP`. Not allowed for host processes.
+    pub user: Option<String>,
+    /// Copy files instead of running a command.
+    pub copy: Option<FileCopy>,
+}
+
+/// A file transfer as a tar archive, which needs no tools in the image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum FileCopy {
+    /// Write an archive of `path` to standard output.
+    Download { path: String, follow_link: bool },
+    /// Unpack standard input at `path`. `name` is the archive's only top-level entry, or empty.
+    Upload {
+        path: String,
+        name: String,
+        keep_owners: bool,
+    },
 }
 
 /// The size of a terminal in characters.

@@ -485,7 +485,7 @@ impl Runtime for DockerRuntime {
         _: SocketAddr,
         exec: &'a Exec,
     ) -> BoxFuture<'a, Result<Pipes, ExecError>> {
-        Box::pin(exec::start(&self.0, &spec.id, exec))
+        Box::pin(exec::start(&self.0, spec, exec))
     }
 
     fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<ResourceUsage>> {

@@ -46,6 +46,8 @@ pub enum CheckError {
 /// An error starting a command in an instance.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
+    #[error("--user applies only to containers; a host process runs as the user in its definition")]
+    UserOfProcess,
     #[error("the runtime {0} runs no commands")]
     Unsupported(&'static str),
     #[error("its container is gone")]

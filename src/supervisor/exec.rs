@@ -20,7 +20,8 @@ use rustix::termios::Winsize;
 
 use super::process::exit_code;
 use super::{SUPERVISOR_ERROR_CODE, VARIABLE, start_failure};
-use crate::model::session::{CHUNK, Exec, Frame, HEARTBEAT, INPUT_WINDOW, TerminalSize};
+use crate::base::file_copy::{Destination, pack};
+use crate::model::session::{CHUNK, Exec, FileCopy, Frame, HEARTBEAT, INPUT_WINDOW, TerminalSize};
 
 /// The first argument of a supervisor that serves a session. The second one is an [`Exec`] as JSON.
 pub const SESSION_ARG: &str = "--exec-session";
@@ -32,6 +33,9 @@ pub const IDLE_ARG: &str = "--exec-idle";
 /// setting the controlling terminal.
 const TRAMPOLINE_ARG: &str = "--exec-become";
 
+/// First argument of the process that copies files. The second one is a [`FileCopy`] as JSON.
+const COPY_ARG: &str = "--exec-copy";
+
 /// Grace period after SIGHUP, so shells can save history and database clients can disconnect.
 const HANGUP_GRACE: Duration = Duration::from_secs(2);
 
@@ -41,7 +45,7 @@ const KILL_ROUND_DELAY: Duration = Duration::from_millis(5);
 
 /// Whether `argument` selects one of this module's modes.
 pub fn is_role(argument: &OsString) -> bool {
-    [SESSION_ARG, IDLE_ARG, TRAMPOLINE_ARG]
+    [SESSION_ARG, IDLE_ARG, TRAMPOLINE_ARG, COPY_ARG]
         .iter()
         .any(|role| argument == role)
 }
@@ -50,6 +54,11 @@ pub fn is_role(argument: &OsString) -> bool {
 pub(super) fn run(arguments: &[OsString]) -> u8 {
     match arguments {
         [role, command @ ..] if role == TRAMPOLINE_ARG => become_command(command),
+        [role, request] if role == COPY_ARG => {
+            let copied =
+                copy(request).inspect_err(|error| _ = writeln!(io::stderr(), "error: {error}"));
+            u8::from(copied.is_err())
+        }
         [role, exec] if role == SESSION_ARG => {
             let exec = serde_json::from_slice(exec.as_encoded_bytes()).map_err(io::Error::from);
             let Err(error) = exec.and_then(|exec| serve(&exec)) else {
@@ -62,6 +71,27 @@ pub(super) fn run(arguments: &[OsString]) -> u8 {
         _ => loop {
             thread::park();
         },
+    }
+}
+
+fn copy(request: &OsString) -> io::Result<()> {
+    match &serde_json::from_slice(request.as_encoded_bytes())? {
+        FileCopy::Download { path, follow_link } => pack(
+            path,
+            *follow_link,
+            io::BufWriter::with_capacity(CHUNK, io::stdout()),
+        ),
+        FileCopy::Upload {
+            path,
+            name,
+            keep_owners,
+        } => Destination {
+            path,
+            name,
+            keep_owners: *keep_owners,
+            is_local: false,
+        }
+        .unpack(io::stdin()),
     }
 }
 
@@ -146,7 +176,10 @@ fn serve(exec: &Exec) -> io::Result<()> {
 
 fn start(exec: &Exec) -> io::Result<(Pid, ChildStdio)> {
     let mut command = Command::new("/proc/self/exe");
-    command.arg(TRAMPOLINE_ARG).args(&exec.command);
+    match &exec.copy {
+        Some(copy) => command.arg(COPY_ARG).arg(serde_json::to_string(copy)?),
+        None => command.arg(TRAMPOLINE_ARG).args(&exec.command),
+    };
     // Do not pass on the supervisor configuration variable, which is set in job containers.
     command.env_remove(VARIABLE);
     command.envs(exec.term.iter().map(|term| ("TERM", term)));

@@ -15,6 +15,7 @@ use crate::support::daemon::{Daemon, TEST_TIMEOUT, free_port};
 use crate::support::image::{self, TestImage};
 use crate::support::maelctl::{address, code_and_text, command, maelctl, maelctl_with_input};
 use crate::support::successor::SuccessorProcess;
+use crate::support::workstation::{Workstation, assert_has};
 
 /// Starts two nodes with a scaled-to-zero service `web` constrained to the second.
 fn two_nodes(test: &str, idle: &Value) -> Cluster {
@@ -273,4 +274,69 @@ fn a_forwarded_port_wakes_its_component_on_another_node_and_says_why_a_connectio
     let printed = errors.next().expect("a line").expect("text");
     kill(client);
     assert!(printed.contains("is stopped"), "{printed}");
+}
+
+#[test]
+fn files_are_copied_through_another_node_and_a_process_keeps_its_user() {
+    let (cluster, laptop) = (two_nodes("cp", &json!("5m")), Workstation::new());
+    let (node, large) = (&cluster.nodes[0], "line\n".repeat(600_000));
+    let remote = format!("web:{}", laptop.path("remote").display());
+    laptop.write("site/deep/large", &large);
+    std::os::unix::fs::symlink("deep/large", laptop.path("site/link")).expect("a link");
+    laptop.expect(0, node, &format!("cp site {remote}"));
+    laptop.expect(0, node, &format!("cp {remote} back"));
+    laptop.expect(0, node, &format!("cp -L {remote}/link ."));
+    for (name, is_link) in [("back/link", true), ("link", false)] {
+        assert!(std::fs::read_to_string(laptop.path(name)).expect(name) == large);
+        assert_eq!(laptop.path(name).is_symlink(), is_link);
+    }
+    let (_, archive, _) = maelctl(node, &["cp", &format!("{remote}/deep/."), "-"]);
+    assert_eq!(
+        maelctl_with_input(node, &["cp", "-", &remote], &archive).0,
+        0
+    );
+    assert!(laptop.path("remote/large").is_file());
+    for line in [
+        format!("cp {remote}/missing ."),
+        format!("cp {remote} missing/a"),
+        format!("cp missing {remote}"),
+        format!("cp site {remote}/missing/a"),
+    ] {
+        assert_has(&laptop.expect(1, node, &line), &["missing", "No such file"]);
+    }
+    assert_has(
+        &laptop.expect(125, node, "exec -u root web id"),
+        &["only to containers"],
+    );
+}
+
+#[test]
+#[ignore = "requires Docker"]
+fn containers_allow_another_user_and_copying_without_a_shell() {
+    let image = TestImage::get();
+    let (node, laptop) = (&Daemon::start("docker"), Workstation::new());
+    let name = format!("cp{}", std::process::id());
+    let service = json!({
+        "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "stop": {"grace": "1s"}, "user": "1000",
+    });
+    node.put("components", &name, &service.to_string());
+    let run = |code, line: &str| laptop.expect(code, node, &line.replace("NAME", &name));
+    assert_has(
+        &run(0, "exec NAME /bin/sh -c cat</proc/self/status"),
+        &["Uid:\t1000"],
+    );
+    assert_has(
+        &run(0, "exec -u 7:8 NAME /bin/sh -c cat</proc/self/status"),
+        &["Uid:\t7", "Gid:\t8"],
+    );
+    assert_has(&run(125, "exec -u unknown NAME true"), &["unknown"]);
+    laptop.write("note", "not a shell");
+    assert_has(&run(1, "cp -u 1000 note NAME:/bin"), &["Permission denied"]);
+    run(0, "cp note NAME:/bin/sh");
+    run(126, "exec NAME /bin/sh");
+    run(0, "cp -L NAME:bin/sh back");
+    assert_eq!(
+        std::fs::read(laptop.path("back")).expect("a file"),
+        b"not a shell"
+    );
 }

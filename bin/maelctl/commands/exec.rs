@@ -1,6 +1,6 @@
 //! `maelctl exec`: runs a command in an instance, like `docker exec`.
 
-use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::io::{self, IsTerminal as _, Read, Write};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -23,6 +23,7 @@ use crate::terminal::{self, RawMode};
 const EXAMPLES: &str = "\
 Examples:
   maelctl exec web
+  maelctl exec -u root web
   maelctl exec -it db -- psql -U postgres
   maelctl exec db -- pg_dump -U postgres > dump.sql
   maelctl exec -i db -- psql -U postgres < dump.sql
@@ -59,6 +60,9 @@ pub(crate) struct Args {
     /// Allocate a pseudo-terminal
     #[arg(short, long)]
     tty: bool,
+    /// User in the container, by name or ID [default: the container's user]
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
     /// Run the command in a temporary instance that has the component's image, environment and
     /// volumes but receives no traffic
     #[arg(long)]
@@ -85,28 +89,50 @@ async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
         context.print_status("standard input is not a terminal, so the command gets none");
         has_terminal = false;
     }
-    // Subscribe before reading the size so that no resize is missed.
-    let resized = listen(SignalKind::window_change())?;
     let exec = Exec {
         command: args.command,
         new: args.new,
         terminal: has_terminal.then(terminal::size),
         term: has_terminal.then(|| std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned())),
+        user: args.user,
+        copy: None,
     };
-    let (receive, mut send) = tokio::io::split(context.client.exec(&args.name, &exec).await?);
+    session(
+        &args.name,
+        exec,
+        has_input.then(io::stdin),
+        io::stdout(),
+        context,
+    )
+    .await
+}
+
+/// Connects a remote command to `input` and `output`, and returns its exit code.
+pub(super) async fn session(
+    name: &str,
+    mut exec: Exec,
+    input: Option<impl Read + Send + 'static>,
+    output: impl Write + Send + 'static,
+    context: &Context,
+) -> Result<u8, Failure> {
+    let (has_input, has_terminal) = (input.is_some(), exec.terminal.is_some());
+    // Read the size again after subscribing, so that no resize is missed.
+    let resized = listen(SignalKind::window_change())?;
+    exec.terminal = has_terminal.then(terminal::size);
+    let (receive, mut send) = tokio::io::split(context.client.exec(name, &exec).await?);
     let mut frames = FrameReader(receive, BytesMut::new());
     match frames.next(START_TIMEOUT + SESSION_IDLE_TIMEOUT).await {
         Some(Frame::Started) => {}
         Some(Frame::Failed(reason)) => return Err(Failure::new(Exit::Failure, reason)),
-        Some(_) | None => return Err(disconnected_error(&args.name)),
+        Some(_) | None => return Err(disconnected_error(name)),
     }
 
     let signalled = signalled()?;
     let raw_mode = (has_terminal && has_input).then(RawMode::enter);
     let window = Semaphore::new(INPUT_WINDOW);
-    let input = read_input(has_input);
+    let input = read_input(input);
     let (code, is_orderly) = tokio::select! {
-        ended = print_output(&mut frames, &window) => ended,
+        ended = print_output(&mut frames, output, &window) => ended,
         () = send_input(&mut send, input, resized, &window, raw_mode.is_some()) => (Some(SIGHUP_EXIT_CODE), false),
         code = signalled => (Some(code), false),
     };
@@ -115,7 +141,7 @@ async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
         let _ = rustix::io::write(io::stdout(), RESET);
     }
     drop(raw_mode);
-    let code = code.ok_or_else(|| disconnected_error(&args.name))?;
+    let code = code.ok_or_else(|| disconnected_error(name))?;
     let cleaned_up = async {
         let _ = send.shutdown().await;
         while frames.next(CLEANUP_TIMEOUT).await.is_some() {}
@@ -150,16 +176,25 @@ impl FrameReader {
 
 /// Prints the output. Returns the exit code (`None` on disconnect) and whether the command itself
 /// exited.
-async fn print_output(frames: &mut FrameReader, window: &Semaphore) -> (Option<u8>, bool) {
+async fn print_output(
+    frames: &mut FrameReader,
+    mut output: impl Write + Send + 'static,
+    window: &Semaphore,
+) -> (Option<u8>, bool) {
     while let Some(frame) = frames.next(SESSION_IDLE_TIMEOUT).await {
         // Write on a blocking thread so that heartbeats continue while a pager is not reading.
         let written = if let Frame::Stdout(bytes) = frame {
             let write = move || {
-                io::stdout()
-                    .write_all(&bytes)
-                    .and_then(|()| io::stdout().flush())
+                (
+                    output.write_all(&bytes).and_then(|()| output.flush()),
+                    output,
+                )
             };
-            tokio::task::spawn_blocking(write).await
+            let Ok((written, returned)) = tokio::task::spawn_blocking(write).await else {
+                return (Some(CLIENT_FAILURE_EXIT_CODE), false);
+            };
+            output = returned;
+            Ok(written)
         } else if let Frame::Stderr(bytes) = frame {
             tokio::task::spawn_blocking(move || io::stderr().write_all(&bytes)).await
         } else if let Frame::Exit(code) = frame {
@@ -180,12 +215,15 @@ async fn print_output(frames: &mut FrameReader, window: &Semaphore) -> (Option<u
     (None, false)
 }
 
-/// Streams stdin in chunks. An empty chunk marks EOF.
-fn read_input(has_input: bool) -> mpsc::Receiver<Bytes> {
+/// Streams the input in chunks. An empty chunk marks EOF.
+fn read_input(mut source: Option<impl Read + Send + 'static>) -> mpsc::Receiver<Bytes> {
     let (chunks, input) = mpsc::channel(1);
     std::thread::spawn(move || {
         let mut buffer = vec![0; CHUNK];
-        while has_input && let Ok(count @ 1..) = io::stdin().read(&mut buffer) {
+        while !chunks.is_closed()
+            && let Some(source) = &mut source
+            && let Ok(count @ 1..) = source.read(&mut buffer)
+        {
             let _ = chunks.blocking_send(Bytes::copy_from_slice(&buffer[..count]));
         }
         let _ = chunks.blocking_send(Bytes::new());

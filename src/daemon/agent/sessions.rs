@@ -25,7 +25,7 @@ use crate::model::event_kind::EventKind;
 use crate::model::failure::Failure;
 use crate::model::instance::InstanceState;
 use crate::model::session::{
-    CHUNK, Exec, FRAME_HEADER_LEN, Frame, SESSION_IDLE_TIMEOUT, START_TIMEOUT,
+    CHUNK, Exec, FRAME_HEADER_LEN, FileCopy, Frame, SESSION_IDLE_TIMEOUT, START_TIMEOUT,
 };
 use crate::model::volume_move::VolumeAccess;
 use crate::model::volume_restore::BootGate;
@@ -346,7 +346,16 @@ impl ExecSessions {
 fn describe(exec: &Exec) -> String {
     let program = exec.command.first().map_or("a shell", String::as_str);
     let place = if exec.new { "a temporary" } else { "this" };
-    format!("a user runs {program} in {place} instance")
+    let action = match exec.copy {
+        Some(FileCopy::Download { .. }) => "copies files from".to_owned(),
+        Some(FileCopy::Upload { .. }) => "copies files to".to_owned(),
+        None => format!("runs {program} in"),
+    };
+    let user = exec.user.as_ref().map(|user| format!(" as {user}"));
+    format!(
+        "a user {action} {place} instance{}",
+        user.unwrap_or_default()
+    )
 }
 
 fn explain(error: RuntimeError, component: &ComponentName) -> SessionError {

@@ -17,10 +17,10 @@ use super::Shared;
 use super::client::{LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::create::SUPERVISOR;
 use crate::base::disk::on_disk;
-use crate::base::id::InstanceId;
+use crate::model::component::Workload;
 use crate::model::session::Exec;
 use crate::runtime::exec::{Pipes, arguments, static_supervisor};
-use crate::runtime::{ExecError, RuntimeError};
+use crate::runtime::{ExecError, InstanceSpec, RuntimeError};
 
 /// File name of the supervisor binary, which is copied to the container's root directory because
 /// any other directory may be a mount.
@@ -28,10 +28,10 @@ const SUPERVISOR_FILE_NAME: &str = ".maelstrom-exec";
 
 pub(super) async fn start(
     shared: &Shared,
-    id: &InstanceId,
+    spec: &InstanceSpec,
     exec: &Exec,
 ) -> Result<Pipes, ExecError> {
-    let instance = shared.table.get(id).ok_or(ExecError::ContainerGone)?;
+    let instance = shared.table.get(&spec.id).ok_or(ExecError::ContainerGone)?;
     let container = instance.container().ok_or(ExecError::ContainerGone)?;
     instance.wait_for_snapshot().await;
     let copied = instance
@@ -39,6 +39,11 @@ pub(super) async fn start(
         .get_or_try_init(|| copy_supervisor(shared, container));
     let config = ExecConfig {
         cmd: Some(arguments(copied.await?, exec)),
+        user: exec.user.clone().or_else(|| {
+            (exec.copy.is_some() && root_overrides_permissions(spec)).then(|| "0:0".to_owned())
+        }),
+        // As with `docker cp`, paths are relative to the root directory.
+        working_dir: exec.copy.as_ref().map(|_| "/".to_owned()),
         attach_stdin: Some(true),
         attach_stdout: Some(true),
         // stderr carries only startup errors from Docker or the loader.
@@ -59,6 +64,18 @@ pub(super) async fn start(
         }
         StartExecResults::Detached => Err(ExecError::Detached),
     }
+}
+
+/// Whether root can access every file. Otherwise, the container's own user can copy more.
+fn root_overrides_permissions(spec: &InstanceSpec) -> bool {
+    let Workload::Image(image) = &spec.component.workload else {
+        return false;
+    };
+    let lists = |all: &[String]| {
+        all.iter()
+            .any(|one| one == "ALL" || one.ends_with("DAC_OVERRIDE"))
+    };
+    !lists(&image.container.cap_drop) || lists(&image.container.cap_add)
 }
 
 /// Copies the supervisor binary into the container, unless its file system is read-only, and

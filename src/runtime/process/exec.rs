@@ -19,6 +19,10 @@ pub(super) async fn start(
     address: SocketAddr,
     exec: &Exec,
 ) -> Result<Pipes, ExecError> {
+    // The user is all that isolates a process from the host and from other components.
+    if exec.user.is_some() {
+        return Err(ExecError::UserOfProcess);
+    }
     let (inner, spec, exec) = (Arc::clone(inner), spec.clone(), exec.clone());
     let spawned = on_disk(move || spawn(&inner, &spec, address, &exec)).await;
     let ours = spawned.ok_or(ExecError::Panicked)??;

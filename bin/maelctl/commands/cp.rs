@@ -1,0 +1,142 @@
+//! `maelctl cp`: copies files to and from an instance over an exec session, like `docker cp`.
+
+use std::io;
+
+use maelstrom::base::file_copy::{Destination, pack, root_name};
+use maelstrom::model::session::{Exec, FileCopy};
+use tokio::task::spawn_blocking;
+
+use super::exec::session;
+use super::stop::name_or_instance;
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+
+const EXAMPLES: &str = "\
+Examples:
+  maelctl cp shop-db:/tmp/dump.sql .
+  maelctl cp ./images/. shop-web:/app/uploads
+  maelctl cp shop-web:/app/uploads - | gzip > uploads.tar.gz
+";
+
+const AFTER_HELP: &str = "\
+    NAME is a component, or an instance ID from `maelctl ps`. Only one instance is affected, and \
+    files outside its volumes are lost when it is replaced. Paths work as in `docker cp`: the source \
+    is copied into the destination if that is a directory, `DIR/.` copies the contents of a \
+    directory, and `-` streams a tar archive. The image needs neither tar nor a shell.";
+
+#[derive(Debug, clap::Args)]
+#[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
+pub(crate) struct Args {
+    /// NAME:PATH, a local path, or `-` for stdin
+    source: String,
+    /// NAME:PATH, a local path, or `-` for stdout
+    destination: String,
+    /// Keep the user and group IDs of the files
+    #[arg(short, long)]
+    archive: bool,
+    /// Follow the source if it is a symlink
+    #[arg(short = 'L', long)]
+    follow_link: bool,
+    /// User that reads or owns the files in the container [default: root, or the container's user
+    /// if it drops the capability DAC_OVERRIDE]
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// Use a temporary instance, to reach the volumes of a component that is not running
+    #[arg(long)]
+    new: bool,
+}
+
+/// Splits `NAME:PATH`. A local path with a colon must start with `./` or `/`.
+fn remote(argument: &str) -> Option<(String, String)> {
+    let (name, path) = argument.split_once(':')?;
+    let path = if path.is_empty() { "." } else { path };
+    Some((name_or_instance(name).ok()?, path.to_owned()))
+}
+
+pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let Args {
+        source,
+        destination,
+        archive: keep_owners,
+        follow_link,
+        user,
+        new,
+    } = args;
+    let exec = |copy| Exec {
+        copy: Some(copy),
+        user,
+        new,
+        ..Exec::default()
+    };
+    let failed = |error: io::Error| Failure::new(Exit::Failure, format!("cannot copy: {error}"));
+    let (reader, writer) = io::pipe().map_err(failed)?;
+    let (code, local) = match (remote(&source), remote(&destination)) {
+        (Some((instance, path)), None) => {
+            let name = root_name(&path).to_owned();
+            let (exec, input) = (
+                exec(FileCopy::Download { path, follow_link }),
+                None::<io::Stdin>,
+            );
+            if destination != "-" {
+                let local = spawn_blocking(move || {
+                    Destination {
+                        path: &destination,
+                        name: &name,
+                        keep_owners,
+                        is_local: true,
+                    }
+                    .unpack(reader)
+                });
+                (
+                    session(&instance, exec, input, writer, context).await,
+                    Some(local),
+                )
+            } else if context.terminal {
+                return Err(Failure::usage("refusing to write an archive to a terminal")
+                    .hint("name a path, or redirect stdout"));
+            } else {
+                (
+                    session(&instance, exec, input, io::stdout(), context).await,
+                    None,
+                )
+            }
+        }
+        (None, Some((instance, path))) if source == "-" => {
+            let exec = exec(FileCopy::Upload {
+                path,
+                name: String::new(),
+                keep_owners,
+            });
+            (
+                session(&instance, exec, Some(io::stdin()), io::sink(), context).await,
+                None,
+            )
+        }
+        (None, Some((instance, path))) => {
+            let exec = exec(FileCopy::Upload {
+                path,
+                name: root_name(&source).to_owned(),
+                keep_owners,
+            });
+            let local = spawn_blocking(move || pack(&source, follow_link, writer));
+            (
+                session(&instance, exec, Some(reader), io::sink(), context).await,
+                Some(local),
+            )
+        }
+        (Some(_), Some(_)) | (None, None) => {
+            return Err(Failure::usage(
+                "exactly one of the source and the destination must be NAME:PATH",
+            ));
+        }
+    };
+    let local = match local {
+        Some(task) => task.await.unwrap_or_else(|error| Err(error.into())),
+        None => Ok(()),
+    };
+    match (code?, local) {
+        (0, local) => local.map_err(failed),
+        (_, Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(error)),
+        (code, _) => Err(Failure::new(Exit::Failure, "the copy did not complete").with_code(code)),
+    }
+}
