@@ -224,6 +224,19 @@ pub struct VolumeWriter {
     pub compose_service: Option<String>,
 }
 
+/// A writable mount of a container that Docker Compose created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComposeMount {
+    pub container: String,
+    pub service: String,
+    pub is_running: bool,
+    /// The project directory on the node.
+    pub directory: String,
+    /// The volume name or absolute host path. `None` for an anonymous volume.
+    pub source: Option<String>,
+    pub target: String,
+}
+
 /// Exit code of a process killed by SIGKILL.
 const SIGKILL: i32 = 128 + 9;
 
@@ -456,6 +469,15 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         names: &'a [String],
     ) -> BoxFuture<'a, Result<Vec<VolumeWriter>, RuntimeError>> {
         let _ = names;
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// The writable mounts of a Docker Compose project's containers, including stopped ones.
+    fn compose_mounts<'a>(
+        &'a self,
+        project: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<ComposeMount>, RuntimeError>> {
+        let _ = project;
         Box::pin(async { Ok(Vec::new()) })
     }
 

@@ -126,6 +126,7 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<volume_moves::StartMove>(services)
         .route::<volumes::FindConflict>(&services.volume_guard)
         .route::<volumes::FindData>(services)
+        .route::<volumes::FindComposeMounts>(services)
         .route::<volumes::ListVolumes>(services)
         .route::<volumes::RemoveVolume>(services)
 }

@@ -17,9 +17,9 @@ use super::exec::Pipes;
 use super::files::InstanceFiles;
 use super::freezer::Freezer;
 use super::{
-    AdoptedInstance, BlobFetcher, BoxFuture, ImageDigest, InstanceOwner, InstanceSpec, LogStore,
-    ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, VolumeState,
-    VolumeWriter, listening,
+    AdoptedInstance, BlobFetcher, BoxFuture, ComposeMount, ImageDigest, InstanceOwner,
+    InstanceSpec, LogStore, ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent,
+    VolumeState, VolumeWriter, listening,
 };
 use crate::base::disk::on_disk;
 use crate::base::id::{InstanceId, NodeId};
@@ -55,6 +55,8 @@ mod start;
 mod termination;
 mod tty_logs;
 mod volumes;
+
+pub(crate) use volumes::undeclared as undeclared_volumes;
 
 pub use super::volume::CopyError;
 pub use copier::{PendingImport, VolumeCopier};
@@ -325,6 +327,16 @@ impl Runtime for DockerRuntime {
     ) -> BoxFuture<'a, Result<Vec<VolumeWriter>, RuntimeError>> {
         Box::pin(async move {
             let found = volumes::writers(&self.0.client, self.0.owner.cluster, names).await;
+            found.map_err(|error| error.at(Phase::Start))
+        })
+    }
+
+    fn compose_mounts<'a>(
+        &'a self,
+        project: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<ComposeMount>, RuntimeError>> {
+        Box::pin(async move {
+            let found = volumes::compose_mounts(&self.0.client, project).await;
             found.map_err(|error| error.at(Phase::Start))
         })
     }

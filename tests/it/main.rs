@@ -67,6 +67,7 @@ mod sqs;
 mod stop;
 mod store;
 mod supervisor;
+mod takeover;
 mod transport;
 mod upgrade;
 mod users;

@@ -247,6 +247,11 @@ impl PlanArgs {
         let query = ReleaseQuery {
             dry_run: true,
             prune: self.prune,
+            directory: files
+                .dir
+                .canonicalize()
+                .ok()
+                .map(|dir| dir.display().to_string()),
             no_snapshot: self.no_snapshot,
             commit: (mode == Mode::Apply)
                 .then(|| git::commit(&files.dir))

@@ -73,6 +73,8 @@ pub struct ReleaseQuery {
     pub to: Option<u32>,
     /// The git commit to record in the history.
     pub commit: Option<String>,
+    /// The client's project directory, which is compared with that of Docker Compose on the nodes.
+    pub directory: Option<String>,
     /// Skip the volume snapshots that precede a migration or an image change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_snapshot: bool,

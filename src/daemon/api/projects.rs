@@ -31,6 +31,7 @@ mod placement;
 mod plan;
 mod protection;
 mod spec;
+mod takeover;
 mod waiting;
 
 /// Maximum length of a release's git commit; fits a SHA-256 commit ID with a suffix.
@@ -403,7 +404,12 @@ impl ApiContext {
             self.plan(&name, project.as_deref(), &mut target, undo_to.is_some())?;
         self.may_release(&members, &target)?;
         check_unlocked(&self.catalog.read(), &target.members().components)?;
-        self.place_volumes(&mut plan, &mut target, query.base.as_deref())
+        let takeovers = self.find_takeovers(name.as_str(), &target).await;
+        let origin = takeovers.first().map(|one| one.node);
+        if let Some(node) = origin {
+            plan.warnings.push(format!("after the release, run `docker compose down` without -v on node {}, or a reboot may restart the old containers", self.cluster.name(node)));
+        }
+        self.place_volumes(&mut plan, &mut target, query.base.as_deref(), origin)
             .await?;
         self.plan_ports(&mut plan, &target)?;
         self.plan_policies(&mut plan, &mut target)?;
@@ -415,7 +421,12 @@ impl ApiContext {
         if query.base.as_ref().is_some_and(|base| *base != plan.base) {
             return Err(change::to_api_error(EditError::Conflict));
         }
-        let conflicts = self.plan_conflicts(&plan, &target).await;
+        let mut conflicts = self
+            .takeover_conflicts(&takeovers, &target, query.directory.as_deref())
+            .await;
+        if conflicts.is_empty() {
+            conflicts = self.plan_conflicts(&plan, &target).await;
+        }
         if query.dry_run || plan.changes.is_empty() {
             // Report volume conflicts only as warnings here, so that a migration can be previewed
             // while Docker Compose still runs the project.
@@ -427,7 +438,7 @@ impl ApiContext {
                 ErrorCode::Conflict,
                 format!("nothing was changed: {conflict}"),
             )
-            .hint("`docker compose down` stops a whole project and keeps its named volumes"));
+            .hint("`maelctl diff` lists all remaining conflicts"));
         }
         let seeds = target.seeds.values().copied().map(Artifact::Archive);
         for artifact in BTreeSet::from_iter(target.artifacts().chain(seeds)) {

@@ -19,7 +19,7 @@ use crate::model::component::VolumeKind;
 use crate::model::volume_move::VolumeAccess;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::node_bindings;
-use crate::runtime::VolumeState;
+use crate::runtime::{ComposeMount, VolumeState};
 
 /// Lists the node's volumes that belong to components. Unmanaged volumes must not be listed or
 /// removed.
@@ -156,6 +156,34 @@ impl Rpc for FindData {
         };
         let found = on_disk(move || self.0.into_iter().filter(exists).collect()).await;
         found.ok_or_else(|| RpcError::remote("cannot inspect the host paths"))
+    }
+}
+
+/// Lists where the Docker Compose project with this name stores data on the node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FindComposeMounts(pub(crate) String);
+
+impl Rpc for FindComposeMounts {
+    const METHOD: &'static str = "find_compose_mounts";
+    const TIMEOUT: Duration = ListVolumes::TIMEOUT;
+    type Response = Vec<ComposeMount>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let found = services.runtime.compose_mounts(&self.0).await;
+        let mut mounts = found.map_err(RpcError::remote)?;
+        // Compose records `$PWD`, whereas `maelctl` reports its directory without symlinks.
+        let resolved = on_disk(move || {
+            for mount in &mut mounts {
+                if let Ok(path) = std::fs::canonicalize(&mount.directory) {
+                    mount.directory = path.display().to_string();
+                }
+            }
+            mounts
+        });
+        resolved
+            .await
+            .ok_or_else(|| RpcError::remote("cannot inspect the host paths"))
     }
 }
 

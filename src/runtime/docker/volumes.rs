@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bollard::models::ContainerSummaryStateEnum as State;
 use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptions,
 };
@@ -14,7 +15,7 @@ use super::events::instance_of;
 use crate::base::hash::hash64;
 use crate::base::id::{ClusterId, ComponentName};
 use crate::model::Component;
-use crate::runtime::VolumeWriter;
+use crate::runtime::{ComposeMount, VolumeWriter};
 
 /// Length of an anonymous volume's name, in hex digits.
 const ANONYMOUS_NAME_LEN: usize = 64;
@@ -109,6 +110,60 @@ pub(super) async fn writers(
     Ok(writers)
 }
 
+/// The writable mounts of a Docker Compose project's service containers.
+pub(super) async fn compose_mounts(
+    client: &Client,
+    project: &str,
+) -> Result<Vec<ComposeMount>, CallError> {
+    let labels = vec![
+        format!("com.docker.compose.project={project}"),
+        "com.docker.compose.oneoff=False".to_owned(),
+    ];
+    let filters = [("label".to_owned(), labels)].into_iter().collect();
+    let options = ListContainersOptionsBuilder::new()
+        .all(true)
+        .filters(&filters)
+        .build();
+    let call = client.call("list", LONG_TIMEOUT, async |docker| {
+        docker.list_containers(Some(options)).await
+    });
+    let mut found = Vec::new();
+    for container in call.await? {
+        let labels = container.labels.unwrap_or_default();
+        // An instance can carry any label, and must not block another project.
+        if labels.contains_key(LABEL_CLUSTER) {
+            continue;
+        }
+        let label = |key: &str| labels.get(key).cloned().unwrap_or_default();
+        let mut names = container
+            .names
+            .iter()
+            .flatten()
+            .map(|name| name.trim_start_matches('/'));
+        let name = names.find(|name| !name.contains('/')).unwrap_or_default();
+        for mount in container.mounts.into_iter().flatten() {
+            let source = [mount.name, mount.source]
+                .into_iter()
+                .flatten()
+                .find(|one| !one.is_empty());
+            if source.is_some() && mount.rw != Some(false) {
+                found.push(ComposeMount {
+                    container: name.to_owned(),
+                    service: label("com.docker.compose.service"),
+                    is_running: matches!(
+                        container.state,
+                        Some(State::RUNNING | State::PAUSED | State::RESTARTING)
+                    ),
+                    directory: label("com.docker.compose.project.working_dir"),
+                    source: source.filter(|source| !is_anonymous(source)),
+                    target: mount.destination.unwrap_or_default(),
+                });
+            }
+        }
+    }
+    Ok(found)
+}
+
 /// Removes an unused volume. Idempotent.
 pub(super) async fn remove(client: &Client, name: &str) -> Result<(), CallError> {
     let options: Option<RemoveVolumeOptions> = None;
@@ -122,7 +177,7 @@ pub(super) async fn remove(client: &Client, name: &str) -> Result<(), CallError>
 }
 
 /// Returns image-declared volumes that should persist but are not yet recorded, as names by path.
-pub(super) fn undeclared(
+pub(crate) fn undeclared(
     cluster: ClusterId,
     component: &Component,
     paths: &[String],

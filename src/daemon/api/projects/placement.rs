@@ -20,12 +20,13 @@ const BASE_SEPARATOR: char = '-';
 
 impl ApiContext {
     /// Records the nodes of the project's data in `plan` and `target`. `confirmed` is the base of
-    /// the plan that the user saw.
+    /// the plan that the user saw. `origin` is the node on which Docker Compose ran the project.
     pub(super) async fn place_volumes(
         &self,
         plan: &mut ProjectPlan,
         target: &mut ProjectSnapshot,
         confirmed: Option<&str>,
+        origin: Option<NodeId>,
     ) -> Result<(), ApiError> {
         let components = Vec::from_iter(target.components.iter().filter_map(|(name, wanted)| {
             // `plan` has already reported invalid definitions.
@@ -39,7 +40,7 @@ impl ApiContext {
         let ProjectPlacement {
             bindings,
             default_node,
-        } = self.place(&components, &data, preferred)?;
+        } = self.place(&components, &data, preferred.or(origin))?;
         target.bindings = bindings;
         for component in &components {
             self.check_external_volumes(component, target, &data)
