@@ -440,6 +440,7 @@ impl Activation {
                 is_success,
                 log,
             } => self.exited(id, exit_status, is_success, log, now, rng, out),
+            ActivationInput::Completed(id) => self.completed(id, now.mono, out),
             ActivationInput::Frozen(id, result) => self.frozen(&id, result, out),
             ActivationInput::Thawed(id, result) => self.thawed(&id, result, now, out),
             ActivationInput::Stopped(id, Ok(())) => self.stopped(id, now.mono, out),
@@ -538,6 +539,11 @@ impl Activation {
             instance.component = Arc::clone(&component);
         }
         let (before, overrides) = (self.component.overrides, component.overrides);
+        let is_started =
+            overrides.completed < before.completed || (before.is_stopped && !overrides.is_stopped);
+        if is_started || component.is_completed() {
+            self.starts.redefined();
+        }
         self.component = component;
         self.fingerprint = fingerprint;
         if overrides.access == VolumeAccess::Stale {

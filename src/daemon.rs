@@ -121,6 +121,9 @@ impl Daemon {
         };
         let runtime = agent::open_runtime(&config, owner, sockets.has_predecessor()).await?;
         let registry = cluster::replica::start(saved, &cluster, clock, rng.child("replica"));
+        runtime
+            .record_completions(&registry.catalog, &registry.writer)
+            .await;
         let is_joining = joining.is_newcomer;
         let mut node = agent::start(
             &config,

@@ -249,6 +249,8 @@ pub struct InstanceExit {
     pub out_of_memory: bool,
     /// Whether a host-wide or daemon-cgroup OOM kill occurred around the same time.
     pub is_host_oom: bool,
+    /// Whether a container exited with code 0 after it was asked to stop.
+    pub is_graceful_stop: bool,
     /// Image and host CPU architectures, if they differ.
     pub architectures: Option<(String, String)>,
 }
@@ -611,6 +613,18 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// Adopts this node's running instances, including their exit events and logs, and cleans up
     /// after exited ones. Called at startup and after [`RuntimeEvent::Reconnected`].
     fn adopt(&self) -> BoxFuture<'_, Result<Vec<AdoptedInstance>, RuntimeError>>;
+
+    /// Returns the instances that the first [`Runtime::adopt`] found to have exited.
+    fn exited_before_adoption(&self) -> &[InstanceId] {
+        &[]
+    }
+
+    /// Returns the version of an instance that is known to have exited with code 0 without being
+    /// signaled.
+    fn completed_version<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<String>> {
+        let _ = id;
+        Box::pin(async { None })
+    }
 
     /// Stops watching the instances, as dropping the runtime does. They keep running, and another
     /// process adopts them.

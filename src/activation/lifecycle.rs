@@ -255,6 +255,30 @@ impl Activation {
         out.push(Effect::Forget(id));
     }
 
+    pub(super) fn completed(&mut self, id: InstanceId, now: Mono, out: &mut Vec<Effect>) {
+        let Some(instance) = self.instances.remove(&id) else {
+            return;
+        };
+        if let Some(endpoint) = &instance.endpoint {
+            endpoint.close();
+        }
+        if self.is_current(&instance) {
+            self.starts.completed(now);
+        }
+        let text = "completed: exited with code 0".to_owned();
+        out.push(Effect::Log(
+            Some(id.clone()),
+            Some(EventKind::Stopped),
+            text,
+        ));
+        if matches!(instance.state, State::Starting(_)) {
+            out.push(Effect::Abandon(id.clone()));
+        } else if instance.state != State::Stopping {
+            out.push(Effect::Stop(id.clone(), instance.component));
+        }
+        out.push(Effect::Forget(id));
+    }
+
     pub(super) fn stopped(&mut self, id: InstanceId, now: Mono, out: &mut Vec<Effect>) {
         if let Some(instance) = self.instances.remove(&id) {
             self.reset_failures(&instance, now);

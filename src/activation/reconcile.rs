@@ -35,6 +35,8 @@ impl Activation {
         self.shed(now.mono, out);
         if self.removed {
             self.drain_where(now.mono, &StopReason::Removed, out, |_| true);
+        } else if self.component.is_completed() {
+            self.drain_where(now.mono, &StopReason::Replaced, out, |_| true);
         } else if self.component.overrides.is_stopped {
             self.drain_where(now.mono, &StopReason::OperatorRequest, out, |_| true);
         } else if self.component.overrides.access != VolumeAccess::Open {

@@ -19,6 +19,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// and each restart would repeat its work.
 const CLEAN_EXIT_BACKOFF: Duration = Duration::from_secs(3600);
 
+/// Pause after an instance has completed, so that the placement plan can drop its replica.
+const COMPLETION_PAUSE: Duration = Duration::from_secs(10);
+
 #[derive(Debug, Default)]
 pub(super) struct StartBackoff {
     /// Consecutive failed starts.
@@ -57,6 +60,12 @@ impl StartBackoff {
     /// Applies the long backoff for a command that exited with code 0.
     pub(super) fn pause_after_success(&mut self, now: Mono) {
         self.next_try = now.after(CLEAN_EXIT_BACKOFF);
+    }
+
+    /// Forgets earlier failures, and keeps an outdated plan from replacing a completed instance.
+    pub(super) fn completed(&mut self, now: Mono) {
+        self.redefined();
+        self.next_try = now.after(COMPLETION_PAUSE);
     }
 
     /// Records why a start is blocked, without counting a failure.

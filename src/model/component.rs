@@ -153,6 +153,7 @@ pub struct Component {
     pub before: Option<ComponentName>,
     /// Whether a changed component starts new instances before it stops old ones.
     pub restart_order: UpdateOrder,
+    pub restart_policy: RestartPolicy,
     /// Rollout strategy.
     pub rollout: RolloutStrategy,
     pub volumes: Vec<Volume>,
@@ -171,6 +172,23 @@ impl Component {
     /// Whether this is a service with the default concurrency limit, which then adapts to latency.
     pub fn has_adaptive_concurrency(&self) -> bool {
         self.kind == Kind::Service && self.concurrency == fields::default_concurrency(self.kind)
+    }
+
+    /// Whether an instance that exits with code 0 has completed, and is not replaced.
+    pub fn can_complete(&self) -> bool {
+        self.restart_policy == RestartPolicy::OnFailure
+            && matches!(self.kind, Kind::Service | Kind::Worker)
+            && !self.is_global
+    }
+
+    /// Whether all replicas of the current revision have completed.
+    pub fn is_completed(&self) -> bool {
+        self.overrides.completed >= self.min_instances.max(1)
+    }
+
+    /// The minimum instance count, less the replicas that have completed.
+    pub fn remaining_min(&self) -> u32 {
+        self.min_instances.saturating_sub(self.overrides.completed)
     }
 
     /// Returns the grace period between the stop signal and SIGKILL.
@@ -380,6 +398,16 @@ pub enum UpdateOrder {
     StartFirst,
     /// The old instance stops first, so the two never overlap.
     StopFirst,
+}
+
+/// When an instance that exits by itself is replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub enum RestartPolicy {
+    #[default]
+    Always,
+    /// Only if its exit code is not 0.
+    OnFailure,
 }
 
 /// Session affinity: whether a client sticks to one instance for that instance's lifetime.

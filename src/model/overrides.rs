@@ -11,12 +11,16 @@ use crate::model::volume_restore::BootGate;
 /// Operator overrides for one component. They persist across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OperatorOverrides {
-    /// Whether the component is stopped until explicitly started.
+    /// Whether the component is stopped until explicitly started. In a parsed component, also set
+    /// once all replicas have completed.
     #[serde(default)]
     pub is_stopped: bool,
     /// Time of the latest request to terminate all instances. Strictly increasing.
     #[serde(default)]
     pub ended: Wall,
+    /// The number of completed replicas of the current revision, derived from its observations.
+    #[serde(skip)]
+    pub completed: u32,
     /// This node's volume access, derived locally from volume moves.
     #[serde(skip)]
     pub access: VolumeAccess,

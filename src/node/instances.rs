@@ -245,6 +245,7 @@ impl InstanceManager {
             input,
             ActivationInput::Stopped(..)
                 | ActivationInput::Exited { .. }
+                | ActivationInput::Completed(_)
                 | ActivationInput::StartFailed { .. }
         );
         let mut next = Vec::new();
@@ -254,6 +255,7 @@ impl InstanceManager {
         | ActivationInput::StartFailed { id, .. }
         | ActivationInput::NoRuntime(id, ..)
         | ActivationInput::Exited { id, .. }
+        | ActivationInput::Completed(id)
         | ActivationInput::Stopped(id, _) = &input
             && self.starting.remove(id).is_some()
         {

@@ -99,12 +99,15 @@ impl From<&Component> for ScalingPolicy {
             min: if is_stopped {
                 0
             } else {
-                component.min_instances
+                component.remaining_min()
             },
             max: if is_stopped {
                 0
             } else {
-                component.max_instances.get()
+                component
+                    .max_instances
+                    .get()
+                    .saturating_sub(component.overrides.completed)
             },
             // The window never exceeds the idle timeout, except that below a second noise would
             // dominate.

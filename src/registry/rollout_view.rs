@@ -27,7 +27,7 @@ pub(crate) fn status(
     let definitions = catalog.read();
     let revision = revisions::current_revision(&definitions, name)?;
     let component = Arc::clone(&definitions.component(name)?.value);
-    let min = component.min_instances;
+    let min = component.remaining_min();
     let age = Clock::wall().since(revision.at());
     let is_baking = definitions.revisions(name)?.is_baking(revision.number, age);
     let restore_commands = match revision.why {
@@ -92,7 +92,11 @@ pub(crate) fn status(
         }),
         name: name.to_string(),
         state,
-        message: message(state, &revision, (ready, starting, old), problem.as_deref()),
+        message: if component.is_completed() {
+            format!("revision {} has completed", revision.number)
+        } else {
+            message(state, &revision, (ready, starting, old), problem.as_deref())
+        },
         revision: revision.number,
         reason: revision.why.to_string(),
         version: revision.fingerprint.clone(),

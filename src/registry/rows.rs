@@ -30,6 +30,7 @@ pub(crate) mod node_bindings;
 pub(crate) mod node_labels;
 pub(crate) mod nodes;
 pub(crate) mod notification_logs;
+pub(crate) mod observations;
 pub(crate) mod offsite;
 pub(crate) mod overrides;
 pub(crate) mod owners;
@@ -173,6 +174,7 @@ kinds! {
     runs: RunRows,
     node_bindings: NodeBindingRows,
     overrides: OverrideRows,
+    observations: ObservationRows,
     image_volumes: ImageVolumeRows,
     volume_claims: VolumeClaimRows,
     volume_moves: VolumeMoveRows,

@@ -104,6 +104,7 @@ struct Shared {
     processor: &'static str,
     /// Whether `adopt` was called. Until then, untracked containers must not be removed as orphans.
     adopted: AtomicBool,
+    exited_before_adoption: std::sync::OnceLock<Vec<InstanceId>>,
     /// Canceled when the daemon stops, to end all tasks of the runtime.
     closed: CancellationToken,
 }
@@ -172,6 +173,7 @@ impl DockerRuntime {
                 Some(_) | None => "",
             },
             adopted: AtomicBool::new(false),
+            exited_before_adoption: std::sync::OnceLock::new(),
             closed: CancellationToken::new(),
         });
         crate::base::telemetry::spawn_critical("docker-events", events::run(Arc::clone(&shared)));
@@ -517,6 +519,17 @@ impl Runtime for DockerRuntime {
             }
             Ok(found)
         })
+    }
+
+    fn exited_before_adoption(&self) -> &[InstanceId] {
+        self.0
+            .exited_before_adoption
+            .get()
+            .map_or(&[], Vec::as_slice)
+    }
+
+    fn completed_version<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<String>> {
+        Box::pin(events::completed_version(&self.0, id))
     }
 
     fn run_by_other_nodes(&self) -> BoxFuture<'_, Result<Vec<String>, RuntimeError>> {

@@ -609,6 +609,7 @@ impl Inner {
             code,
             out_of_memory,
             is_host_oom,
+            is_graceful_stop: false,
             architectures: None,
         }
     }

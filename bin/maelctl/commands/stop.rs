@@ -163,7 +163,10 @@ pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure
             let name = &target.name;
             let response = context.client.set_stopped(name, false).await?;
             let view = context.client.component(name).await?;
-            if view.definition["kind"] == "service" {
+            // A service that completes never becomes ready, and its minimum starts it anyway.
+            let may_complete = view.definition["restart_policy"] == "on-failure"
+                && view.definition["instances"]["min"] != 0;
+            if view.definition["kind"] == "service" && !may_complete {
                 // Start an instance immediately only for a service; jobs and functions start on
                 // events.
                 context.client.start(name).await?;

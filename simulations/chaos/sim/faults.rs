@@ -230,6 +230,7 @@ impl Simulation {
             ScriptAction::Rest { host, component } => {
                 if self.order(host, component, |overrides| overrides.stop(true)) {
                     self.coverage.note("component stopped");
+                    self.complete_instance(host, component);
                 }
             }
             ScriptAction::Wake { host, component } => {
@@ -569,6 +570,26 @@ impl Simulation {
     }
 
     // ---- operators ----
+
+    /// Lets an instance of a stopped service complete. To the nodes, a completed component is a
+    /// stopped one.
+    fn complete_instance(&mut self, host: Host, index: usize) {
+        let name = component(index);
+        let found = self.process(host).and_then(|process| {
+            let mut all = process.node.instances().iter();
+            let activation = all.find(|one| one.component().name == name)?;
+            let instance = activation
+                .instances()
+                .find(|one| one.address.is_some() && one.in_flight == 0)?;
+            (activation.component().kind == maelstrom::model::component::Kind::Service)
+                .then_some(instance.id)
+        });
+        if let Some(id) = found {
+            self.instance_gone(host, &id);
+            let input = maelstrom::activation::ActivationInput::Completed(id);
+            self.later(host, self.net.now(), SimTask::Runtime(name, input));
+        }
+    }
 
     /// Updates a component's operator overrides, if it exists.
     pub fn order(

@@ -189,3 +189,23 @@ fn restore_resets_the_start_backoff() {
     harness.handle_input(ActivationInput::ResetBackoff);
     assert_eq!(harness.starts().len(), 1);
 }
+
+#[test]
+fn completed_instance_is_not_replaced_until_the_component_is_started() {
+    let (mut harness, id) = Harness::warm(|c| c.min_instances = 1);
+    harness.target(1, 1);
+    harness.handle_input(ActivationInput::Completed(id));
+    harness.pass(Duration::from_secs(2));
+    assert!(harness.activation.problem().is_none());
+    let completed = OperatorOverrides {
+        completed: 1,
+        ..OperatorOverrides::default().stop(true)
+    };
+    harness.handle_input(define_with_overrides(&harness, completed));
+    assert_eq!((harness.starts(), harness.states()), (vec![], vec![]));
+    harness.handle_input(define_with_overrides(
+        &harness,
+        OperatorOverrides::default(),
+    ));
+    assert_eq!(harness.starts().len(), 1);
+}

@@ -142,8 +142,11 @@ pub struct ComponentSummary {
     pub source: Option<[String; 2]>,
     /// The maximum instance count.
     pub max: u32,
-    /// Whether an operator has stopped the component.
+    /// Whether the component was stopped or has completed.
     pub stopped: bool,
+    /// Whether all replicas of the current revision have completed.
+    #[serde(default)]
+    pub completed: bool,
     /// Whether the component has no available instance, although it needs one or no node could start one.
     #[serde(default)]
     pub unavailable: bool,

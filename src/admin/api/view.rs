@@ -119,9 +119,12 @@ pub struct ComponentView {
     pub waiting: u64,
     /// The names of the component's event sources.
     pub sources: Vec<String>,
-    /// Whether an operator has stopped the component. No instances run until it is started again.
+    /// Whether the component was stopped or has completed. No instances run until it is started again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// The number of replicas of the current revision that have completed.
+    #[serde(default)]
+    pub completed: u32,
     /// The node that the component is bound to by its volumes or a constraint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<NodeBindingView>,

@@ -175,6 +175,7 @@ const dotGap = (perSecond) => perSecond && Math.max(10, 160 / 2 ** Math.round(Ma
 
 export function whyNoInstance(component, schedules = []) {
   const next = Math.min(...schedules.map((schedule) => schedule.next ?? Infinity));
+  if (component.completed) return 'completed';
   if (component.stopped) return 'stopped';
   if (component.unavailable) return 'unavailable';
   if (component.kind === 'worker') return 'not running';

@@ -19,13 +19,19 @@ use crate::daemon::config::{Config, RuntimeChoice};
 use crate::daemon::lifecycle::standalone;
 use crate::model::event_kind::EventKind;
 use crate::proxy::components::ComponentLookup as _;
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::observations;
+use crate::registry::writer::RegistryWriter;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::logs::{LogStore, Retention};
 use crate::runtime::process::ProcessRuntime;
-use crate::runtime::{AdoptedInstance, InstanceOwner, Runtime, RuntimeEvent};
+use crate::runtime::{AdoptedInstance, InstanceExit, InstanceOwner, Runtime, RuntimeEvent};
 
 /// Retry delay for listing instances after the runtime recovers.
 const ADOPT_RETRY: Duration = Duration::from_secs(2);
+
+/// How long a hung disk or runtime may delay the handling of completed instances.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Capacity of the runtime event channel. Each event becomes one message to the node task.
 const EVENT_CHANNEL_CAPACITY: usize = 1024;
@@ -43,6 +49,23 @@ pub(crate) struct OpenRuntime {
     pub(super) found: Vec<AdoptedInstance>,
     /// Time for which the previous daemon may still send requests to these instances.
     pub(super) shared_for: Duration,
+}
+
+impl OpenRuntime {
+    /// Records the instances that completed while no daemon was running. Call it before the node
+    /// task starts, which would replace them.
+    pub(crate) async fn record_completions(&self, catalog: &Catalog, writer: &RegistryWriter) {
+        let record = async {
+            for id in self.runtime.exited_before_adoption() {
+                if can_complete(catalog, id)
+                    && let Some(version) = self.runtime.completed_version(id).await
+                {
+                    record_completion(writer, id, version).await;
+                }
+            }
+        };
+        _ = tokio::time::timeout(RECORD_TIMEOUT, record).await;
+    }
 }
 
 /// Opens the log store and the runtime, and lists the instances left by the previous daemon.
@@ -144,21 +167,16 @@ pub(crate) async fn follow_runtime(
     while let Some(event) = events.recv().await {
         match event {
             RuntimeEvent::Exited(id, exit) => {
-                let log = worker_context.last_lines(&id).await;
-                if let Some((component, _)) = worker_context.catalog.live(&id.component()) {
-                    worker_context.host_ports.exited(&component, &log);
+                if exit.code == Some(0)
+                    && !exit.is_graceful_stop
+                    && can_complete(&worker_context.catalog, &id)
+                {
+                    // Waiting for Docker and the disk must not delay other events.
+                    let context = Arc::clone(&worker_context);
+                    telemetry::spawn("completion", report_clean_exit(context, id, exit));
+                } else {
+                    report_exit(&worker_context, id, &exit).await;
                 }
-                worker_context
-                    .report(
-                        &id,
-                        ActivationInput::Exited {
-                            id: id.clone(),
-                            how: exit.to_string(),
-                            is_success: exit.code == Some(0),
-                            log,
-                        },
-                    )
-                    .await;
             }
             RuntimeEvent::ChildOomKilled(id) => {
                 let text = "a child process ran out of memory and was killed (raise memory.limit)";
@@ -186,6 +204,57 @@ pub(crate) async fn follow_runtime(
                 telemetry::spawn("adopt again", adopt_again(Arc::clone(&worker_context)));
             }
         }
+    }
+}
+
+async fn report_exit(context: &WorkerContext, id: InstanceId, exit: &InstanceExit) {
+    let log = context.last_lines(&id).await;
+    if let Some((component, _)) = context.catalog.live(&id.component()) {
+        context.host_ports.exited(&component, &log);
+    }
+    let input = ActivationInput::Exited {
+        id: id.clone(),
+        how: exit.to_string(),
+        // An instance that could have completed, but did not, was interrupted.
+        is_success: exit.code == Some(0) && !can_complete(&context.catalog, &id),
+        log,
+    };
+    context.report(&id, input).await;
+}
+
+/// Reports an exit with code 0, as a completion if the runtime confirms it.
+async fn report_clean_exit(context: Arc<WorkerContext>, id: InstanceId, exit: InstanceExit) {
+    let (name, version) = (id.component(), context.runtime.completed_version(&id).await);
+    let Some(version) = version.filter(|one| context.catalog.read().awaits_completion(&name, one))
+    else {
+        return report_exit(&context, id, &exit).await;
+    };
+    if let Some((component, _)) = context.catalog.live(&name) {
+        // A quick exit cancels the claim that follows the start.
+        let claim = context
+            .volume_guard
+            .claim(component.writable_volumes(), &context.registry_writer);
+        _ = tokio::time::timeout(RECORD_TIMEOUT, claim).await;
+    }
+    context
+        .report(&id, ActivationInput::Completed(id.clone()))
+        .await;
+    record_completion(&context.registry_writer, &id, version).await;
+}
+
+fn can_complete(catalog: &Catalog, id: &InstanceId) -> bool {
+    let definitions = catalog.read();
+    definitions
+        .component(&id.component())
+        .is_some_and(|entry| entry.value.can_complete())
+}
+
+async fn record_completion(writer: &RegistryWriter, id: &InstanceId, version: String) {
+    if let Err(error) = writer
+        .edit(observations::complete(id.clone(), version))
+        .await
+    {
+        tracing::warn!(instance = %id, %error, "cannot record a completion, so the service will run again");
     }
 }
 

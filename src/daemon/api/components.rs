@@ -556,6 +556,7 @@ impl ApiContext {
                 .map(|source| source.value.name.to_string())
                 .collect(),
             stopped: entry.value.overrides.is_stopped,
+            completed: entry.value.overrides.completed,
             conflict: self.conflict(&entry.others, |doc| {
                 let other = Component::parse(name, doc).ok();
                 other.map(|other| other.redacted())

@@ -555,6 +555,7 @@ impl ApiContext {
         let (ready, starting, old) = (view.ready, view.coming, view.old);
         let problem = view.nodes.iter().find_map(|node| node.problem.as_ref());
         match (component.kind, problem) {
+            _ if component.is_completed() => "completed".to_owned(),
             _ if component.overrides.is_stopped => "stopped".to_owned(),
             (Kind::Job, _) if release.ran.contains(name) => "job has run".to_owned(),
             (Kind::Job, _) if ready + starting > 0 => "job is running".to_owned(),

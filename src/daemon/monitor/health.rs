@@ -76,12 +76,15 @@ impl Monitor {
         let Some(component) = self.definition(name) else {
             return Some(Fault::Missing);
         };
+        if component.is_completed() {
+            return None;
+        }
         let state = ComponentState {
             is_stopped: component.overrides.is_stopped,
             min: if component.kind == Kind::Job {
                 0
             } else {
-                component.min_instances
+                component.remaining_min()
             },
             placement_fault: self.placement_fault(&component),
             ..self.actual_state(name)

@@ -269,6 +269,7 @@ impl Monitor {
                     .map(|trigger| [trigger.name().to_owned(), address(trigger)]),
                 max: component.max_instances.get(),
                 stopped: component.overrides.is_stopped,
+                completed: component.is_completed(),
                 unavailable: false,
             };
             overview.components.insert(name.to_string(), summary);

@@ -119,7 +119,14 @@ impl Component {
     pub fn redacted(&self) -> Value {
         let mut doc = self.part(FieldSet::All);
         if matches!(self.workload, Workload::Command(_)) {
-            for field in ["volumes", "network", "log", "peers", "port_variable"] {
+            for field in [
+                "volumes",
+                "network",
+                "log",
+                "peers",
+                "port_variable",
+                "restart_policy",
+            ] {
                 doc.remove(field);
             }
         }

@@ -13,9 +13,9 @@ use serde_json::json;
 use crate::base::id::ComponentName;
 use crate::model::component::{
     AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, EventFormat,
-    HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RolloutOrder, RolloutStrategy,
-    Singleton, StopConfig, UpdateOrder, User, Volume, VolumeKind, Workload, mesh, settings, values,
-    volumes,
+    HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RestartPolicy, RolloutOrder,
+    RolloutStrategy, Singleton, StopConfig, UpdateOrder, User, Volume, VolumeKind, Workload, mesh,
+    settings, values, volumes,
 };
 use crate::model::fields::{NamedEnum, ToDocValue as _, fields};
 use crate::model::{address, source};
@@ -284,6 +284,11 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
             fixed_port(&workload, named_port(kind, port, &env), &network),
             writes_to(&volumes, &image_volumes) && max_instances.min(max_per_node).get() == 1,
         ),
+    /// When to replace a container that exits: `always` or `on-failure`. With `on-failure`, a
+    /// service or worker that exits with code 0 has completed, and runs again only after a new
+    /// revision or `maelctl start`. Global components are always restarted [default: always]
+    #[flag(Rollouts, 9, "POLICY")]
+    restart_policy: live "restart_policy" choice() = RestartPolicy::Always,
     /// Placement constraint on node labels, such as zone=a, disk!=hdd or node=NAME (repeatable). A
     /// node must match all constraints
     #[flag(Scaling, 7, "CONDITION", long = "constraint")]
@@ -410,6 +415,7 @@ impl NamedEnum for Kind {}
 impl NamedEnum for EventFormat {}
 impl NamedEnum for PullPolicy {}
 impl NamedEnum for UpdateOrder {}
+impl NamedEnum for RestartPolicy {}
 impl NamedEnum for RolloutOrder {}
 
 impl NamedEnum for Affinity {

@@ -401,6 +401,7 @@ impl Component {
                 },
             before: _,
             restart_order: _,
+            restart_policy: _,
             rollout:
                 RolloutStrategy {
                     order: _,

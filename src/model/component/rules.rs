@@ -75,6 +75,10 @@ impl Component {
             ("log", self.log != LogOptions::default()),
             ("peers", !self.peers.is_empty()),
             ("port_variable", !self.port_variable),
+            (
+                "restart_policy",
+                self.restart_policy != super::RestartPolicy::Always,
+            ),
         ] {
             if is_given && is_process {
                 let problem = "only works with an image; a program uses the files and the network \

@@ -125,7 +125,7 @@ fn an_image_alone_gets_every_default() {
             "idle": {"freeze": "never", "stop": "5m"}, "start_timeout": "5m", "request_timeout": "5m",
             "queue": 4096, "max_body": "64MiB", "access_log": null, "buffer": true,
             "health": {"command": [], "path": null, "host": null, "headers": {}, "interval": "10s", "timeout": "5s", "failures": 3},
-            "affinity": null, "singleton": null, "before": null, "restart": "start-first",
+            "affinity": null, "singleton": null, "before": null, "restart": "start-first", "restart_policy": "always",
             "rollout": {"order": "series-first", "rollback": true, "deadline": "10m", "trial": "2m"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
         })
     );

@@ -154,6 +154,8 @@ impl LazyComponent {
             component.overrides = all.overrides.of(name);
             component.home = all.node_bindings.of(&component);
             component.moves = all.volume_moves.of(&component);
+            component.overrides.completed = all.completions(&component);
+            component.overrides.is_stopped |= component.is_completed();
             Ok::<_, ValidationErrors>(component)
         };
         self.entry

@@ -50,13 +50,14 @@ impl OverrideRows {
     }
 }
 
-/// Stops a component until it is started again, or starts it.
+/// Stops a component until it is started again, or starts it, including its completed replicas.
 pub(crate) fn stop(name: ComponentName, is_stopped: bool) -> Edit {
     Edit::new(move |definitions, _| {
-        definitions.require_component(&name)?;
+        let completed = definitions.require_component(&name)?.overrides.completed;
+        let runs_again = !is_stopped && completed > 0;
         let overrides = definitions.overrides.of(&name);
         // Avoid writing a row and an event for a no-op.
-        if overrides.is_stopped == is_stopped {
+        if overrides.is_stopped == is_stopped && !runs_again {
             return Ok(EditOutcome::default());
         }
         let (kind, text) = if is_stopped {
@@ -64,8 +65,11 @@ pub(crate) fn stop(name: ComponentName, is_stopped: bool) -> Edit {
         } else {
             (EventKind::Enabled, "started")
         };
-        let write = write(&name, overrides.stop(is_stopped))?;
-        Ok(EditOutcome::of([write]).logged(AuditEntry::component(kind, &name, text)))
+        let mut writes = vec![write(&name, overrides.stop(is_stopped))?];
+        if runs_again {
+            writes.push(definitions.observations.reset_completions(&name)?);
+        }
+        Ok(EditOutcome::of(writes).logged(AuditEntry::component(kind, &name, text)))
     })
 }
 

@@ -88,6 +88,12 @@ impl Rows for SettingRows {
 
     fn set(definitions: &mut Definitions, name: String, setting: Option<Setting>) {
         if let Some(key) = CfgKey::from_row_name(&name) {
+            // A changed setting starts a revision, which has not completed.
+            for user in definitions.settings.users(&key) {
+                if definitions.observations.contains(user) {
+                    definitions.components.invalidate(user);
+                }
+            }
             definitions.settings.insert(key, setting);
         }
     }

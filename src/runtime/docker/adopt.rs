@@ -16,7 +16,7 @@ use crate::runtime::{AdoptedInstance, RunningInstance};
 
 pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, CallError> {
     let _no_freeze = shared.freeze_locks.for_adoption().await;
-    let mut all = Vec::new();
+    let (mut all, mut exited) = (Vec::new(), Vec::new());
     for listed in list(shared, &shared.owner).await? {
         let label = |name: &str| {
             listed
@@ -37,6 +37,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
         };
         if !is_running(&listed) {
             if !shared.table.contains(&id) {
+                exited.push(id.clone());
                 clear(shared, id, container);
             }
             continue;
@@ -60,6 +61,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             .and_then(|port| port.parse().ok())
             .unwrap_or(0);
         let Some(frozen) = take_over(shared, &id, &container, &inspected, port).await else {
+            exited.push(id);
             continue;
         };
         let started = RunningInstance {
@@ -73,6 +75,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             frozen,
         });
     }
+    _ = shared.exited_before_adoption.set(exited);
     shared.files.sweep(|id| shared.table.contains(id));
     all.sort_by(|one, other| one.id.cmp(&other.id));
     Ok(all)

@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State, EventMessage};
 use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use super::Shared;
-use super::client::{CallError, LONG_TIMEOUT};
-use super::create::{LABEL_INSTANCE, container_name, owner_filter};
+use super::client::{CallError, LONG_TIMEOUT, SHORT_TIMEOUT};
+use super::create::{LABEL_INSTANCE, LABEL_VERSION, container_name, owner_filter};
 use super::instance::{FreezeState, Instance};
 use super::retry::RetryBackoff;
 use super::termination::{remove_with_retries, report};
+use crate::base::clock::Clock;
 use crate::base::id::InstanceId;
 use crate::base::time::Backoff;
 use crate::runtime::{InstanceOwner, RuntimeEvent, oom};
@@ -167,13 +168,47 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
             attribute("exitCode").and_then(|code| code.parse().ok()),
         ),
         Some("destroy") => ended(shared, instance, None),
-        Some("kill") if !instance.is_stopping() => drop(crate::base::telemetry::spawn(
-            "docker-thaw",
-            thaw_for_termination(instance),
-        )),
+        Some("kill") if !instance.is_stopping() => {
+            instance.set_signaled();
+            crate::base::telemetry::spawn("docker-thaw", thaw_for_termination(instance));
+        }
         Some("pause" | "unpause") => paused(shared, instance),
         _ => {}
     }
+}
+
+/// Returns the version of an instance if Docker's recent events show exit code 0 and no signal.
+///
+/// The exit code alone proves nothing, because servers exit with 0 on SIGTERM. Docker keeps its
+/// events in memory, so an exit caused by a shutdown of Docker or the host never qualifies.
+pub(super) async fn completed_version(shared: &Shared, id: &InstanceId) -> Option<String> {
+    let mut labels = owner_filter(&shared.owner);
+    labels.push(format!("{LABEL_INSTANCE}={id}"));
+    let filters = [
+        ("label".to_owned(), labels),
+        ("container".to_owned(), vec![container_name(id)]),
+        (
+            "event".to_owned(),
+            vec!["die".to_owned(), "kill".to_owned()],
+        ),
+    ];
+    let now = jiff::Timestamp::from(Clock::wall());
+    let options = EventsOptionsBuilder::new()
+        .since("1")
+        .until(&format!(
+            "{}.{:03}999999",
+            now.as_second(),
+            now.subsec_millisecond()
+        ))
+        .filters(&filters.into_iter().collect())
+        .build();
+    let call = shared.client.call("events", SHORT_TIMEOUT, async |docker| {
+        docker.events(Some(options)).try_collect::<Vec<_>>().await
+    });
+    let [event] = <[EventMessage; 1]>::try_from(call.await.ok()?).ok()?;
+    let mut attributes = event.actor?.attributes?;
+    let is_success = event.action? == "die" && attributes.get("exitCode")? == "0";
+    attributes.remove(LABEL_VERSION).filter(|_| is_success)
 }
 
 fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {

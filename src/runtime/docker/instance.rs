@@ -68,6 +68,8 @@ struct LifecycleState {
     reported: bool,
     /// `stop` is in progress and will remove the container.
     stopping: bool,
+    /// Whether Docker has sent the container a signal that may stop it.
+    signaled: bool,
 }
 
 impl Instance {
@@ -151,6 +153,10 @@ impl Instance {
         self.state.lock().stopping = true;
     }
 
+    pub(super) fn set_signaled(&self) {
+        self.state.lock().signaled = true;
+    }
+
     pub(super) fn is_stopping(&self) -> bool {
         self.state.lock().stopping
     }
@@ -164,6 +170,7 @@ impl Instance {
             code: state.code,
             out_of_memory: state.out_of_memory && killed && !state.stopping,
             is_host_oom: false,
+            is_graceful_stop: state.code == Some(0) && (state.stopping || state.signaled),
             architectures: self.architectures.get().cloned(),
         }
     }

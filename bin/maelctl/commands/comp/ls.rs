@@ -119,6 +119,8 @@ pub(super) fn state(component: &ComponentView) -> &'static str {
     };
     if component.conflict.is_some() {
         "conflict"
+    } else if component.stopped && component.completed > 0 {
+        "completed"
     } else if component.stopped {
         "stopped"
     } else if component.problem.is_some() {
@@ -144,7 +146,7 @@ fn missing(component: &ComponentView) -> u64 {
     if component.stopped {
         return 0;
     }
-    min.saturating_sub(u64::from(all))
+    min.saturating_sub(u64::from(all) + u64::from(component.completed))
 }
 
 /// Formats instance counts, e.g. `2 ready, 1 missing`.

@@ -183,6 +183,7 @@ impl<'a> Screen<'a> {
             .column("STATE", |(name, component)| match states(name) {
                 [] if component.unavailable => "unavailable".to_owned(),
                 _ if is_failing(name) => "failing".to_owned(),
+                _ if component.completed => "completed".to_owned(),
                 _ if component.stopped => "stopped".to_owned(),
                 all if all.contains(&InstanceState::Ready) => "ready".to_owned(),
                 [first, ..] => first.to_string(),

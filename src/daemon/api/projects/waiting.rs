@@ -87,8 +87,11 @@ fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Opt
         format!("node {} waits for {what}", status.node_name(node))
     } else if component.kind == Kind::Job && ready > 0 {
         format!("the job is running; `maelctl logs {name}` shows its output")
-    } else if ready < component.min_instances {
-        format!("{ready} of {} instances are ready", component.min_instances)
+    } else if ready < component.remaining_min() {
+        format!(
+            "{ready} of {} instances are ready",
+            component.remaining_min()
+        )
     } else {
         return None;
     })

@@ -103,7 +103,7 @@ impl HealthTracker {
             self.peak_ready.insert(name.clone(), ready);
             self.pending.remove(name);
         }
-        let has_enough = match component.min_instances {
+        let has_enough = match component.remaining_min() {
             _ if component.is_global => ready >= fitting.max(1),
             0 if component.kind == Kind::Worker || revision.is_healthy() => true,
             // Having been ready once is enough, because the component may have scaled back to zero

@@ -13,8 +13,8 @@ use crate::registry::access::{Change, Principal};
 use crate::registry::audit::{AuditEntry, changed_fields, verb};
 use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rows::{
-    Definitions, OverrideRows, RevisionRows, Rows as _, SettingRows, json_row, node_bindings,
-    overrides, projects, revisions, sources, volume_claims, volume_moves,
+    Definitions, ObservationRows, OverrideRows, RevisionRows, Rows as _, SettingRows, json_row,
+    node_bindings, overrides, projects, revisions, sources, volume_claims, volume_moves,
 };
 use crate::registry::workers;
 
@@ -207,6 +207,9 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
         }
         writes.push(RevisionRows::write(&name, None)?);
         writes.push(OverrideRows::write(&name, None)?);
+        if definitions.observations.contains(&name) {
+            writes.push(ObservationRows::write(&name, None)?);
+        }
         let owner = projects::ReleaseOwner::Component(name.clone());
         // Keep the rows of an in-progress release: it must hold its lock until its job has exited,
         // and then fails with a conflict.
@@ -285,6 +288,11 @@ fn put(
     if let Some(before) = before.filter(|_| reason != ChangeReason::Put) {
         component.inherit_credentials(before);
     }
+    // Deploying an earlier definition runs it again, but rolling back to it does not.
+    let runs_again = reason == ChangeReason::Put
+        && definitions.completions(&component) > 0
+        && before.is_none_or(|before| before.overrides.completed == 0);
+    let reset = runs_again.then(|| definitions.observations.reset_completions(&component.name));
     let replaced = revisions::replaced(definitions, &component, reason, serves, now)?;
     let row = Some(json_row(&component.to_doc()));
     let put = ComponentRows::write_if(&component.name, row, expect)?;
@@ -298,6 +306,7 @@ fn put(
     Ok(ends
         .transpose()?
         .into_iter()
+        .chain(reset.transpose()?)
         .chain(replaced)
         .chain([put])
         .collect())

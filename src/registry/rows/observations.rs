@@ -1,0 +1,110 @@
+//! What nodes have observed about a component's instances, and must remember after they are gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Definitions, Rows, json_row, values};
+use crate::base::id::{ComponentName, InstanceId};
+use crate::crdt::{Kind, Register, Write};
+use crate::model::Component;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+
+#[derive(Debug, Default)]
+pub(crate) struct ObservationRows(BTreeMap<ComponentName, Observations>);
+
+/// The observations of one component. Concurrent writes merge by union.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Observations {
+    /// The instances that have completed, with the fingerprints of their definitions.
+    completed: BTreeMap<InstanceId, String>,
+}
+
+impl Rows for ObservationRows {
+    const KIND: Kind = Kind(37);
+    type Name = ComponentName;
+    type Value = Observations;
+
+    fn read(_: &ComponentName, register: &Register) -> Option<Observations> {
+        values(register)
+            .filter_map(|bytes| serde_json::from_slice::<Observations>(bytes).ok())
+            .reduce(|mut all, one| {
+                all.completed.extend(one.completed);
+                all
+            })
+    }
+
+    fn set(definitions: &mut Definitions, name: ComponentName, value: Option<Observations>) {
+        definitions.components.invalidate(&name);
+        super::set(&mut definitions.observations.0, name, value);
+    }
+
+    fn announce(_: &Catalog, name: ComponentName, changed: &mut Vec<ComponentName>) {
+        changed.push(name);
+    }
+}
+
+impl ObservationRows {
+    pub(super) fn contains(&self, name: &ComponentName) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// The write that makes a component's completed replicas run again.
+    pub(super) fn reset_completions(&self, name: &ComponentName) -> Result<Write, EditError> {
+        self.update(name, |row| row.completed.clear())
+    }
+
+    fn update(
+        &self,
+        name: &ComponentName,
+        change: impl FnOnce(&mut Observations),
+    ) -> Result<Write, EditError> {
+        let mut row = self.0.get(name).cloned().unwrap_or_default();
+        change(&mut row);
+        Self::write(name, Some(json_row(&row)))
+    }
+}
+
+impl Definitions {
+    /// The number of instances that have completed with this definition and its current settings.
+    pub(super) fn completions(&self, component: &Component) -> u32 {
+        let row = self.observations.0.get(&component.name);
+        let Some(row) = row.filter(|_| component.can_complete()) else {
+            return 0;
+        };
+        let current = self.fingerprint(component);
+        let count = row
+            .completed
+            .values()
+            .filter(|one| **one == current)
+            .count();
+        u32::try_from(count).unwrap_or(u32::MAX)
+    }
+
+    /// Whether an instance with this fingerprint counts as a completed replica if it succeeds.
+    pub(crate) fn awaits_completion(&self, name: &ComponentName, fingerprint: &str) -> bool {
+        self.component(name).is_some_and(|entry| {
+            let component = &entry.value;
+            component.can_complete()
+                && !component.overrides.is_stopped
+                && self.fingerprint(component) == fingerprint
+        })
+    }
+}
+
+/// Records that an instance has completed, unless its definition is outdated.
+pub(crate) fn complete(id: InstanceId, fingerprint: String) -> Edit {
+    Edit::new(move |definitions, _| {
+        let name = id.component();
+        if !definitions.awaits_completion(&name, &fingerprint) {
+            return Ok(EditOutcome::default());
+        }
+        let write = definitions.observations.update(&name, |row| {
+            row.completed.retain(|_, other| *other == fingerprint);
+            row.completed.insert(id, fingerprint);
+        })?;
+        Ok(EditOutcome::of([write]))
+    })
+}
