@@ -1,5 +1,5 @@
-//! Infers the call graph between services, and from it whether each is a server, worker or one-shot
-//! job, which compose files do not specify.
+//! Infers the call graph between services, and from it whether each is a server or a worker,
+//! which compose files do not specify.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +11,6 @@ use crate::model::component::ServiceDependency;
 const HOST_WORDS: [&str; 9] = [
     "HOST", "SERVER", "ADDR", "URL", "URI", "ENDPOINT", "UPSTREAM", "BACKEND", "SERVICE",
 ];
-
-/// Words in a service name that indicate a one-shot job. `JOB_STEMS` lists prefixes.
-const JOB_WORDS: [&str; 6] = ["init", "initdb", "setup", "seed", "seeder", "bootstrap"];
-const JOB_STEMS: [&str; 2] = ["migrat", "create"];
 
 /// The inferred workload type of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,7 +131,7 @@ impl Service<'_> {
             .or_else(|| self.node.get_text("deploy.restart_policy.condition"))
     }
 
-    fn is_always_restarted(&self) -> bool {
+    pub(super) fn is_always_restarted(&self) -> bool {
         matches!(self.restart(), Some("always" | "unless-stopped" | "any"))
     }
 }
@@ -211,31 +207,17 @@ impl<'n> CallGraph<'_, 'n> {
         if service.is_detached() && !has_port {
             return ServiceRole::Worker;
         }
-        let is_named_job = (service.name.split(|c: char| !c.is_ascii_alphabetic())).any(|word| {
-            JOB_WORDS.contains(&word) || JOB_STEMS.iter().any(|stem| word.starts_with(stem))
-        }) && !service.is_always_restarted();
-        // `restart: "no"` suggests a job only if another service always restarts, because
-        // development files often set it on every service.
-        let is_one_time = matches!(service.restart(), Some("no" | "none" | "false"))
-            && self.others(service).any(Service::is_always_restarted);
         let origin =
             |one: &Service<'_>| ["image", "build"].map(|key| one.node.get(key).map(Node::json));
         let shares_image = self
             .others(service)
             .any(|other| origin(other) == origin(service));
-        let is_store = service.is_store() && !(has_command && (shares_image || is_named_job));
+        let is_store = service.is_store() && !(has_command && shares_image);
         if !has_port && !is_store && service.udp_port().is_some() {
             // A server would wait forever for a TCP port to open.
             ServiceRole::Worker
         } else if has_port || is_store || self.others(service).any(is_called) {
             ServiceRole::Server
-        } else if has_command && (is_one_time || is_named_job) || is_one_time && is_named_job {
-            let text =
-                "is taken for a job that ends; if it runs on, add `x-maelstrom: {kind: worker}`";
-            service
-                .diagnostics
-                .note(node, format!("service {} {text}", service.name));
-            ServiceRole::Job
         } else if has_command && (shares_image || !is_awaited) {
             ServiceRole::Worker
         } else {

@@ -377,9 +377,11 @@ fn service_role_is_inferred_from_references() {
     assert_eq!(
         json!(kinds),
         json!([
-            "service", "service", "worker", "service", "job", "job", null
+            "service", "service", "worker", "service", "worker", "worker", null
         ])
     );
+    assert_eq!(doc(&project, "once")["restart_policy"], "on-failure");
+    assert_eq!(doc(&project, "web").get("restart_policy"), None);
     assert_eq!(
         doc(&project, "web")["uses"],
         json!(["api=p-api", "redis=p-redis", "search=p-search"])

@@ -382,6 +382,11 @@ impl Service<'_> {
             ServiceRole::Unknown { .. } => {}
         }
         let replicas = self.infer_scale(role);
+        // A service that scales on demand must start again for the next event.
+        let is_static = replicas.is_some() && self.doc["instances"].get("min").is_some();
+        if is_container && is_static && !self.is_always_restarted() {
+            self.set("restart_policy", &node, "on-failure");
+        }
         // Use the service name as host name, which Docker resolves to the container's own address.
         if is_container
             && replicas == Some(1)
