@@ -25,8 +25,12 @@ pub enum CheckError {
     PostgresStarting,
     #[error("the health check cannot run: {0}")]
     Exec(RuntimeError),
-    #[error("the health check exited with code {code}: {command}")]
-    ExecFailed { command: String, code: i64 },
+    #[error("the health check exited with code {code}: {command}; output: {output:?}")]
+    ExecFailed {
+        command: String,
+        code: i64,
+        output: String,
+    },
     #[error("the health check took longer than {limit:?}: {command}")]
     ExecTimedOut { command: String, limit: Duration },
     #[error("{0} cannot run: {1}")]

@@ -85,6 +85,9 @@ const PORT_FALLBACK_DELAY: Duration = Duration::from_secs(3);
 /// first.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
+/// Delay before a failing readiness check is first reported. Most fail briefly during startup.
+const CHECK_REPORT_DELAY: Duration = Duration::from_secs(5);
+
 /// Backoff between health checks during startup.
 const HEALTH_CHECK_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
@@ -244,7 +247,15 @@ impl WorkerContext {
         let check = self
             .runtime
             .run_in_instance(&spec, target.address, command, health.timeout);
-        Ok(check.await?)
+        let mut result = check.await;
+        if let Err(
+            CheckError::ExecFailed { command, .. } | CheckError::ExecTimedOut { command, .. },
+        ) = &mut result
+        {
+            // The expanded command may contain secrets.
+            *command = component.health.command.join(" ");
+        }
+        Ok(result?)
     }
 
     /// Whether the volumes of a component may be mounted now. A move may have begun since the node task
@@ -667,12 +678,33 @@ impl InstanceTask {
         if is_server && self.has_other_ready(component) {
             self.until_accepting(address, &left).await?;
         }
-        let mut failures = 0;
-        while let Err(problem) = self.last_checks(component, address).await {
-            if left().is_zero() {
+        self.until_passing(left(), || self.last_checks(component, address))
+            .await
+    }
+
+    /// Repeats a check for up to `limit`, and meanwhile reports why it fails.
+    async fn until_passing<F>(
+        &self,
+        limit: Duration,
+        check: impl Fn() -> F,
+    ) -> Result<(), HealthError>
+    where
+        F: Future<Output = Result<(), HealthError>>,
+    {
+        let (clock, mut failures, mut report_after) = (Clock::new(), 0, CHECK_REPORT_DELAY);
+        while let Err(problem) = check().await {
+            let elapsed = clock.mono().since(Mono(0));
+            if elapsed >= limit {
                 return Err(problem);
             }
-            tracing::debug!(instance = %self.id, %problem, "not ready yet");
+            if elapsed >= report_after {
+                report_after = elapsed * 2;
+                self.report(ActivationInput::NotReady(
+                    self.id.clone(),
+                    problem.to_string(),
+                ))
+                .await;
+            }
             failures += 1;
             tokio::time::sleep(HEALTH_CHECK_BACKOFF.pause(failures, fastrand::u64(..))).await;
         }
@@ -712,16 +744,12 @@ impl InstanceTask {
             tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
             return Ok(());
         }
-        let (clock, context) = (Clock::new(), &self.worker_context);
-        for failures in 1.. {
+        let context = &self.worker_context;
+        let check = || async move {
             let target = context.subject(component, address);
-            let result = context.run_check(&self.id, component, &target).await;
-            if result.is_ok() || clock.mono().since(Mono(0)) >= limit {
-                return result;
-            }
-            tokio::time::sleep(HEALTH_CHECK_BACKOFF.pause(failures, fastrand::u64(..))).await;
-        }
-        Ok(())
+            context.run_check(&self.id, component, &target).await
+        };
+        self.until_passing(limit, check).await
     }
 
     /// Waits until the component's kind changes to worker.
