@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 pub(crate) mod blobs;
 pub(crate) mod cron_store;
+mod declared_ports;
 pub(crate) mod deliveries;
 pub mod fencing;
 pub(crate) mod host_ports;

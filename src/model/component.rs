@@ -174,6 +174,11 @@ impl Component {
         self.kind == Kind::Service && self.concurrency == fields::default_concurrency(self.kind)
     }
 
+    /// Whether this is a container with Compose conventions: it is not told a port, and has peers.
+    pub fn is_compose_service(&self) -> bool {
+        !self.port_variable && (!self.peers.is_empty() || self.network.is_some())
+    }
+
     /// Whether an instance that exits with code 0 has completed, and is not replaced.
     pub fn can_complete(&self) -> bool {
         self.restart_policy == RestartPolicy::OnFailure

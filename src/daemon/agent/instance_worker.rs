@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::blobs::ClusterBlobs;
+use super::declared_ports::DeclaredPorts;
 use super::fencing::FencingWatchdogs;
 use super::host_ports::{self, HostPorts};
 use super::moves::VolumeMover;
@@ -76,7 +77,7 @@ const STOP_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::f
 const WORKER_READY_UPTIME: Duration = Duration::from_secs(5);
 
 /// Poll interval for the listening ports of an instance that is not responding.
-const PORT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const PORT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Delay before falling back to a different port, if it is the only one the instance listens on.
 const PORT_FALLBACK_DELAY: Duration = Duration::from_secs(3);
@@ -135,6 +136,10 @@ enum HealthError {
     FunctionPort(String),
     #[error("the program listens on {0}, but accepts no connection")]
     NotAccepting(SocketAddr),
+    #[error(
+        "nothing listens on port {0}, unlike in the previous revision; if that is intended, remove it from `ports` and `expose`"
+    )]
+    PortClosed(u16),
     #[error(transparent)]
     Check(#[from] CheckError),
     #[error(transparent)]
@@ -180,7 +185,9 @@ impl WorkerContext {
     ) {
         let worker_context = Arc::clone(self);
         telemetry::spawn("health check", async move {
-            let target = worker_context.subject(&component, address);
+            let ports = worker_context.ports(&id, &component);
+            let probed = ports.substitute(address).await.unwrap_or(address);
+            let target = worker_context.subject(&component, probed);
             let _no_idle_connections = worker_context.forwarder.pool().pause(&id);
             let result = worker_context.check_health(&id, &component, &target).await;
             let result = result.map_err(|error| EffectError(error.to_string()));
@@ -188,8 +195,17 @@ impl WorkerContext {
                 .report(&id, ActivationInput::Checked(id.clone(), result))
                 .await;
             // Sample usage last, so a hung container engine cannot delay the health result.
-            worker_context.sample_usage(id);
+            worker_context.sample_usage(id.clone());
+            ports.refresh(address).await;
         });
+    }
+
+    fn ports<'a>(&'a self, id: &'a InstanceId, component: &'a Component) -> DeclaredPorts<'a> {
+        DeclaredPorts {
+            context: self,
+            id,
+            component,
+        }
     }
 
     /// Runs a health check, and repeats it if it failed while a snapshot froze the instance.
@@ -597,6 +613,7 @@ impl InstanceTask {
                 let component = Arc::clone(component);
                 telemetry::spawn("host ports", async move {
                     host_ports::inspect(&context, &id, &component, address).await;
+                    context.ports(&id, &component).record_startup().await;
                 });
             }
             // Only report the failure; the node task then sends the command to stop the instance.
@@ -624,6 +641,7 @@ impl InstanceTask {
         }
         let clock = Clock::new();
         let left = || limit.saturating_sub(clock.mono().since(Mono(0)));
+        let ports = self.worker_context.ports(&self.id, component);
         let readiness = loop {
             let target = || self.worker_context.subject(component, address);
             let report_not_ready = |error: &probe::ProbeError| {
@@ -641,6 +659,12 @@ impl InstanceTask {
                 biased;
                 readiness = probe::wait_ready(target, left, WARN_AFTER, report_not_ready) => break readiness,
                 found = self.detect_listen_address(component, address) => found,
+                other = ports.until_idle(address), if component.named_port().is_some() => {
+                    let text = format!("nothing listens on port {}, so port {} is probed instead", address.port(), other.port());
+                    self.worker_context.note(&component.name, Some(&self.id), &text);
+                    address = other;
+                    break Ok(());
+                }
                 () = self.until_worker(component) => return Ok(()),
             };
             let text =
@@ -720,6 +744,9 @@ impl InstanceTask {
     ) -> Result<(), HealthError> {
         let context = &self.worker_context;
         context.runtime.check_port(&self.id, address).await?;
+        if let Some(port) = context.ports(&self.id, component).missing().await {
+            return Err(HealthError::PortClosed(port));
+        }
         if !component.health.command.is_empty() {
             let target = context.subject(component, address);
             return context.run_check(&self.id, component, &target).await;

@@ -20,6 +20,8 @@ pub(crate) struct ObservationRows(BTreeMap<ComponentName, Observations>);
 pub(crate) struct Observations {
     /// The instances that have completed, with the fingerprints of their definitions.
     completed: BTreeMap<InstanceId, String>,
+    /// The declared ports on which a ready instance last listened.
+    listening: BTreeSet<u16>,
 }
 
 impl Rows for ObservationRows {
@@ -32,6 +34,7 @@ impl Rows for ObservationRows {
             .filter_map(|bytes| serde_json::from_slice::<Observations>(bytes).ok())
             .reduce(|mut all, one| {
                 all.completed.extend(one.completed);
+                all.listening.extend(one.listening);
                 all
             })
     }
@@ -47,6 +50,13 @@ impl Rows for ObservationRows {
 }
 
 impl ObservationRows {
+    pub(crate) fn listening(&self, name: &ComponentName) -> BTreeSet<u16> {
+        self.0
+            .get(name)
+            .map(|row| row.listening.clone())
+            .unwrap_or_default()
+    }
+
     pub(super) fn contains(&self, name: &ComponentName) -> bool {
         self.0.contains_key(name)
     }
@@ -105,6 +115,17 @@ pub(crate) fn complete(id: InstanceId, fingerprint: String) -> Edit {
             row.completed.retain(|_, other| *other == fingerprint);
             row.completed.insert(id, fingerprint);
         })?;
+        Ok(EditOutcome::of([write]))
+    })
+}
+
+/// Records the declared ports on which a component listens.
+pub(crate) fn set_listening(name: ComponentName, ports: BTreeSet<u16>) -> Edit {
+    Edit::new(move |definitions, _| {
+        definitions.require_component(&name)?;
+        let write = definitions
+            .observations
+            .update(&name, |row| row.listening = ports)?;
         Ok(EditOutcome::of([write]))
     })
 }
