@@ -258,7 +258,9 @@ pub struct InstanceExit {
 impl fmt::Display for InstanceExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.out_of_memory, self.code) {
-            (true, _) => f.write_str("ran out of memory and was killed (raise memory.limit)"),
+            (true, _) => f.write_str(
+                "ran out of memory and was killed (raise memory.limit, or mem_limit in Compose)",
+            ),
             (false, Some(SIGKILL)) if self.is_host_oom => f.write_str(
                 "was killed by signal 9, probably because the machine has no memory left",
             ),

@@ -22,6 +22,8 @@ use crate::model::units::round_bytes;
 const EARLY_EXIT_HINT: &str = "; a service keeps running and listens on $PORT. If this command is meant \
                             to end, put it with --kind job";
 
+const COMPOSE_EXIT_HINT: &str = "; if this service is meant to exit, set `restart: on-failure`";
+
 /// An instance that exits within this time of becoming ready counts as a failed start (crash loop).
 const MIN_UPTIME: Duration = Duration::from_secs(10);
 
@@ -219,7 +221,11 @@ impl Activation {
                 // one-shot command.
                 let is_success = is_success && instance.component.kind != Kind::Worker;
                 if is_success {
-                    reason.push_str(EARLY_EXIT_HINT);
+                    reason.push_str(if instance.component.is_compose_service() {
+                        COMPOSE_EXIT_HINT
+                    } else {
+                        EARLY_EXIT_HINT
+                    });
                 }
                 // Report a clean exit as a readiness failure, so that other nodes do not rerun the
                 // one-shot command.

@@ -125,10 +125,12 @@ impl ComponentState {
 /// each node that can run the component.
 pub fn scaling_limit(instances: &[u32], max: u32, max_per_node: u32) -> String {
     if instances.iter().sum::<u32>() >= max {
-        format!("It has reached its maximum instance count ({max}): raise `--max`.")
+        format!(
+            "It has reached its maximum instance count ({max}): raise `--max` (Compose: `deploy.replicas`)."
+        )
     } else if instances.iter().all(|count| *count >= max_per_node) {
         format!(
-            "It has reached its instance limit per node ({max_per_node}): raise `--per-node`, or add nodes."
+            "It has reached its instance limit per node ({max_per_node}): raise `--per-node` (Compose: `x-maelstrom.instances.per_node`), or add nodes."
         )
     } else {
         "It is below its instance limits, so check for free memory: add memory or nodes, or lower its reservation.".to_owned()

@@ -60,6 +60,7 @@ pub(super) fn check_accepts_events(component: &Component) -> Result<(), EditErro
     }
     Err(EditError::Rejected(format!(
         "component {name} is a worker and gets no events; if it listens on a port, put it with \
-         --kind service, and if its command is meant for one event, with --kind job"
+         --kind service, and if its command is meant for one event, with --kind job (in a Compose file, set \
+         `kind` under x-maelstrom)"
     )))
 }

@@ -208,6 +208,7 @@ pub fn advise(
     listening: &[SocketAddr],
     is_chosen: bool,
     is_container: bool,
+    is_compose: bool,
 ) -> PortDiagnosis {
     let reaches = |ip: IpAddr| {
         let ip = ip.to_canonical();
@@ -266,11 +267,20 @@ pub fn advise(
                 "start it with --port $PORT, or "
             };
             PortDiagnosis::Warn(format!(
-                "the program listens on port {list}, not on {}: {hint}set --port {first} on the \
-                 component",
-                expected.port()
+                "the program listens on port {list}, not on {}: {hint}{}",
+                expected.port(),
+                port_hint(first, is_compose)
             ))
         }
+    }
+}
+
+/// Tells the user how to send requests to `port`.
+pub fn port_hint(port: u16, is_compose: bool) -> String {
+    if is_compose {
+        format!("use {port} as the container port in `ports`")
+    } else {
+        format!("set --port {port} on the component")
     }
 }
 
@@ -358,6 +368,7 @@ mod tests {
                 &listening,
                 is_chosen,
                 is_container,
+                false,
             )
         };
         let at = |text: &str| PortDiagnosis::Use(text.parse().expect("an address"));

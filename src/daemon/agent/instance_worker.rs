@@ -39,7 +39,7 @@ use crate::registry::catalog::{Catalog, SettingError};
 use crate::registry::edit::{Edit, EditError};
 use crate::registry::rows::{components, image_volumes};
 use crate::registry::writer::RegistryWriter;
-use crate::runtime::listening::{PortDiagnosis, advise, first_port};
+use crate::runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
 use crate::runtime::logs::LogStore;
 use crate::runtime::probe::ProbeTarget;
 use crate::runtime::{
@@ -432,11 +432,10 @@ impl InstanceWorker {
 }
 
 /// Formats the hint for a process that listens on an unexpected port.
-fn other_port(found: SocketAddr, expected: SocketAddr) -> String {
+fn other_port(component: &Component, found: SocketAddr, expected: SocketAddr) -> String {
     let (found, expected) = (found.port(), expected.port());
-    format!(
-        "the program listens on port {found}, not on {expected}: set --port {found} on the component"
-    )
+    let hint = port_hint(found, component.is_compose_service());
+    format!("the program listens on port {found}, not on {expected}: {hint}")
 }
 
 struct InstanceTask {
@@ -691,7 +690,7 @@ impl InstanceTask {
                     HealthError::WrongPort(error, text)
                 }
                 Ok(PortDiagnosis::Use(found)) => {
-                    HealthError::WrongPort(error, other_port(found, address))
+                    HealthError::WrongPort(error, other_port(component, found, address))
                 }
                 Ok(PortDiagnosis::Wait) | Err(_) => error.into(),
             });
@@ -893,7 +892,7 @@ impl InstanceTask {
                 // instead of switching to it.
                 PortDiagnosis::Use(found) if waited >= WARN_AFTER && !has_warned => {
                     has_warned = true;
-                    let text = other_port(found, address);
+                    let text = other_port(component, found, address);
                     self.report(ActivationInput::NotReady(self.id.clone(), text))
                         .await;
                 }
@@ -943,7 +942,13 @@ impl InstanceTask {
         let is_container = matches!(component.workload, Workload::Image(_));
         // Treat the configured port as authoritative only if the `PORT` variable is not also set.
         let is_chosen = component.port.is_some() && !component.env.contains_key(PORT_VARIABLE);
-        advise(address, &listening, is_chosen, is_container)
+        advise(
+            address,
+            &listening,
+            is_chosen,
+            is_container,
+            component.is_compose_service(),
+        )
     }
 
     /// Removes the instance, even if it is still being created. A later stop command finds nothing,

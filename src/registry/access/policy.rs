@@ -173,7 +173,7 @@ impl Change<'_> {
                 if old.user == new.user && (old.user != Some(User::Auto) || old.cwd == new.cwd));
             if !is_kept {
                 let hint = format!(
-                    "use --user own, or let an admin name the user once: `maelctl comp set {name} --user USER`"
+                    "set `user: own`, or let an admin name the user once: `maelctl comp set {name} --user USER`"
                 );
                 return Err(token.deny(
                     "choose the user of a program, also not by its folder",

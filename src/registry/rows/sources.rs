@@ -280,7 +280,7 @@ fn check_port(
     }
     Err(EditError::Rejected(format!(
         "port {port} of the node may belong to another program than {name}; if it is its own: \
-         `maelctl comp set {name} --expose {port}`"
+         `maelctl comp set {name} --expose {port}`, or list it under `expose` in the Compose file"
     )))
 }
 

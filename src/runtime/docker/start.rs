@@ -129,7 +129,7 @@ fn claim_port(shared: &Shared, instance: &Instance, port: u16) -> Result<(), Run
     }
     let reason = format!(
         "port {port} of this machine is in use by another component or program; in the network \
-         `host`, each needs its own port: give the component another --port"
+         `host`, each needs its own port: stop the other one, or let this one listen on another port"
     );
     Err(RuntimeError::new(Phase::Start, reason))
 }

@@ -237,7 +237,7 @@ impl CallerSockets {
                 let (name, all) = (&callee.name, ports.iter().map(u16::to_string));
                 let all = all.collect::<Vec<_>>().join(", ");
                 self.log_once(format!(
-                    "it reaches {name} at port {all}; `--uses {name}:PORT` adds one"
+                    "it reaches {name} at port {all}; add others to `expose` of {name}"
                 ));
                 for port in ports {
                     wanted.insert(at(callee.address, port), name.clone());
