@@ -10,7 +10,7 @@ use crate::support::machines::DockerHosts;
 use crate::support::workstation::{Workstation, assert_has, outcome};
 
 /// Creates a client machine with the sample projects and their images.
-fn laptop() -> Workstation {
+pub(crate) fn laptop() -> Workstation {
     let laptop = Workstation::new();
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/projects/.");
     let run = |script: &str| {

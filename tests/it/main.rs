@@ -44,6 +44,7 @@ mod functions;
 mod hop;
 mod https;
 mod jobs;
+mod lifecycle;
 mod load;
 mod logs;
 mod mesh;
