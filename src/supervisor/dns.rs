@@ -39,6 +39,9 @@ pub const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 /// TTL in seconds. Short, because replicas change.
 const TTL: u32 = 5;
 
+/// The TTL of Docker's records for containers.
+const DOCKER_TTL: u32 = 600;
+
 /// Maximum size of a query in bytes.
 const QUERY_MAX: u16 = 4096;
 
@@ -89,7 +92,7 @@ impl DnsTable {
             vec![RData::PTR(PTR(self.reverse(&name)?))]
         } else {
             let is_host = matches!(kind, RecordType::A | RecordType::AAAA | RecordType::MX);
-            return (is_host && self.hides(&name))
+            return (is_host && name.contains('.') && self.hides(&name))
                 .then(|| response(request, ResponseCode::NXDomain));
         };
         let mut found = response(request, ResponseCode::NoError);
@@ -115,11 +118,20 @@ impl DnsTable {
         })
     }
 
-    /// Whether a forwarded reverse lookup returned the name of another container.
+    /// Whether a forwarded lookup returned the name or address of another container. A name
+    /// without a dot may also be a host on the LAN, so only the answer tells.
     fn leaks(&self, response: &[u8]) -> bool {
         let is_container = |name: String| name.contains('.') && self.hides(&name);
-        let leaks =
-            |one: &Record| matches!(&one.data, RData::PTR(name) if is_container(key(&name.0)));
+        let leaks = |one: &Record| {
+            if let RData::PTR(name) = &one.data {
+                return is_container(key(&name.0));
+            }
+            let is_local = |ip| match ip {
+                IpAddr::V4(ip) => is_on_link(ip),
+                IpAddr::V6(_) => one.ttl == DOCKER_TTL,
+            };
+            self.hides(&key(&one.name)) && one.data.ip_addr().is_some_and(is_local)
+        };
         Message::from_vec(response).is_ok_and(|response| response.answers.iter().any(leaks))
     }
 }
@@ -310,6 +322,17 @@ fn key(name: &Name) -> String {
     labels.join(".").to_ascii_lowercase()
 }
 
+/// Whether an address is in one of the container's own subnets.
+fn is_on_link(address: Ipv4Addr) -> bool {
+    let matches = |line: &str| {
+        let column = |index| u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok();
+        let (destination, gateway, mask) = (column(1)?, column(2)?, column(7)?);
+        Some(gateway == 0 && u32::from_ne_bytes(address.octets()) & mask == destination)
+    };
+    let routes = fs::read_to_string("/proc/net/route").ok();
+    routes.is_none_or(|routes| routes.lines().any(|line| matches(line) == Some(true)))
+}
+
 /// The source address of the default route. Connecting a UDP socket sends no packet.
 fn own_address() -> Ipv4Addr {
     let local = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
@@ -319,5 +342,34 @@ fn own_address() -> Ipv4Addr {
     match local.map(|local| local.ip()) {
         Ok(IpAddr::V4(address)) => address,
         _ => Ipv4Addr::LOCALHOST,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_proto::op::Query;
+
+    use super::*;
+
+    #[test]
+    fn bare_name_of_a_lan_host_is_forwarded_and_answered() {
+        let table = DnsTable {
+            shared_network: Some("maelstrom".to_owned()),
+            ..DnsTable::default()
+        };
+        let (name, mut message) = (
+            Name::from_ascii("nas.").expect("a name"),
+            Message::response(1, hickory_proto::op::OpCode::Query),
+        );
+        message
+            .queries
+            .push(Query::query(name.clone(), RecordType::A));
+        assert!(table.answer(&message).is_none());
+        message.answers.push(Record::from_rdata(
+            name,
+            DOCKER_TTL,
+            RData::A(A::new(203, 0, 113, 9)),
+        ));
+        assert!(!table.leaks(&encode(&message, u16::MAX)));
     }
 }
