@@ -19,9 +19,11 @@ type MergeKeyFn = fn(&Value) -> Option<&str>;
 
 /// Lists that flags patch per element, with their merge keys: the host name in `uses`, the setting
 /// in `cfg`, a volume's target, a constraint's label.
-const MERGE_KEYS: [(&str, MergeKeyFn); 6] = [
+const MERGE_KEYS: [(&str, MergeKeyFn); 8] = [
     ("uses", |item| item.as_str()?.split(['=', ':']).next()),
     ("peers", |item| item.as_str()?.split(['=', ':']).next()),
+    ("network_aliases", |item| item.as_str()),
+    ("network_links", |item| item.as_str()?.rsplit(':').next()),
     // Ports have no merge key; the node ignores duplicates.
     ("expose", |_| None),
     ("cfg", |item| match item.as_str() {

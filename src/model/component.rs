@@ -37,7 +37,7 @@ pub use document::merge;
 pub use engine::{DeviceRequest, GPU_LABEL, VolumeDriver, runtime_label};
 pub(in crate::model) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
-pub use mesh::{Protocol, ServiceDependency};
+pub use mesh::{NetworkAlias, NetworkLink, Protocol, ServiceDependency};
 pub use node_binding::NodeBinding;
 pub use privileges::{Privilege, PrivilegeClass, PrivilegeKind, User};
 pub use publish::PortMapping;
@@ -101,6 +101,9 @@ pub struct Component {
     /// The names on a container's networks, ordered by name. Unlike `uses`, they imply no dependency
     /// and no permission to run a job, and changes apply to running instances.
     pub peers: Vec<ServiceDependency>,
+    /// The component's names on cluster-wide networks, whose members are peers of each other.
+    pub network_aliases: Vec<NetworkAlias>,
+    pub network_links: Vec<NetworkLink>,
     /// Environment variables. The `MAELSTROM_` prefix is reserved.
     pub env: BTreeMap<String, String>,
     /// The settings that each instance gets. The component's own settings are given to it without

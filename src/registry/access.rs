@@ -23,6 +23,7 @@ use crate::proxy::AllowedRevisions;
 mod calls;
 mod change;
 mod inputs;
+mod networks;
 mod policy;
 mod reuse;
 #[cfg(test)]
@@ -31,6 +32,7 @@ mod tests;
 pub(crate) use calls::{CallingInstance, instance_authors};
 pub(crate) use change::Change;
 pub(crate) use inputs::{check_all_inputs, check_input, may_deliver};
+pub(crate) use networks::visible_names;
 
 /// On whose behalf an edit is made.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

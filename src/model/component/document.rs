@@ -124,6 +124,8 @@ impl Component {
                 "network",
                 "log",
                 "peers",
+                "network_aliases",
+                "network_links",
                 "port_variable",
                 "restart_policy",
             ] {

@@ -117,6 +117,14 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// node must run as root
     #[flag(Networking, 7, "[NAME=]COMPONENT", delimiter = ',')]
     peers: live "peers" with(mesh::read_peers) = Vec::new(),
+    /// Join a cluster-wide network under a DNS name (repeatable). The members of a network reach
+    /// each other as with --peers
+    #[flag(Networking, 20, "NAME@NETWORK", long = "network-alias")]
+    network_aliases: live "network_aliases" with(mesh::read_aliases) = Vec::new(),
+    /// Reach a member of a cluster-wide network under another name, like `external_links` in Docker
+    /// Compose (repeatable)
+    #[flag(Networking, 21, "NAME:ALIAS", long = "network-link")]
+    network_links: live "network_links" with(mesh::read_links) = Vec::new(),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),

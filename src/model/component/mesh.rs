@@ -33,6 +33,46 @@ pub struct ServiceDependency {
     pub ports: Vec<NonZeroU16>,
 }
 
+/// A component's name on a cluster-wide network.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NetworkAlias {
+    pub network: String,
+    pub name: String,
+}
+
+impl NetworkAlias {
+    /// Parses `NAME@NETWORK`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (name, network) = text.split_once('@')?;
+        let is_valid = ServiceDependency::is_valid_name(name)
+            && (1..=253).contains(&network.len())
+            && network.bytes().all(|b| b.is_ascii_graphic());
+        is_valid.then(|| Self {
+            network: network.to_owned(),
+            name: name.to_owned(),
+        })
+    }
+}
+
+impl ToDocValue for NetworkAlias {
+    fn written(&self) -> Value {
+        format!("{}@{}", self.name, self.network).into()
+    }
+}
+
+/// A caller's own alias for a name on one of its networks.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NetworkLink {
+    pub name: String,
+    pub alias: String,
+}
+
+impl ToDocValue for NetworkLink {
+    fn written(&self) -> Value {
+        format!("{}:{}", self.name, self.alias).into()
+    }
+}
+
 /// The protocol of a component's main port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
@@ -90,15 +130,20 @@ impl Component {
 
     /// Whether `peers` is in effect. As in Docker, the host network has no service names.
     pub fn has_peers(&self) -> bool {
-        !self.peers.is_empty() && !self.uses_host_network()
+        (!self.peers.is_empty() || !self.network_aliases.is_empty()) && !self.uses_host_network()
     }
 
-    /// The effective `peers`, by name.
+    /// The effective `peers` and the component's own aliases, by name.
     pub fn peer_names(&self) -> BTreeMap<String, ComponentName> {
-        let peers = self.peers.iter().filter(|_| self.has_peers());
-        peers
-            .map(|one| (one.name.clone(), one.component.clone()))
-            .collect()
+        let own = self
+            .network_aliases
+            .iter()
+            .map(|one| (one.name.clone(), self.name.clone()));
+        let peers = self
+            .peers
+            .iter()
+            .map(|one| (one.name.clone(), one.component.clone()));
+        own.chain(peers).filter(|_| self.has_peers()).collect()
     }
 
     /// Whether TCP connections are proxied to instances. A worker on the host network has no ports
@@ -151,6 +196,49 @@ pub(super) fn read_uses(field: &Field<'_>, e: &mut Errors) -> Vec<ServiceDepende
 /// Reads `peers`, ordered by name.
 pub(super) fn read_peers(field: &Field<'_>, e: &mut Errors) -> Vec<ServiceDependency> {
     read_names(field, e, PEERS_MAX)
+}
+
+pub(super) fn read_aliases(field: &Field<'_>, e: &mut Errors) -> Vec<NetworkAlias> {
+    read_set(
+        field,
+        e,
+        "a list of NAME@NETWORK, such as db@backend",
+        NetworkAlias::parse,
+    )
+}
+
+pub(super) fn read_links(field: &Field<'_>, e: &mut Errors) -> Vec<NetworkLink> {
+    read_set(
+        field,
+        e,
+        "a list of NAME:ALIAS, such as shop-db-1:db",
+        |text| {
+            let (name, alias) = text.split_once(':')?;
+            [name, alias]
+                .into_iter()
+                .all(ServiceDependency::is_valid_name)
+                .then(|| NetworkLink {
+                    name: name.to_owned(),
+                    alias: alias.to_owned(),
+                })
+        },
+    )
+}
+
+fn read_set<T: Ord>(
+    field: &Field<'_>,
+    e: &mut Errors,
+    form: &'static str,
+    parse: fn(&str) -> Option<T>,
+) -> Vec<T> {
+    let parse =
+        |text: &str| parse(text).ok_or_else(|| ValueError::new("has an invalid name", form));
+    let items = field.items(e, form);
+    let all = BTreeSet::from_iter(items.iter().filter_map(|one| one.parsed(e, parse)));
+    if all.len() > USES_MAX {
+        field.reject(e, "has too many names", format!("at most {USES_MAX}"));
+    }
+    Vec::from_iter(all)
 }
 
 fn read_names(field: &Field<'_>, e: &mut Errors, max: usize) -> Vec<ServiceDependency> {

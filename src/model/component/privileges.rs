@@ -367,6 +367,8 @@ impl Component {
             protocol: _,
             uses: _,
             peers: _,
+            network_aliases: _,
+            network_links: _,
             env: _,
             cfg: _,
             memory_reserve: _,

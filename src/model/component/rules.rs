@@ -74,6 +74,8 @@ impl Component {
             ("network", self.network.is_some()),
             ("log", self.log != LogOptions::default()),
             ("peers", !self.peers.is_empty()),
+            ("network_aliases", !self.network_aliases.is_empty()),
+            ("network_links", !self.network_links.is_empty()),
             ("port_variable", !self.port_variable),
             (
                 "restart_policy",

@@ -69,6 +69,14 @@ pub(crate) fn may_deliver(definitions: &Definitions, source: &Source) -> bool {
     })
 }
 
+/// The parts of a definition that keep their author when a token changes the rest.
+pub(super) fn grants(component: &Component) -> impl Iterator<Item = Input> {
+    let calls =
+        callees(component).map(|callee| Input::Call(component.name.clone(), callee.clone()));
+    let aliases = component.network_aliases.iter();
+    calls.chain(aliases.map(|alias| Input::Alias(component.name.clone(), alias.clone())))
+}
+
 fn check_author(component: &Component, input: &Input, author: &Token) -> Result<(), Denied> {
     let Some(privilege) = component.privilege(author.has_users) else {
         return Ok(());
@@ -164,18 +172,17 @@ impl<'a> Change<'a> {
             authors.insert(revisions, author);
         }
         let [had, has] =
-            [self.old(name), new].map(|one| BTreeSet::from_iter(one.into_iter().flat_map(callees)));
-        for &callee in had.union(&has) {
-            let call = Input::Call(name.clone(), callee.clone());
-            if author.is_none() || !has.contains(callee) {
-                authors.insert(call, None);
+            [self.old(name), new].map(|one| BTreeSet::from_iter(one.into_iter().flat_map(grants)));
+        for grant in had.union(&has) {
+            if author.is_none() || !has.contains(grant) {
+                authors.insert(grant.clone(), None);
             } else if matches!(
                 self.principal,
                 Principal::Rollback(_) | Principal::Derived(_)
             ) {
-                authors.insert(call.clone(), self.author(&call));
-            } else if !had.contains(callee) {
-                authors.insert(call, author);
+                authors.insert(grant.clone(), self.author(grant));
+            } else if !had.contains(grant) {
+                authors.insert(grant.clone(), author);
             }
         }
         if let Some(new) = new.filter(|_| author.is_some()) {
@@ -190,9 +197,10 @@ impl<'a> Change<'a> {
     /// The component that an input is removed with.
     pub(super) fn component_of(&self, input: &Input) -> Option<ComponentName> {
         match input {
-            Input::Definition(name) | Input::Revisions(name) | Input::Call(name, _) => {
-                Some(name.clone())
-            }
+            Input::Definition(name)
+            | Input::Revisions(name)
+            | Input::Call(name, _)
+            | Input::Alias(name, _) => Some(name.clone()),
             Input::Setting(key) => key.component.clone(),
             Input::Source(name) => Some(self.sources.get(name)?.as_ref()?.component.clone()),
             Input::Volume(_) | Input::DumpCommand(_) => None,

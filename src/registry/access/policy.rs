@@ -23,7 +23,7 @@ const RESERVED_PORTS: [u16; 2] = [8374, CALL_PORT];
 const ASK_ADMIN: &str = "an admin can put the definition once; then this token may change it";
 
 impl Token {
-    fn has(&self, name: &str) -> bool {
+    pub(super) fn has(&self, name: &str) -> bool {
         let matches = |pattern: &String| {
             pattern
                 .strip_suffix('*')

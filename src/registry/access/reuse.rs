@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::change::callees;
+use super::inputs::grants;
 use super::{Authors, Principal};
 use crate::model::Component;
 use crate::model::cfg::CfgKey;
@@ -28,9 +28,7 @@ impl Principal {
 
 /// The inputs that a definition consists of.
 fn parts(component: &Component) -> impl Iterator<Item = Input> {
-    callees(component)
-        .map(|callee| Input::Call(component.name.clone(), callee.clone()))
-        .chain([Input::Definition(component.name.clone())])
+    grants(component).chain([Input::Definition(component.name.clone())])
 }
 
 impl AuthorRows {
@@ -57,7 +55,7 @@ impl AuthorRows {
             return Authors::new();
         };
         let is_granted = |input: &Input| {
-            matches!(input, Input::Call(..))
+            matches!(input, Input::Call(..) | Input::Alias(..))
                 && self.of(input).is_none()
                 && parts(current).any(|one| one == *input)
         };

@@ -751,3 +751,32 @@ fn token_cannot_control_the_forward_auth_of_a_privileged_component() {
     ours.merge(&theirs);
     assert!(!super::may_deliver(&ours.definitions, &route));
 }
+
+#[test]
+fn networks_share_names_across_scopes_only_if_an_admin_joined_them() {
+    let mut model = Model::new(1);
+    let join = |model: &mut Model, actor: &str, component: &str, aliases: &[&str]| {
+        let edit = put(component, json!({"network_aliases": aliases}));
+        model.edit(edit.by(principal(actor))).unwrap();
+    };
+    let names = |model: &Model, caller: &str, is_privileged| {
+        let caller = &model.definitions.component(&name(caller)).unwrap().value;
+        let all = super::visible_names(&model.definitions, caller, is_privileged);
+        let short = all.iter().filter(|(name, _)| !name.contains('.'));
+        Vec::from_iter(short.map(|(name, member)| format!("{name}={member}"))).join(" ")
+    };
+    join(&mut model, "a", "a1", &["db@net", "early@net"]);
+    join(&mut model, "a", "a2", &["two@net"]);
+    join(&mut model, "admin", "b1", &["web@net"]);
+    join(&mut model, "admin", "c1", &["db@net"]);
+    assert_eq!(names(&model, "a2", false), "db=a1 early=a1 two=a2");
+    assert_eq!(names(&model, "a2", true), "two=a2");
+    assert_eq!(names(&model, "b1", false), "db=c1 web=b1");
+
+    // The grant survives the token's edit, but does not extend to its new alias.
+    join(&mut model, "b", "b1", &["web@net", "bank@net"]);
+    assert_eq!(names(&model, "b1", false), "bank=b1 db=c1 web=b1");
+    assert_eq!(names(&model, "c1", false), "db=c1 web=b1");
+    join(&mut model, "b", "b1", &[]);
+    assert_eq!(names(&model, "c1", false), "db=c1");
+}

@@ -9,6 +9,7 @@ use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Wall;
 use crate::crdt::{Kind, Register};
 use crate::model::cfg::CfgKey;
+use crate::model::component::NetworkAlias;
 use crate::registry::access::Token;
 use crate::registry::edit::{Edit, EditOutcome};
 
@@ -20,6 +21,8 @@ pub(crate) enum Input {
     Revisions(ComponentName),
     /// A reference from the first component to the second, which lets it run the second.
     Call(ComponentName, ComponentName),
+    /// A component's membership in a network under one name.
+    Alias(ComponentName, NetworkAlias),
     Setting(CfgKey),
     Source(SourceName),
     Volume(String),
@@ -33,6 +36,7 @@ impl Input {
             Self::Definition(name) => format!("component {name}"),
             Self::Revisions(name) => format!("revisions of {name}"),
             Self::Call(from, to) => format!("reference from {from} to {to}"),
+            Self::Alias(of, alias) => format!("alias {}@{} of {of}", alias.name, alias.network),
             Self::Setting(key) => format!("setting {}", key.row_name()),
             Self::Source(name) => format!("event source {name}"),
             Self::Volume(name) => format!("volume {name}"),
@@ -43,7 +47,10 @@ impl Input {
     /// How an admin makes this input trusted.
     pub(crate) fn remedy(&self) -> String {
         let command = match self {
-            Self::Definition(name) | Self::Revisions(name) | Self::Call(name, _) => {
+            Self::Definition(name)
+            | Self::Revisions(name)
+            | Self::Call(name, _)
+            | Self::Alias(name, _) => {
                 return format!(
                     "an admin must review the definition with `maelctl comp show {name}`, and submit \
                      all of it with `maelctl comp put {name} ...`"

@@ -3,7 +3,7 @@
 //! A node stores every component of the cluster but serves few of them. So only a summary of a new
 //! row is parsed, and the whole definition when it is first needed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use serde::Deserialize;
@@ -12,6 +12,7 @@ use super::{Definitions, Entry, Rows, entry};
 use crate::base::id::{ComponentName, NodeId};
 use crate::crdt::{Kind, Register, Version};
 use crate::model::cfg::CfgName;
+use crate::model::component::NetworkAlias;
 use crate::model::constraint::Constraint;
 use crate::model::{Component, ValidationErrors};
 use crate::registry::catalog::Catalog;
@@ -22,7 +23,11 @@ mod edits;
 pub(crate) use edits::{PutComponent, reclassify_as_worker, record_outcome, remove, undo};
 
 #[derive(Debug, Default)]
-pub(crate) struct ComponentRows(BTreeMap<ComponentName, LazyComponent>);
+pub(crate) struct ComponentRows(
+    BTreeMap<ComponentName, LazyComponent>,
+    /// The members of each network.
+    BTreeMap<String, BTreeSet<(ComponentName, NetworkAlias)>>,
+);
 
 impl Rows for ComponentRows {
     const KIND: Kind = Kind::COMPONENT;
@@ -42,7 +47,22 @@ impl Rows for ComponentRows {
         definitions
             .node_bindings
             .set_mounts(&name, before.1, after.1);
-        super::set(&mut definitions.components.0, name, lazy);
+        let Self(all, networks) = &mut definitions.components;
+        for alias in all.get(&name).into_iter().flat_map(|old| &old.aliases) {
+            if let Some(members) = networks.get_mut(&alias.network) {
+                members.remove(&(name.clone(), alias.clone()));
+                if members.is_empty() {
+                    networks.remove(&alias.network);
+                }
+            }
+        }
+        for alias in lazy.iter().flat_map(|new| &new.aliases) {
+            networks
+                .entry(alias.network.clone())
+                .or_default()
+                .insert((name.clone(), alias.clone()));
+        }
+        super::set(all, name, lazy);
     }
 
     fn announce(_: &Catalog, name: ComponentName, changed: &mut Vec<ComponentName>) {
@@ -81,6 +101,7 @@ pub(crate) struct LazyComponent {
     uses: Vec<CfgName>,
     /// The named volumes that the definition mounts.
     mounts: Vec<String>,
+    aliases: Vec<NetworkAlias>,
     /// The node selected by name in a constraint.
     named_node: Option<String>,
     entry: OnceLock<Option<Arc<Entry<Component>>>>,
@@ -96,6 +117,7 @@ struct ComponentSummary {
     cfg: Vec<SettingSummary>,
     constraints: Vec<String>,
     publish: Vec<String>,
+    network_aliases: Vec<String>,
     volumes: Vec<serde_json::Value>,
 }
 
@@ -139,6 +161,11 @@ impl LazyComponent {
             publishes_ports,
             uses: uses.filter_map(|named| named.name.parse().ok()).collect(),
             mounts: mounts.map(str::to_owned).collect(),
+            aliases: summary
+                .network_aliases
+                .iter()
+                .filter_map(|text| NetworkAlias::parse(text))
+                .collect(),
             named_node: constraints
                 .find(Constraint::names_node)
                 .map(|one| one.value),
@@ -168,6 +195,14 @@ impl Definitions {
     /// Returns a component's definition. `None` if it is missing or unreadable by this version.
     pub(crate) fn component(&self, name: &ComponentName) -> Option<&Arc<Entry<Component>>> {
         self.components.0.get(name)?.entry(name, self)
+    }
+
+    /// The members of a network, once for each of their aliases.
+    pub(crate) fn network_members(
+        &self,
+        network: &str,
+    ) -> impl Iterator<Item = &(ComponentName, NetworkAlias)> {
+        self.components.1.get(network).into_iter().flatten()
     }
 
     /// Like `component`, but returns an error if it does not exist.

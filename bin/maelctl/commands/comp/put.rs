@@ -303,7 +303,7 @@ mod tests {
                     --device-cgroup-rule a --gpus all --runtime runsc --volume-driver {\"volume\":\"v\"} \
                     --global=false --user 1000 --hostname h --read-only --privileged --host-access --cap-add NET_ADMIN --cap-drop ALL \
                     --security-opt no-new-privileges --ulimit nofile=10:20 --sysctl a.b=1 --shm-size 1MiB --pids-limit 9 \
-                    --add-host a:192.0.2.1 --device /dev/fuse --publish 25:25 --peers db";
+                    --add-host a:192.0.2.1 --device /dev/fuse --publish 25:25 --peers db --network-alias a@b --network-link a:b";
         let args = TestCli::try_parse_from(line.split_whitespace())
             .expect("flags")
             .args;

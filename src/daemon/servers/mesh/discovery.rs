@@ -1,5 +1,5 @@
 //! Computes an instance's current names and the destination of each mesh address, from the names
-//! that it started with, its component's `peers`, and the running replicas.
+//! that it started with, its component's `peers` and networks, and the running replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -8,6 +8,7 @@ use super::MeshDestination;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::daemon::agent::Services;
 use crate::model::instance::InstanceState;
+use crate::registry::access::visible_names;
 use crate::registry::rows::authors::Input;
 use crate::runtime::mesh_names::{MeshNames, dynamic_address};
 use crate::supervisor::dns::{DnsTable, OWN_ADDRESS};
@@ -38,7 +39,7 @@ impl Directory {
             .component(caller)
             .filter(|_| is_trusted && !mesh.peers.is_empty());
         let mut names = current
-            .map(|entry| entry.value.peer_names())
+            .map(|entry| visible_names(&definitions, &entry.value, mesh.is_privileged))
             .unwrap_or_default();
         drop(definitions);
         if names.is_empty() {
@@ -51,8 +52,8 @@ impl Directory {
             .filter(|one| mesh.peers.get(&one.name) != Some(&one.component));
         names.extend(fixed.map(|one| (one.name.clone(), one.component.clone())));
         let status = services.view.status();
-        let replicas = names
-            .values()
+        let replicas = BTreeSet::from_iter(names.values())
+            .into_iter()
             .filter(|_| !mesh.is_on_host)
             .map(|component| {
                 let ids = status
@@ -118,6 +119,11 @@ impl Directory {
                     .entry(id.to_string())
                     .or_insert_with(|| vec![address]);
                 addresses.push(address);
+                if !mesh.peers.is_empty() {
+                    // The container names of Docker Compose.
+                    let numbered = format!("{callee}-{}", addresses.len());
+                    table.names.entry(numbered).or_insert_with(|| vec![address]);
+                }
             }
             // Skip qualified names: `tasks.example.com` may exist in public DNS.
             for (name, _) in self
