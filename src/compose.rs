@@ -22,9 +22,11 @@ mod inputs;
 mod keys;
 mod loader;
 mod mounts;
+mod networks;
 mod options;
 mod permissions;
 mod ports;
+mod proxy_labels;
 mod service;
 mod snapshots;
 #[cfg(test)]

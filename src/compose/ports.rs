@@ -8,6 +8,7 @@ use std::num::NonZeroU16;
 use serde_json::{Value as Json, json};
 
 use super::call_graph::ServiceRole;
+use super::proxy_labels::is_protected;
 use super::service::{Service, image_name};
 use super::yaml::Node;
 use crate::model::component::{Image, PortMapping};
@@ -53,7 +54,7 @@ pub(super) struct PublishedPort {
 
 impl PublishedPort {
     /// The host address, unless it is a wildcard.
-    fn bound_address(&self) -> Option<IpAddr> {
+    pub(super) fn bound_address(&self) -> Option<IpAddr> {
         self.address.filter(|address| !address.is_unspecified())
     }
 
@@ -206,6 +207,22 @@ impl Service<'_> {
         self.extension(key)?.text()
     }
 
+    /// The entry for port 80 of a reverse proxy, which publishes both 80 and 443. It serves host
+    /// names that only its own configuration knows, so a route for one host would break it.
+    fn proxy_port(&self) -> Option<PublishedPort> {
+        let find = |number| {
+            self.published()
+                .into_iter()
+                .find(|port| port.published == Some(number) && port.bound_address().is_none())
+        };
+        let has_route = self.extension("http").is_some() || self.has_own_source("http");
+        let is_on_host =
+            self.extension_text("network") == Some("host") || self.doc.get("image").is_none();
+        find(443).and_then(|_| find(80)).filter(|port| {
+            !has_route && !is_on_host && port.app_protocol().is_none_or(|name| name != "http")
+        })
+    }
+
     /// Decides how each port in `ports` is reached.
     fn classify_ports(&self, role: ServiceRole) -> Vec<(PublishedPort, Exposure)> {
         let number = |text: Option<&str>| text?.parse::<u16>().ok();
@@ -285,6 +302,10 @@ impl Service<'_> {
             return self.keep_private(port);
         };
         self.push("publish", &port.node, mapping.to_string());
+        if self.doc["restart"] == "start-first" {
+            // Two instances cannot bind one port. Docker Compose ignores the order too.
+            self.set("restart", &port.node, "stop-first");
+        }
         let (target, listen) = (port.target, mapping.host_port);
         let mut text = format!(
             "Docker publishes {mapping} on the node of {}, which the constraint node=NAME selects",
@@ -355,14 +376,16 @@ impl Service<'_> {
     }
 }
 
-/// Routes or publishes the services' ports, and returns the routes. `host` is the project's host
-/// name, and `is_host_given` is whether the user chose it.
+/// Routes or publishes the services' ports, and adds the routes to those of the labels in
+/// `sources`. `host` is the project's host name,
+/// and `is_host_given` is whether the user chose it.
 pub(super) fn route(
     services: &mut [Service<'_>],
     roles: &[ServiceRole],
     host: &str,
     is_host_given: bool,
-) -> BTreeMap<String, Json> {
+    sources: &mut BTreeMap<String, Json>,
+) {
     warn_about_udp(services);
     let mut ports = Vec::from_iter(
         services
@@ -370,11 +393,38 @@ pub(super) fn route(
             .zip(roles)
             .map(|(one, role)| one.classify_ports(*role)),
     );
+    let mut is_host_taken = sources.values().any(|one| one["http"]["host"] == host);
+    for (service, ports) in services.iter_mut().zip(&mut ports) {
+        let labeled = Vec::from_iter(
+            sources
+                .values()
+                .filter(|one| one["component"] == *service.component),
+        );
+        let proxy_port = service.proxy_port().filter(|_| labeled.is_empty());
+        // A second route would bypass the access policy of the labels.
+        let has_policy = labeled.into_iter().any(is_protected);
+        for (port, exposure) in ports.iter_mut().filter(|one| one.1 == Exposure::Route) {
+            if has_policy && service.extension_text("network") == Some("host") {
+                *exposure = Exposure::Explicit;
+            } else if has_policy
+                || (proxy_port.is_some() && matches!(port.published, Some(80 | 443)))
+            {
+                *exposure = Exposure::Publish;
+            }
+        }
+        if let Some(port) = proxy_port {
+            // For the route that replaces port 80 if the ingress has it.
+            service.set("max_body", &port.node, "unlimited");
+            is_host_taken = true;
+        }
+    }
     let has_route =
         |ports: &[(PublishedPort, Exposure)]| ports.iter().any(|one| one.1 == Exposure::Route);
-    let routed_services = ports.iter().filter(|ports| has_route(ports)).count();
+    let routed_services =
+        ports.iter().filter(|ports| has_route(ports)).count() + usize::from(is_host_taken);
     if is_host_given
         && routed_services == 0
+        && sources.is_empty()
         && !services.iter().any(|one| one.has_own_source("http"))
     {
         let mut candidates = Vec::from_iter(
@@ -401,7 +451,6 @@ pub(super) fn route(
             service.diagnostics.warn(&first.0.node, text);
         }
     }
-    let mut sources = BTreeMap::new();
     for (service, ports) in services.iter_mut().zip(ports) {
         let label = service.name.to_ascii_lowercase().replace(['_', '.'], "-");
         let host = if routed_services > 1 {
@@ -413,7 +462,15 @@ pub(super) fn route(
         for (port, exposure) in ports {
             match exposure {
                 Exposure::Route if routed.insert(port.target) => {
-                    sources.extend(service.route(&port, &host, routed.len() == 1));
+                    let route = service.route(&port, &host, routed.len() == 1);
+                    let is_free = |(_, new): &(String, Json)| {
+                        sources.values().all(|one| {
+                            one["http"]["host"] != new["http"]["host"]
+                                || one["http"]["path"].is_null()
+                        })
+                    };
+                    let route = route.filter(is_free);
+                    sources.extend(route);
                 }
                 Exposure::Publish | Exposure::Candidate => service.publish(&port),
                 Exposure::Private => service.keep_private(&port),
@@ -421,7 +478,6 @@ pub(super) fn route(
             }
         }
     }
-    sources
 }
 
 /// The service mesh carries only TCP.

@@ -12,7 +12,7 @@ use crate::model::blob::Manifest;
 mod loader;
 
 /// Translates the given files in a temporary directory. Returns the project and its diagnostics.
-fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
+pub(super) fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
     let dir = tempfile::tempdir().expect("a folder");
     for (name, text) in files {
         let path = dir.path().join(name);
@@ -36,7 +36,7 @@ fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
     )
 }
 
-fn good(files: &[(&str, &str)]) -> Project {
+pub(super) fn good(files: &[(&str, &str)]) -> Project {
     let (project, diagnostics) = read(files);
     project.expect(&diagnostics)
 }
@@ -98,7 +98,6 @@ const REJECTED: &str = "**Not supported:** `maelctl apply` rejects the Compose f
 #[rustfmt::skip]
 const ALTERNATIVES: &[(&str, &str)] = &[
     ("networks.*.ipv4_address", "Containers have no static addresses, so connect to a service by its name"),
-    ("external_links", "To connect to a component outside the project, list it in `x-maelstrom: {uses: [NAME]}`"),
     ("cpu_rt_period", "To limit CPU and memory usage, use `cpus` and `mem_limit`"),
     ("deploy.placement.max_replicas_per_node", "To limit the replicas per node, set `x-maelstrom: {instances: {per_node: N}}`"),
     ("post_start", "Move lifecycle hook commands into the container's entrypoint script or into a job"),

@@ -9,6 +9,7 @@ use serde_json::{Value as Json, json};
 use super::call_graph::{CallGraph, ServiceRole};
 use super::diagnostics::Diagnostics;
 use super::mounts::{self, MountTranslator};
+use super::proxy_labels::Proxies;
 use super::service::Service;
 use super::yaml::{Node, Value};
 use super::{ComposeFiles, Permission, Project, keys, loader, ports, snapshots};
@@ -76,6 +77,7 @@ impl ComposeFiles {
             .or_else(|| top.get_text("x-maelstrom.host"))
             .map(str::to_owned);
         let mut services = self.services(diagnostics)?;
+        let proxies = Proxies::extract(&mut services, &self.dir);
         for service in &mut services {
             let build = service.read_image(self, &top, builds);
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
@@ -92,11 +94,23 @@ impl ComposeFiles {
         };
         services.iter_mut().for_each(|service| mounts.read(service));
         project.spec.snapshot_policies = snapshots::policies(&self.name, &top, diagnostics);
-        check_networks(&services, &top, diagnostics);
+        let infers = top.get("x-maelstrom.infer").is_none_or(Node::is_true);
+        if infers {
+            services
+                .iter_mut()
+                .for_each(|service| service.join_networks(&self.name, &top));
+            project.spec.sources = proxies.sources(&mut services, project.spec.host.as_deref());
+        }
         let calls = CallGraph {
             services: &services,
         };
-        let roles = Vec::from_iter(services.iter().map(|service| calls.role(service)));
+        let roles = Vec::from_iter(services.iter().map(|service| {
+            if service.extension("kind").is_none() && service.receives_from(&project.spec.sources) {
+                ServiceRole::Server
+            } else {
+                calls.role(service)
+            }
+        }));
         let runs = |(service, role): (&Service<'_>, &ServiceRole)| match service.extension("run") {
             Some(run) => run.is_true(),
             None => {
@@ -105,7 +119,7 @@ impl ComposeFiles {
             }
         };
         let runs = Vec::from_iter(services.iter().zip(&roles).map(runs));
-        if top.get("x-maelstrom.infer").is_none_or(Node::is_true) {
+        if infers {
             let fallback = format!("{}.localhost", self.name.replace('_', "-"));
             let host = parse_host(project.spec.host.as_deref().unwrap_or(&fallback));
             let host = host
@@ -121,8 +135,13 @@ impl ComposeFiles {
                 peers.extend(uses.clone());
                 service.set_peers(&peers);
             }
-            project.spec.sources =
-                ports::route(&mut services, &roles, &host, project.spec.host.is_some());
+            ports::route(
+                &mut services,
+                &roles,
+                &host,
+                project.spec.host.is_some(),
+                &mut project.spec.sources,
+            );
             for ((service, role), (uses, ports)) in services.iter_mut().zip(&roles).zip(found) {
                 service.infer(*role, uses, ports);
             }
@@ -279,42 +298,6 @@ impl ComposeFiles {
                 .for_each(|first| diagnostics.error(&first.node, &text));
         }
         after
-    }
-}
-
-fn check_networks(services: &[Service<'_>], top: &Node, diagnostics: &Diagnostics) {
-    for service in services
-        .iter()
-        .filter(|one| one.node.get("network_mode").is_none())
-    {
-        for (name, entry) in service.networks() {
-            match top.get("networks").and_then(|all| all.child(&name)) {
-                None if name == "default" => {}
-                None => {
-                    let text = format!("network {name} is not listed under `networks` at the top");
-                    diagnostics.error(entry.as_ref().unwrap_or(&service.node), text);
-                }
-                Some(network) => {
-                    let external = network
-                        .get("external")
-                        .filter(|one| one.is_true() || one.is_map());
-                    if let Some(external) =
-                        external.filter(|_| service.extension("network").is_none())
-                    {
-                        let text = format!(
-                            "network {name} is made elsewhere, on one machine; remove it and call other projects with \
-                             `x-maelstrom: {{uses: [NAME]}}`, or create it on each node and write `x-maelstrom: {{network: NAME}}`"
-                        );
-                        diagnostics.error(external, text);
-                    }
-                    if let Some(internal) = network.get("internal").filter(|one| one.is_true()) {
-                        let text = "internal is ignored: nobody reaches these services from outside, but they can reach \
-                                    the internet; block that in the firewall of the nodes";
-                        diagnostics.warn(internal, text);
-                    }
-                }
-            }
-        }
     }
 }
 

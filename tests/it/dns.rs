@@ -184,6 +184,50 @@ fn services_resolve_exactly_the_names_on_their_networks() {
     assert_ne!(shell(client, &fetch(&later)).0, 0);
 }
 
+#[test]
+#[ignore = "requires root and Docker"]
+fn projects_share_an_external_network_and_labels_become_routes() {
+    let (image, laptop) = (TestImage::get(), Workstation::new());
+    let cluster = Cluster::start_of("dns-shared", 1, "docker");
+    let node = &cluster.nodes[0];
+    let apply = |project: &str, name: &str, mut service: serde_json::Value| {
+        service["image"] = json!(image.name);
+        service["entrypoint"] = json!(["busybox", "httpd", "-f", "-p", "8080", "-h", "/etc"]);
+        service["stop_grace_period"] = json!("1s");
+        service["volumes"] = json!(system_mounts());
+        let networks = json!({"default": {"external": true, "name": "proxy"}});
+        let file = json!({"name": project, "services": {name: service}, "networks": networks});
+        laptop.write("compose.yaml", &file.to_string());
+        laptop.expect(0, node, "apply");
+        instances(node, project).remove(0)
+    };
+    let labels = [
+        "traefik.http.routers.web.rule=Host(`wiki.test`)",
+        "traefik.http.services.web.loadbalancer.server.port=8080",
+    ];
+    let web = apply(
+        "first",
+        "web",
+        json!({"labels": labels, "external_links": ["second-db-1:sql"]}),
+    );
+    let db = apply("second", "db", json!({"expose": [8080]}));
+
+    assert_has(&node.ask("wiki.test", "/hostname").1, &["web"]);
+    let fetch = |from: &str, host: &str| {
+        output(
+            from,
+            &format!("curl -fsS -m 60 http://{host}:8080/hostname"),
+        )
+    };
+    assert_eq!(fetch(&db, "web"), "web");
+    node.until("the new name resolves", || {
+        shell(&web, "getent ahostsv4 db").0 == 0
+    });
+    for host in ["db", "db.proxy", "second-db-1", "sql"] {
+        assert_eq!(fetch(&web, host), "db");
+    }
+}
+
 /// Docker's own names on a user-defined network stand in for external names.
 #[test]
 #[ignore = "requires root and Docker"]

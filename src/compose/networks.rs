@@ -1,0 +1,85 @@
+//! Translates `networks` and `external_links`. Networks have the names that Docker Compose gives
+//! them, so that other projects can join them.
+
+use std::collections::BTreeSet;
+
+use super::service::Service;
+use super::yaml::Node;
+use crate::model::component::ServiceDependency;
+
+impl Service<'_> {
+    pub(super) fn join_networks(&mut self, project: &str, top: &Node) {
+        let node = self.node.clone();
+        if node.get_text("network_mode").is_some() {
+            if let Some(links) = node.get("external_links") {
+                let text = "external_links needs a shared network; replace network_mode with an external network in both projects";
+                self.diagnostics.error(links, text);
+            }
+            return;
+        }
+        // The node numbers the instances of a service with several replicas.
+        let replicas = node
+            .get_text("deploy.replicas")
+            .or_else(|| node.get_text("scale"));
+        let generated = replicas
+            .is_none_or(|count| count == "1")
+            .then(|| format!("{project}-{}-1", self.name));
+        let container = node.get_text("container_name").or(generated.as_deref());
+        for (key, entry) in self.networks() {
+            let entry = entry.as_ref().unwrap_or(&node);
+            let network = top.get("networks").and_then(|all| all.child(&key));
+            if let Some(network) = network {
+                self.check_network(network);
+            } else if key != "default" {
+                self.diagnostics.error(
+                    entry,
+                    format!("network {key} is not listed under `networks` at the top"),
+                );
+            }
+            if self.doc.get("image").is_none() {
+                continue;
+            }
+            let name = network.and_then(|one| {
+                let name = one
+                    .get_text("name")
+                    .or_else(|| one.get_text("external.name"));
+                name.or_else(|| one.is_on("external").then_some(key.as_str()))
+            });
+            let name = name.map_or_else(|| format!("{project}_{key}"), str::to_owned);
+            let aliases = entry.list("aliases").iter().filter_map(Node::text);
+            let aliases = aliases
+                .chain([self.name])
+                .chain(container)
+                .chain(node.get_text("hostname"));
+            for alias in BTreeSet::from_iter(aliases.map(str::to_ascii_lowercase)) {
+                if ServiceDependency::is_valid_name(&alias) {
+                    self.push("network_aliases", entry, format!("{alias}@{name}"));
+                }
+            }
+        }
+        // A link without an alias adds nothing to the names of the shared network.
+        for link in node.list("external_links") {
+            if let Some(text) = link.text().filter(|text| text.contains(':')) {
+                self.push("network_links", link, text.to_ascii_lowercase());
+            }
+        }
+    }
+
+    fn check_network(&self, network: &Node) {
+        if let Some(driver) = network.get("driver")
+            && let Some(name @ ("macvlan" | "ipvlan")) = driver.text()
+            && self.extension("network").is_none()
+        {
+            let text = format!(
+                "a {name} network belongs to one machine; create it on the nodes with `docker network create`, \
+                 and add `x-maelstrom: {{network: NAME}}` to its services"
+            );
+            self.diagnostics.error(driver, text);
+        }
+        if let Some(internal) = network.get("internal").filter(|one| one.is_true()) {
+            let text = "internal is ignored: nobody reaches these services from outside, but they can reach \
+                        the internet; block that in the firewall of the nodes";
+            self.diagnostics.warn(internal, text);
+        }
+    }
+}

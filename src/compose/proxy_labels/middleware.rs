@@ -1,0 +1,226 @@
+//! Maps Traefik's middlewares to the fields of a route.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value as Json, json};
+
+use super::traefik::Translator;
+use super::{Labels, Route, Unsupported, unsupported};
+use crate::base::hash::hash64;
+use crate::compose::service::Service;
+use crate::compose::yaml::Node;
+use crate::model::units::parse_duration;
+
+/// Warns about a setting that is known not to authorize requests.
+pub(super) fn ignore(service: &Service<'_>, at: &Node, what: &str) {
+    service.diagnostics.warn(at, format!("Traefik's {what} is ignored: the ingress has no equivalent; configure it in the application"));
+}
+
+impl Translator<'_, '_> {
+    /// Applies the named middlewares, each given with the label that references it.
+    pub(super) fn apply_middlewares(
+        &self,
+        service: &Service<'_>,
+        mut pending: Vec<(String, Node)>,
+        route: &mut Route,
+    ) -> Result<(), Unsupported> {
+        let mut seen = BTreeSet::new();
+        while let Some((name, at)) = pending.pop() {
+            if !seen.insert(name.clone()) {
+                continue;
+            }
+            let definition = self.middleware(&name);
+            if definition.0.is_empty() {
+                return unsupported(
+                    &at,
+                    format!("middleware {name} is not defined in this project, and may be a login"),
+                );
+            }
+            for kind in definition.names() {
+                let options = definition.section(kind);
+                let at = options.0.values().next().unwrap_or(&at);
+                match kind {
+                    "chain" => {
+                        pending.extend(options.list("middlewares").into_iter().map(|next| {
+                            match name.split_once('@') {
+                                Some((_, provider)) if !next.contains('@') => {
+                                    (format!("{next}@{provider}"), at.clone())
+                                }
+                                _ => (next.to_owned(), at.clone()),
+                            }
+                        }))
+                    }
+                    "redirectscheme" | "retry" => {}
+                    "compress" => route.http["compress"] = true.into(),
+                    "headers" => headers(service, &options, &mut route.http)?,
+                    "ratelimit" => rate_limit(&options, &mut route.http),
+                    "stripprefix" => {
+                        let path = route.path.trim_end_matches('/');
+                        let mut prefixes = options
+                            .list("prefixes")
+                            .into_iter()
+                            .map(|one| one.trim_end_matches('/'));
+                        match prefixes.find(|one| one.starts_with(path) || path.starts_with(one)) {
+                            Some(prefix) if prefix == path => {
+                                route.http["strip_prefix"] = true.into()
+                            }
+                            Some(_) => {
+                                return unsupported(
+                                    at,
+                                    "a route can strip only the PathPrefix of its rule",
+                                );
+                            }
+                            None => {}
+                        }
+                    }
+                    "buffering" | "circuitbreaker" | "contenttype" | "errors" | "inflightreq"
+                    | "redirectregex" => ignore(service, at, kind),
+                    _ => {
+                        let (field, value) =
+                            self.access_policy(&name, kind, &options, at, route)?;
+                        if route.http.get(field).is_some_and(|other| *other != value) {
+                            return unsupported(
+                                at,
+                                format!("a route can have only one {kind} middleware"),
+                            );
+                        }
+                        route.http[field] = value;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn access_policy(
+        &self,
+        name: &str,
+        kind: &str,
+        options: &Labels,
+        at: &Node,
+        route: &mut Route,
+    ) -> Result<(&'static str, Json), Unsupported> {
+        let allow_only = |known: &[&str]| match options
+            .0
+            .iter()
+            .find(|(key, _)| !known.contains(&key.as_str()))
+        {
+            Some((key, at)) => unsupported(at, format!("{kind}.{key} is not supported")),
+            None => Ok(()),
+        };
+        match kind {
+            "ipallowlist" | "ipwhitelist" if !options.list("sourcerange").is_empty() => {
+                allow_only(&["sourcerange"])?;
+                Ok(("allow", json!(options.list("sourcerange"))))
+            }
+            "basicauth" => {
+                allow_only(&["users", "realm", "removeheader"])?;
+                let users = options.list("users");
+                if users.is_empty() || !users.iter().all(|user| user.contains(":$2")) {
+                    return unsupported(
+                        at,
+                        "basicauth needs bcrypt hashes from `htpasswd -nB USER`, with each $ doubled",
+                    );
+                }
+                let name = format!("BASIC_AUTH_{:08X}", hash64(name.as_bytes()) >> 32);
+                route.users = Some(users.join("\n"));
+                Ok(("basic_auth", name.into()))
+            }
+            "forwardauth" => {
+                allow_only(&[
+                    "address",
+                    "trustforwardheader",
+                    "authresponseheaders",
+                    "maxresponsebodysize",
+                ])?;
+                let Some(endpoint) = options.text("address").and_then(|url| self.endpoint(url))
+                else {
+                    return unsupported(
+                        at,
+                        "forwardauth needs the http:// address of a service in this project",
+                    );
+                };
+                route.http["forward_auth_headers"] = json!(options.list("authresponseheaders"));
+                Ok(("forward_auth", endpoint.into()))
+            }
+            _ => unsupported(
+                at,
+                format!("this {kind} middleware has no equivalent, and may restrict access"),
+            ),
+        }
+    }
+
+    /// Converts a service's URL to `COMPONENT:PORT/PATH`.
+    fn endpoint(&self, url: &str) -> Option<String> {
+        let url = url::Url::parse(url)
+            .ok()
+            .filter(|url| url.scheme() == "http")?;
+        let host = url.host_str()?;
+        let is_named = |one: &&Service<'_>| {
+            one.name == host
+                || ["container_name", "hostname"]
+                    .iter()
+                    .any(|key| one.node.get_text(key) == Some(host))
+        };
+        let component = &self.services.iter().find(is_named)?.component;
+        Some(format!(
+            "{component}:{}{}",
+            url.port_or_known_default()?,
+            &url[url::Position::BeforePath..]
+        ))
+    }
+}
+
+fn rate_limit(options: &Labels, http: &mut Json) {
+    let number = |key| options.text(key)?.parse::<f64>().ok();
+    let period = number("period")
+        .or_else(|| Some(parse_duration(options.text("period")?).ok()?.as_secs_f64()));
+    let period = period.unwrap_or(1.0);
+    let (unit, seconds) = [("s", 1.0), ("m", 60.0)]
+        .into_iter()
+        .find(|(_, seconds)| period <= *seconds)
+        .unwrap_or(("h", 3600.0));
+    if let Some(average) = number("average").filter(|average| *average > 0.0) {
+        http["rate"] = format!("{}/{unit}", (average * seconds / period).ceil()).into();
+    }
+}
+
+fn headers(service: &Service<'_>, options: &Labels, http: &mut Json) -> Result<(), Unsupported> {
+    for (key, at) in &options.0 {
+        match key.as_str() {
+            "stsseconds" => {
+                http["hsts"] = format!(
+                    "{}s",
+                    options
+                        .text(key)
+                        .and_then(|text| text.parse::<u32>().ok())
+                        .unwrap_or(0)
+                        .min(730 * 86_400)
+                )
+                .into()
+            }
+            "accesscontrolalloworiginlist" => http["cors"] = json!(options.list(key)),
+            "accesscontrolallowcredentials"
+                if options
+                    .list("accesscontrolalloworiginlist")
+                    .first()
+                    .is_some_and(|origin| *origin != "*") =>
+            {
+                http["cors_credentials"] = at.is_true().into()
+            }
+            "sslredirect"
+            | "addvaryheader"
+            | "customrequestheaders.x-forwarded-proto"
+            | "sslproxyheaders.x-forwarded-proto" => {}
+            // The application may trust a header that the proxy overwrites.
+            _ if key == "allowedhosts" || key.starts_with("customrequestheaders.") => {
+                return unsupported(
+                    at,
+                    format!("headers.{key} has no equivalent, and may restrict access"),
+                );
+            }
+            _ => ignore(service, at, &format!("headers.{key}")),
+        }
+    }
+    Ok(())
+}
