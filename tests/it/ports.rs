@@ -142,3 +142,40 @@ fn tcp_source_on_a_taken_port_is_a_problem_until_the_port_is_free() {
     drop(taken);
     node.until("it is resolved", || !is_reported());
 }
+
+#[test]
+fn plan_rejects_a_tcp_source_on_a_port_that_the_release_publishes() {
+    let (node, laptop) = (Daemon::start("process"), Workstation::new());
+    let file = "services:
+  a: {image: a, ports: ['2222:22'], x-maelstrom: {pull: never, instances: {global: true}}}
+  b: {image: b, x-maelstrom: {pull: never, tcp: {listen: 2222, port: 22}}}
+";
+    laptop.write("compose.yaml", file);
+    assert_has(
+        &laptop.expect(6, &node, "diff -p p"),
+        &["p-a publishes port 2222"],
+    );
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn own_proxy_gets_ports_80_and_443_or_the_unclaimed_hosts() {
+    let (machines, laptop) = (DockerHosts::start("own-proxy", 1), Workstation::new());
+    let proxy =
+        json!({"image": IMAGE, "ports": ["80:80", "443:443"], "x-maelstrom": {"pull": "never"}});
+    laptop.write(
+        "compose.yaml",
+        &json!({"services": {"proxy": proxy}}).to_string(),
+    );
+    for (listener, code, expected) in [
+        ("0.0.0.0:81", 3, &["publishes 80:80, 443:443"][..]),
+        ("0.0.0.0:80", 3, &["publishes 443:443", "http://*/"]),
+        ("0.0.0.0:443", 6, &["443 is taken", "upstream_tls"]),
+    ] {
+        let cluster = machines.cluster_with(1, &["--metrics", listener]);
+        assert_has(
+            &laptop.expect(code, &cluster.nodes[0], "diff -p p"),
+            expected,
+        );
+    }
+}

@@ -48,9 +48,14 @@ impl DockerHosts {
 
     /// Starts a node on each of the first `count` machines.
     pub fn cluster_of(&self, count: usize) -> Cluster {
+        self.cluster_with(count, &[])
+    }
+
+    /// Like [`Self::cluster_of`], with additional daemon flags.
+    pub fn cluster_with(&self, count: usize, flags: &[&str]) -> Cluster {
         let sites = Vec::from_iter((0..count).map(|index| self.hosts.site(index)));
         let socket = format!("unix://{}/{{index}}/docker.sock", self.dir.display());
-        let flags = ["--docker-host", &socket];
+        let flags = [&["--docker-host", &socket], flags].concat();
         Cluster::start_on(&self.test, sites, "docker", &flags)
     }
 }

@@ -39,8 +39,31 @@ impl ApiContext {
             }
         }
         for (name, doc) in &target.sources {
-            if let Ok(source) = Source::parse(name, doc)
-                && let Trigger::Tcp(tcp) = &source.trigger
+            let Ok(source) = Source::parse(name, doc) else {
+                continue;
+            };
+            if let Some(port) = source.tcp_port() {
+                let definitions = self.catalog.read();
+                // A release writes its sources after its components.
+                let kept = definitions
+                    .publishers()
+                    .filter(|one| !target.components.contains_key(&one.name));
+                let publisher = kept.chain(&components).find(|one| {
+                    one.workload
+                        .published_ports()
+                        .iter()
+                        .any(|mapping| mapping.uses_tcp_port(port))
+                });
+                if let Some(publisher) = publisher {
+                    let message = format!(
+                        "source {name}: component {} publishes port {port}",
+                        publisher.name
+                    );
+                    return Err(ApiError::new(ErrorCode::Conflict, message)
+                        .hint("free the port first, or choose another in tcp.listen"));
+                }
+            }
+            if let Trigger::Tcp(tcp) = &source.trigger
                 && let Some(component) = components.iter().find(|one| one.name == source.component)
                 && let Some(warning) = tcp.warning(component)
             {
@@ -63,7 +86,15 @@ impl ApiContext {
                 let (name, port) = (&component.name, mapping.host_port);
                 let message =
                     format!("component {name}: published port {port} is taken by {owner}");
-                let hint = "free the port first, publish another, or choose a node with the constraint node=NAME";
+                let hint = if mapping.uses_tcp_port(443) {
+                    format!(
+                        "free the port (a node listens on it if `https` is set), or serve the service through the ingress \
+                         with `x-maelstrom: {{http: {{host: HOST, port: {}, upstream_tls: true}}}}`",
+                        mapping.container_port
+                    )
+                } else {
+                    "free the port first, publish another, or choose a node with the constraint node=NAME".to_owned()
+                };
                 return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }
         }

@@ -27,6 +27,7 @@ use crate::registry::rows::projects::{self, BeginRelease, ObservedRelease, Relea
 use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind};
 use crate::registry::rows::{Definitions, components, sources};
 
+mod networking;
 mod placement;
 mod plan;
 mod protection;
@@ -146,10 +147,14 @@ pub(super) async fn put_project(
     Query(query): Query<ReleaseQuery>,
     document: JsonBody,
 ) -> ApiResult<ProjectPlan> {
-    let (mut target, mut unresolved) = context.check_spec(&name, document.read()?).await?;
+    let mut spec = document.read()?;
+    let mut warnings = context.share_http_port(&mut spec);
+    let (mut target, mut unresolved) = context.check_spec(&name, spec).await?;
+    warnings.extend(context.restrict_names(&mut target)?);
     target.prune = query.prune;
     let denied = context.admit_release(&target, query.dry_run).await?;
     let mut plan = context.release(name, target, None, &query).await?;
+    plan.warnings.extend(warnings);
     for (image, error) in denied {
         plan.warnings.push(error.message);
         if !unresolved.contains(&image) {

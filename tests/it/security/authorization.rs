@@ -204,3 +204,24 @@ fn project_undo_and_kept_secrets_keep_their_authors() {
         &["setting bank/KEY, which token ci wrote"],
     );
 }
+
+#[test]
+#[ignore = "requires root and Docker"]
+fn token_adds_a_service_without_changing_a_privileged_member_of_its_network() {
+    let image = crate::support::image::TestImage::get();
+    let (node, laptop) = (Daemon::start("docker"), Workstation::new());
+    let service = json!({"image": image.name, "expose": [8080], "environment": {"BIND": "0.0.0.0", "PORT": "8080"}, "stop_grace_period": "0s", "x-maelstrom": {"pull": "never"}});
+    let mut file = json!({"name": "grow", "services": {"agent": service, "old": service}});
+    file["services"]["agent"]["volumes"] = json!(["/usr/share:/host:ro"]);
+    laptop.write("compose.yaml", &file.to_string());
+    laptop.expect(0, &node, "apply");
+
+    file["services"]["new"] = service;
+    laptop.write("compose.yaml", &file.to_string());
+    let apply = format!("{} apply", token(&node, "ci"));
+    assert_has(
+        &laptop.expect(0, &node, &apply),
+        &["grow-agent is privileged"],
+    );
+    assert!(!expect(0, &node, "comp show grow-agent -o json").contains("grow-new"));
+}
