@@ -23,6 +23,7 @@ pub mod overrides;
 mod reader;
 pub mod schedule;
 pub mod schema;
+pub mod seed;
 pub mod session;
 pub mod shell_words;
 pub mod snapshot;

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::model::component::{Component, PullPolicy, VolumeKind, Workload};
+use crate::model::seed::Seed;
 use crate::model::validation::ValueError;
 
 /// Name of the single top-level file or directory in the archive of a `files` mount.
@@ -93,7 +94,7 @@ impl Manifest {
 pub enum Artifact {
     /// An image, by the digest of its [`Manifest`].
     Image(Digest),
-    /// The digest of a tar archive.
+    /// The digest of a tar archive, or of its index.
     Archive(Digest),
 }
 
@@ -116,7 +117,10 @@ impl Component {
         let files = files.filter(|volume| volume.kind == VolumeKind::Files);
         let files = files.filter_map(|volume| volume.source.parse().ok());
         let all = image.map(Artifact::Image).into_iter();
-        all.chain(files.map(Artifact::Archive)).collect()
+        let seeds = self.volumes.iter().filter_map(|volume| volume.seed);
+        all.chain(files.map(Artifact::Archive))
+            .chain(seeds.flat_map(Seed::artifacts))
+            .collect()
     }
 }
 

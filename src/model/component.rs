@@ -13,6 +13,7 @@ use crate::base::id::ComponentName;
 use crate::model::cfg::SettingRef;
 use crate::model::constraint::Constraint;
 use crate::model::overrides::OperatorOverrides;
+use crate::model::seed::Seed;
 use crate::model::volume_move::VolumeMove;
 
 mod container;
@@ -495,7 +496,21 @@ pub struct Volume {
     /// Mount options, usually empty: e.g. `size=64m,exec` for tmpfs, or [`CREATE`] for a bind
     /// mount.
     pub options: String,
+    /// The local files that a project's release brings to a named volume.
+    pub seed: Option<Seed>,
 }
+
+impl Volume {
+    pub fn is_single_file(&self) -> bool {
+        self.kind == VolumeKind::Volume && self.options == SINGLE_FILE
+    }
+}
+
+/// Volume option: do not populate an empty volume from the image.
+pub const NOCOPY: &str = "nocopy";
+
+/// Volume option: mount only the volume's file [`crate::model::blob::CONTENT_ENTRY`].
+pub const SINGLE_FILE: &str = "file";
 
 impl Volume {
     pub fn has_option(&self, option: &str) -> bool {

@@ -69,7 +69,7 @@ impl BlobWriter {
     }
 }
 
-fn sha256(mut content: impl io::Read) -> io::Result<Digest> {
+pub(super) fn sha256(mut content: impl io::Read) -> io::Result<Digest> {
     let (mut hash, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 16]);
     while let read @ 1.. = content.read(&mut buffer)? {
         hash.update(&buffer[..read]);

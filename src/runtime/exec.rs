@@ -67,6 +67,7 @@ impl InstanceSpec {
                     target: IDLE_PROGRAM.to_owned(),
                     read_only: true,
                     options: String::new(),
+                    seed: None,
                 });
                 // Clear the labels, or a proxy with label-based discovery would route requests to
                 // this instance.

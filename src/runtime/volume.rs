@@ -26,6 +26,7 @@ mod acl;
 pub(super) mod archive;
 mod error;
 pub(super) mod extract;
+pub(super) mod merge;
 mod reader;
 pub(super) mod staging;
 pub(super) mod writer;

@@ -329,6 +329,7 @@ async fn docker_gets_the_limits_labels_and_volumes_of_the_definition() {
         target: target.into(),
         read_only: true,
         options: String::new(),
+        seed: None,
     };
     let dir = tempfile::tempdir().expect("a directory");
     let spec = node.spec(|component| {

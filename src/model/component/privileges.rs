@@ -199,6 +199,8 @@ impl Volume {
             source,
             read_only,
             target: _,
+            // Admitted as an artifact. Only a release writes it, which counts as filling the volume.
+            seed: _,
             options: _,
         } = self;
         match kind {

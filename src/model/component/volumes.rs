@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::model::blob::Digest;
-use crate::model::component::{BIND_FLAGS, CREATE, UNPINNED, Volume, VolumeKind};
+use crate::model::component::{
+    BIND_FLAGS, CREATE, NOCOPY, SINGLE_FILE, UNPINNED, Volume, VolumeKind,
+};
 use crate::model::fields::{NamedEnum, ToDocValue};
 use crate::model::reader::{Errors, Field, Object};
 use crate::model::schema::{FieldSpec, FieldType};
@@ -65,6 +67,7 @@ fn short(text: &str) -> Result<Volume, ValueError> {
         target,
         read_only,
         options: String::new(),
+        seed: None,
     })
 }
 
@@ -91,12 +94,23 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
     let read_only = object.get("read_only").flag(e).unwrap_or(false);
     let options = object.get("options");
     let options = options.parsed(e, |text| check_options(kind, text));
+    let seed = object.get("seed").parsed(e, |text| {
+        if kind == VolumeKind::Volume {
+            text.parse()
+        } else {
+            Err(ValueError::new(
+                "is given, but only a named volume has a seed",
+                "nothing",
+            ))
+        }
+    });
     Some(Volume {
         kind,
         source: from.unwrap_or_default(),
         target: target?,
         read_only: read_only || kind == VolumeKind::Files,
         options: options.unwrap_or_default(),
+        seed,
     })
 }
 
@@ -108,6 +122,9 @@ impl ToDocValue for Volume {
         let mut doc = json!({"type": self.kind.written(), "source": source, "target": self.target, "read_only": self.read_only});
         if !self.options.is_empty() {
             doc["options"] = self.options.written();
+        }
+        if let Some(seed) = self.seed {
+            doc["seed"] = seed.to_string().into();
         }
         doc
     }
@@ -121,8 +138,9 @@ impl ToDocValue for Volume {
             FieldSpec::new("read_only", FieldType::Boolean)
                 .with_help("Mount the volume read-only [default: false]"),
             FieldSpec::scalar("options").with_help(
-                "Mount options of a tmpfs mount. For a bind mount, the option `create` creates the host directory if it does not exist, and `unpinned` lets the component run on any node, for example with a network file system. Propagation modes such as `rslave`, and `z` and `Z`, work as in Docker",
+                "Mount options of a tmpfs mount. For a bind mount, the option `create` creates the host directory if it does not exist, and `unpinned` lets the component run on any node, for example with a network file system. Propagation modes such as `rslave`, and `z` and `Z`, work as in Docker. For a volume, `nocopy` does not populate it from the image, and `file` mounts only its file `content`",
             ),
+            FieldSpec::scalar("seed").with_help("Uploaded files that a release merges into the volume. Set by `maelctl apply`"),
         ])
     }
 }
@@ -139,13 +157,14 @@ fn check_source(kind: VolumeKind, text: &str) -> Result<String, ValueError> {
 fn check_options(kind: VolumeKind, text: &str) -> Result<String, ValueError> {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"=,%_".contains(&b);
     let fits = match kind {
+        VolumeKind::Volume if text == NOCOPY || text == SINGLE_FILE => true,
         VolumeKind::Tmpfs => text.bytes().all(is_plain),
         VolumeKind::Bind => text
             .split(',')
             .all(|one| [CREATE, UNPINNED].contains(&one) || BIND_FLAGS.contains(&one)),
         VolumeKind::Volume | VolumeKind::Files => false,
     };
-    let allowed = "for tmpfs its mount options, such as size=64m,exec; for bind create, unpinned, z, Z or a propagation mode";
+    let allowed = "for tmpfs its mount options, such as size=64m,exec; for bind create, unpinned, z, Z or a propagation mode; for volume nocopy or file";
     let error = || ValueError::new("is not an option of this type of mount", allowed);
     fits.then(|| text.to_owned()).ok_or_else(error)
 }

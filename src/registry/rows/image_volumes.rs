@@ -111,6 +111,7 @@ fn volume((target, source): (String, String)) -> Volume {
         target,
         read_only: false,
         options: String::new(),
+        seed: None,
     }
 }
 

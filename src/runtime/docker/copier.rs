@@ -16,6 +16,7 @@ use crate::runtime::ProgressCallback;
 use crate::runtime::volume::{self, CopyError, DiskSpace, Usage, archive, blocking};
 
 mod import;
+mod merge;
 mod stage;
 
 pub(super) use import::LABEL_IMPORT;

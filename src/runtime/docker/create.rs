@@ -19,7 +19,7 @@ use super::marker;
 use crate::base::id::InstanceId;
 use crate::model::cfg::DIRECTORY_VARIABLE;
 use crate::model::component::{
-    CREATE, Component, ContainerOptions, Image, Kind, Volume, VolumeKind, ulimit,
+    CREATE, Component, ContainerOptions, Image, Kind, NOCOPY, Volume, VolumeKind, ulimit,
 };
 use crate::model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL};
 use crate::model::failure::Phase;
@@ -540,7 +540,7 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
         // `files` volumes are mounted later, once their contents have been fetched.
         VolumeKind::Files => return,
     };
-    host_config.mounts.get_or_insert_default().push(Mount {
+    let mut mount = Mount {
         target: Some(target.clone()),
         source,
         typ: Some(typ),
@@ -552,7 +552,14 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
         volume_options: (volume.kind == VolumeKind::Volume && !volume.read_only)
             .then(marker::label),
         ..Mount::default()
-    });
+    };
+    if volume.is_single_file() {
+        // The file is bound later. This mount tells Docker, and thus snapshots, that the volume is in use.
+        mount.target = Some(format!("/run/maelstrom/volumes{target}"));
+    } else if options == NOCOPY {
+        mount.volume_options.get_or_insert_default().no_copy = Some(true);
+    }
+    host_config.mounts.get_or_insert_default().push(mount);
 }
 
 fn log_config(component: &Component, default_driver: &str) -> Option<HostConfigLogConfig> {

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use super::client::{CallError, LONG_TIMEOUT};
 use super::instance::Instance;
 use super::termination::{find_own, remove, remove_with_retries, report};
-use super::{Shared, capture, create, local_image, pull, volumes};
+use super::{Shared, VolumeCopier, capture, create, local_image, pull, volumes};
 use crate::base::disk::on_disk;
 use crate::base::time::Wall;
 use crate::model::blob::{Artifact, Digest};
@@ -172,13 +172,33 @@ async fn find_or_fetch(
     Ok(own.unwrap_or_else(|| image.clone()))
 }
 
-/// Fetches and mounts the instance's `files` volumes from the blob store.
+/// Fetches and mounts the instance's `files` volumes from the blob store, and its single-file volumes.
 async fn add_files(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     spec: &InstanceSpec,
     body: &mut ContainerCreateBody,
     progress: &ProgressCallback,
 ) -> Result<(), RuntimeError> {
+    for volume in spec
+        .component
+        .volumes
+        .iter()
+        .filter(|volume| volume.is_single_file())
+    {
+        let path = VolumeCopier(Arc::clone(shared))
+            .file_path(&volume.source)
+            .await;
+        let path = path.map_err(|error| {
+            RuntimeError::new(
+                Phase::Start,
+                format!("cannot mount the file of volume {}: {error}", volume.source),
+            )
+        })?;
+        let mut mount = create::read_only(&path, &volume.target);
+        mount.read_only = Some(volume.read_only);
+        let host_config = body.host_config.get_or_insert_default();
+        host_config.mounts.get_or_insert_default().push(mount);
+    }
     let volumes = spec.component.volumes.iter();
     for volume in volumes.filter(|volume| volume.kind == VolumeKind::Files) {
         let failed = |reason: String| {

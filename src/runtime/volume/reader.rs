@@ -44,8 +44,8 @@ pub(super) struct Stat {
     pub(super) ctime: i128,
     allocated: u64,
     device: u64,
-    owner: (u32, u32),
-    mode: u32,
+    pub(super) owner: (u32, u32),
+    pub(super) mode: u32,
 }
 
 impl Stat {

@@ -404,3 +404,14 @@ fn punching_holes_keeps_content_and_metadata() {
     punch_holes(&sandbox.path("copy")).unwrap();
     sandbox.assert_copy("copy");
 }
+
+#[test]
+fn a_single_file_mount_never_follows_a_link() {
+    let sandbox = Sandbox::new();
+    let [live, link] = ["live", "link"].map(|name| sandbox.0.path().join(name));
+    sandbox.sh("printf own >live/content");
+    merge::link_file(&live, &link).unwrap();
+    sandbox.sh("ln -sf ../outside/file live/content");
+    assert!(merge::link_file(&live, &link).is_err());
+    assert_eq!(fs::read(link).unwrap(), b"own");
+}
