@@ -32,6 +32,7 @@ mod snapshots;
 #[cfg(test)]
 mod tests;
 mod translate;
+mod tree;
 mod variables;
 mod yaml;
 
@@ -40,7 +41,9 @@ pub use diagnostics::{Diagnostic, Diagnostics, Severity};
 pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
 pub use export::export;
 pub use inputs::check_inputs;
+pub use mounts::LOCAL_SUFFIX;
 pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
+pub use tree::{Listing, LocalTree};
 pub use variables::read_env_file;
 
 use permissions::escapes;
@@ -97,8 +100,8 @@ pub struct Project {
     pub builds: BTreeMap<String, BuildSpec>,
     /// The archives of the files that are mounted.
     pub blobs: Vec<Blob>,
-    /// The non-empty local directories that seed volumes, keyed by volume name.
-    pub folders: BTreeMap<String, PathBuf>,
+    /// The local paths that seed volumes, keyed by volume name.
+    pub folders: BTreeMap<String, LocalTree>,
     /// Everything that needs consent. Files and builds that lack it are omitted from the project.
     pub permissions: BTreeSet<Permission>,
 }

@@ -1,6 +1,8 @@
-//! Translates service mounts. Local paths do not exist on the nodes, so each bind mount is
-//! classified as files uploaded with each release, data that becomes a volume, source code already
-//! in the image, or a host path on the node.
+//! Translates service mounts. Local paths do not exist on the nodes, so they are uploaded: as a volume
+//! if any service can write to them, and otherwise as immutable files.
+//!
+//! A volume's name depends only on its own path, so other mounts never move its data. Services that mount
+//! a directory above it also mount the volume, at the corresponding place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,16 +10,15 @@ use std::path::{Component as Part, Path, PathBuf};
 
 use serde_json::json;
 
-use super::diagnostics::Diagnostics;
 use super::service::{Service, bytes};
 use super::yaml::{Node, read_text};
-use super::{Blob, ComposeFiles, Project};
+use super::{ComposeFiles, Listing, LocalTree, Project};
 use crate::base::hash::hash64;
 use crate::model::cfg::VALUE_MAX;
+use crate::model::component::{NOCOPY, SINGLE_FILE};
 
-/// Name prefixes that indicate a data directory, even inside a build context.
-const DATA_WORDS: &str = "data db upload media storage log files backup volume state cache pg postgres mysql maria \
-                          redis mongo";
+/// Distinguishes the volume of a local path from a top-level volume of the same name.
+pub const LOCAL_SUFFIX: &str = "__local";
 
 /// Valid mount options in the short syntax.
 const MOUNT_OPTIONS: &str =
@@ -27,6 +28,7 @@ const MOUNT_OPTIONS: &str =
 const SCANNED_FILES_MAX: usize = 200;
 
 /// One item of `volumes`.
+#[derive(Clone)]
 struct Mount<'a> {
     node: &'a Node,
     /// A volume name or path; `None` for an anonymous volume.
@@ -41,14 +43,9 @@ fn is_mode(word: &str) -> bool {
 }
 
 impl<'a> Mount<'a> {
-    /// Whether the source or target name suggests a data directory.
-    fn is_named_data(&self) -> bool {
-        let text = format!("{} {}", self.source.unwrap_or_default(), self.target).to_lowercase();
-        let is_data = |word: &str| {
-            word.ends_with("data") || DATA_WORDS.split(' ').any(|one| word.starts_with(one))
-        };
-        self.target.starts_with("/var/lib/")
-            || text.split(|c: char| !c.is_alphanumeric()).any(is_data)
+    fn is_nocopy(&self) -> bool {
+        let modes = self.node.text().and_then(|text| text.split(':').nth(2));
+        self.node.is_on("volume.nocopy") || modes.is_some_and(|modes| modes.contains(NOCOPY))
     }
 
     /// Parses a mount in short or long syntax. Returns `None` for a tmpfs or an invalid mount.
@@ -98,13 +95,6 @@ impl<'a> Mount<'a> {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum MountContent {
-    Files,
-    Data,
-    Sources,
-}
-
 /// Lexically normalizes `.` and `..`, without following symlinks.
 pub(super) fn normal(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
@@ -123,71 +113,121 @@ fn has_entries(path: &Path) -> bool {
     fs::read_dir(path).map_or_else(|_| path.is_dir(), |mut entries| entries.next().is_some())
 }
 
-/// The build context of a service's image, even if another service builds it.
-fn build_context(service: &Service<'_>, files: &ComposeFiles) -> Option<PathBuf> {
-    let all = files
-        .root
-        .get("services")
-        .map(Node::entries)
-        .unwrap_or_default();
-    let builds_it = |(name, other): &(String, Node)| {
-        // Interpolates only two keys, because this runs for every pair of mount and service.
-        let interpolated = |node| files.variables.interpolated(node, &Diagnostics::default());
-        let build = other.get("build")?;
-        let image = other.get("image").map(interpolated);
-        let image = image
-            .as_ref()
-            .and_then(Node::text)
-            .filter(|image| !image.is_empty());
-        let fallback = format!("{}-{name}", files.name);
-        (service.node.get_text("image") == image.or(Some(&fallback))).then(|| interpolated(build))
+/// A service's mounts, each with the name of the service that declares it.
+type Mounts<'a> = Vec<(&'a str, Mount<'a>)>;
+
+/// Lists the mounts of a service, including those from `volumes_from`.
+fn mounts_of<'a>(
+    name: &str,
+    services: &'a BTreeMap<&str, Node>,
+    seen: &mut BTreeSet<&'a str>,
+) -> Mounts<'a> {
+    let Some((&name, node)) = services.get_key_value(name) else {
+        return Vec::new();
     };
-    let build = service.node.get("build").cloned();
-    let build = build.or_else(|| all.iter().find_map(builds_it))?;
-    let context = build.text().or_else(|| build.get_text("context"));
-    Some(normal(&files.dir.join(context.unwrap_or(".")))).filter(|context| context.is_dir())
+    if !seen.insert(name) {
+        return Vec::new();
+    }
+    let mut mounts = Vec::new();
+    for text in node.list("volumes_from").iter().filter_map(Node::text) {
+        let (other, mode) = text.split_once(':').unwrap_or((text, ""));
+        for (owner, mut mount) in mounts_of(other, services, seen) {
+            mount.read_only |= mode == "ro";
+            mounts.push((owner, mount));
+        }
+    }
+    let own = node.list("volumes").iter().filter_map(Mount::parse);
+    mounts.extend(own.map(|mount| (name, mount)));
+    // The last mount for a target wins, so override files can replace mounts.
+    let mut targets = BTreeSet::new();
+    mounts.reverse();
+    mounts.retain(|(_, mount)| targets.insert(mount.target.clone()));
+    mounts.reverse();
+    mounts
 }
 
-/// Classifies a local path mounted by a service.
-fn content(
-    service: &Service<'_>,
-    mount: &Mount<'_>,
-    path: &Path,
+/// Translates the mounts, secrets and configs of all services. `top` has the top-level keys.
+pub(super) fn translate(
+    services: &mut [Service<'_>],
     files: &ComposeFiles,
-) -> MountContent {
-    let (context, target) = (build_context(service, files), &mount.target);
-    let is_config =
-        target.ends_with(".d") || target.contains("initdb") || target.contains("/conf.d/");
-    if path.is_file() {
-        MountContent::Files
-    } else if context
-        .as_ref()
-        .is_some_and(|context| context.starts_with(path))
-    {
-        MountContent::Sources
-    } else if has_entries(path) && (mount.read_only || is_config || files.dir.starts_with(path)) {
-        MountContent::Files
-    } else if context.is_some_and(|context| path.starts_with(context))
-        && has_entries(path)
-        && !mount.is_named_data()
-    {
-        MountContent::Sources
-    } else {
-        MountContent::Data
+    top: &Node,
+    project: &mut Project,
+) {
+    let nodes = BTreeMap::from_iter(services.iter().map(|one| (one.name, one.node.clone())));
+    let mounts = Vec::from_iter(
+        services
+            .iter()
+            .map(|one| mounts_of(one.name, &nodes, &mut BTreeSet::new())),
+    );
+    let local = mounts
+        .iter()
+        .flatten()
+        .filter_map(|(_, mount)| Some((mount.local_path(files)?, mount)));
+    let local = Vec::from_iter(local);
+    let writable = local.iter().filter(|(_, mount)| !mount.read_only);
+    let writable = BTreeSet::from_iter(writable.map(|(path, _)| path.as_path()));
+    let mut volumes = BTreeMap::new();
+    for (path, mount) in &local {
+        if path.ancestors().any(|one| writable.contains(one)) {
+            volumes
+                .entry(path.clone())
+                .or_insert_with(|| local_volume_name(path, mount, files, top));
+        }
+    }
+    let mut translator = MountTranslator {
+        files,
+        top,
+        volumes,
+        project,
+    };
+    for (service, mounts) in services.iter_mut().zip(&mounts) {
+        check_volumes_from(service, &nodes);
+        translator.read(service, mounts);
     }
 }
 
-/// Returns the local directories in which at least one service stores data. Each becomes a volume,
-/// also for services that mount it read-only.
-pub(super) fn data_dirs(services: &[Service<'_>], files: &ComposeFiles) -> BTreeSet<PathBuf> {
-    let of = |service: &Service<'_>| {
-        let mounts = service.node.list("volumes").iter().filter_map(Mount::parse);
-        let paths = mounts.filter_map(|mount| Some((mount.local_path(files)?, mount)));
-        let data = paths
-            .filter(|(path, mount)| content(service, mount, path, files) == MountContent::Data);
-        Vec::from_iter(data.map(|(path, _)| path))
+fn check_volumes_from(service: &Service<'_>, services: &BTreeMap<&str, Node>) {
+    for item in service.node.list("volumes_from") {
+        let other = item
+            .text()
+            .and_then(|text| text.split(':').next())
+            .unwrap_or_default();
+        let has_mounts = |node: &Node| {
+            node.get("volumes")
+                .or_else(|| node.get("volumes_from"))
+                .is_some()
+        };
+        if services.get(other).is_some_and(has_mounts) {
+            let text = format!(
+                "volumes_from omits volumes that only the image of {other} declares; list those under its `volumes`"
+            );
+            service.diagnostics.warn(item, text);
+        } else {
+            let text = "volumes_from needs a service of this project that lists its `volumes`; mount the same named volume in both";
+            service.diagnostics.error(item, text);
+        }
+    }
+}
+
+fn local_volume_name(path: &Path, mount: &Mount<'_>, files: &ComposeFiles, top: &Node) -> String {
+    let source = mount.source.unwrap_or_default();
+    let relative = path
+        .strip_prefix(&files.dir)
+        .unwrap_or_else(|_| Path::new(source));
+    let key = match files.dir.strip_prefix(path) {
+        Ok(below) => format!("_root{}", "_up".repeat(below.iter().count())),
+        Err(_) => plain(&relative.to_string_lossy()),
     };
-    services.iter().flat_map(of).collect()
+    let name = format!("{}_{key}", files.name);
+    let declared = top.get("volumes").map(Node::entries).unwrap_or_default();
+    if declared
+        .iter()
+        .any(|(key, volume)| volume_name(&files.name, key, volume) == name)
+    {
+        name + LOCAL_SUFFIX
+    } else {
+        name
+    }
 }
 
 /// Sanitizes a string for use in a volume or setting name.
@@ -219,27 +259,24 @@ pub(super) fn volume_name(project: &str, key: &str, volume: &Node) -> String {
 }
 
 /// Reads the mounts of the services of one project.
-pub(super) struct MountTranslator<'a> {
-    pub(super) files: &'a ComposeFiles,
+struct MountTranslator<'a> {
+    files: &'a ComposeFiles,
     /// The top-level keys, after interpolation.
-    pub(super) top: &'a Node,
-    pub(super) data_dirs: BTreeSet<PathBuf>,
-    /// The source directory of each volume generated so far.
-    pub(super) folders: BTreeMap<String, PathBuf>,
-    pub(super) project: &'a mut Project,
+    top: &'a Node,
+    /// The volume of each mounted local path that a service can write to.
+    volumes: BTreeMap<PathBuf, String>,
+    project: &'a mut Project,
 }
 
 impl MountTranslator<'_> {
-    pub(super) fn read(&mut self, service: &mut Service<'_>) {
+    fn read(&mut self, service: &mut Service<'_>, mounts: &Mounts<'_>) {
         let node = service.node.clone();
-        let mut mounts: Vec<Mount<'_>> = Vec::new();
-        for item in node.list("volumes") {
-            if let Some(mount) = Mount::parse(item) {
-                // The last mount for a target wins, so override files can replace mounts.
-                mounts.retain(|other| other.target != mount.target);
-                mounts.push(mount);
-            } else if let (Some("tmpfs"), Some(target)) =
-                (item.get_text("type"), item.get_text("target"))
+        for item in node
+            .list("volumes")
+            .iter()
+            .filter(|item| Mount::parse(item).is_none())
+        {
+            if let (Some("tmpfs"), Some(target)) = (item.get_text("type"), item.get_text("target"))
             {
                 let size = item
                     .get_text("tmpfs.size")
@@ -261,30 +298,13 @@ impl MountTranslator<'_> {
                 );
             }
         }
-        let mut omitted = Vec::new();
-        mounts.sort_by_key(|mount| mount.source.is_none());
-        for mount in &mounts {
+        for (owner, mount) in mounts {
             match (mount.source, mount.local_path(self.files)) {
-                // Skip an anonymous volume nested in an omitted source code mount. It only kept
-                // that mount from hiding files in the image.
-                (None, _)
-                    if omitted
-                        .iter()
-                        .any(|outer| Path::new(&mount.target).starts_with(outer)) => {}
                 (None, _) => {
-                    let name = format!(
-                        "{}_{}_{}",
-                        self.files.name,
-                        service.name,
-                        plain(&mount.target)
-                    );
+                    let name = format!("{}_{owner}_{}", self.files.name, plain(&mount.target));
                     volume(service, mount, &name);
                 }
-                (Some(source), Some(path)) => {
-                    if self.local(service, mount, source, &path) == MountContent::Sources {
-                        omitted.push(mount.target.clone());
-                    }
-                }
+                (Some(source), Some(path)) => self.local(service, mount, source, &path),
                 (Some(source), None) if mount.is_path => node_path(service, mount, source),
                 (Some(source), None) => self.named(service, mount, source),
             }
@@ -299,6 +319,7 @@ impl MountTranslator<'_> {
                 .iter()
                 .for_each(|item| self.file(service, item, kind));
         }
+        self.share_nested(service, mounts);
     }
 
     fn named(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
@@ -333,123 +354,152 @@ impl MountTranslator<'_> {
         }
     }
 
-    /// Translates a mount of a local path and returns its classification.
-    fn local(
-        &mut self,
-        service: &mut Service<'_>,
-        mount: &Mount<'_>,
-        source: &str,
-        path: &Path,
-    ) -> MountContent {
-        let (diagnostics, node) = (service.diagnostics, mount.node);
-        let content = match content(service, mount, path, self.files) {
-            MountContent::Files if self.data_dirs.contains(path) => MountContent::Data,
-            content @ (MountContent::Files | MountContent::Data | MountContent::Sources) => content,
-        };
-        match content {
-            MountContent::Sources => {
-                let text = format!("{source} is source code, which the image has, and is left out");
-                if build_context(service, self.files)
-                    .is_some_and(|context| context.starts_with(path))
-                {
-                    diagnostics.note(node, text)
-                } else {
-                    diagnostics.warn(
-                        node,
-                        format!("{text}; if the program writes data there, use a named volume"),
-                    )
-                }
-            }
-            MountContent::Files => {
-                if !mount.read_only {
-                    let text = "is sent with each release, and is read-only; what the program changes needs a volume";
-                    diagnostics.note(node, format!("{source} {text}"));
-                }
-                if path.join(".env").exists() {
-                    diagnostics.warn(
-                        node,
-                        format!("{source} has a file .env, which is sent along and not encrypted"),
-                    );
-                }
-                self.send(service, node, path, &mount.target);
-            }
-            MountContent::Data => {
-                let relative = path
-                    .strip_prefix(&self.files.dir)
-                    .unwrap_or_else(|_| Path::new(source));
-                let name = format!("{}_{}", self.files.name, plain(&relative.to_string_lossy()));
-                let is_file = Path::new(&mount.target)
-                    .extension()
-                    .is_some_and(|ending| ending != "d");
-                let first = self
-                    .folders
-                    .entry(name.clone())
-                    .or_insert_with(|| path.to_owned());
-                let declared = self
-                    .top
-                    .get("volumes")
-                    .and_then(|all| all.child(&name[self.files.name.len() + 1..]));
-                if first != path || declared.is_some() {
-                    let text = "which another folder or volume of this file is too; rename one, or use a named volume";
-                    diagnostics.error(node, format!("{source} would be the volume {name}, {text}"));
-                } else if has_entries(path) {
-                    if service.may_read(path, &self.files.dir) {
-                        self.project.folders.insert(name.clone(), path.to_owned());
-                    }
-                    let text =
-                        format!("{source} becomes the volume {name}, which is filled from it once");
-                    let advice =
-                        "later changes here are not sent; if it is configuration or code, add :ro";
-                    if mount.is_named_data() {
-                        diagnostics.note(node, text)
-                    } else {
-                        diagnostics.warn(node, format!("{text}; {advice}"))
-                    }
-                } else if !path.exists() && is_file && path.extension().is_some() {
-                    diagnostics.error(node, format!("there is no file {source}"));
-                } else {
-                    diagnostics.note(node, format!("{source} becomes the volume {name}"));
-                }
-                volume(service, mount, &name);
-            }
-        }
-        content
+    /// The volumes of the local paths below `dir`.
+    fn nested(&self, dir: &Path) -> Vec<(&PathBuf, &String)> {
+        let all = self.volumes.iter();
+        all.filter(|(path, _)| path.starts_with(dir) && *path != dir)
+            .collect()
     }
 
-    fn send(&mut self, service: &mut Service<'_>, node: &Node, path: &Path, target: &str) {
-        if !service.may_read(path, &self.files.dir) {
-            return;
+    /// Adds the volumes that are nested in a service's local mounts, unless another mount covers them.
+    fn share_nested(&self, service: &mut Service<'_>, mounts: &Mounts<'_>) {
+        let mut targets = Vec::new();
+        for (field, key) in [("volumes", "target"), ("cfg", "file")] {
+            let items = service.doc[field].as_array().into_iter().flatten();
+            targets.extend(items.filter_map(|item| item[key].as_str().map(PathBuf::from)));
         }
-        match Blob::of_files(path) {
-            Ok(blob) => {
+        for (_, outer) in mounts {
+            let Some(dir) = outer.local_path(self.files) else {
+                continue;
+            };
+            let root = Path::new(&outer.target);
+            for (path, name) in self.nested(&dir) {
+                let target = root.join(path.strip_prefix(&dir).unwrap_or(path));
+                if !service
+                    .diagnostics
+                    .charge(target.as_os_str().len() + name.len())
+                {
+                    return;
+                }
+                if targets
+                    .iter()
+                    .any(|other| target.starts_with(other) && !root.starts_with(other))
+                {
+                    continue;
+                }
+                let target = target.to_string_lossy().into_owned();
+                if !outer.read_only {
+                    let text = format!(
+                        "{target} is a mount point of volume {name}, so renames and hard links cannot cross it"
+                    );
+                    service.diagnostics.note(outer.node, text);
+                }
+                local_volume(
+                    service,
+                    &Mount {
+                        target,
+                        ..outer.clone()
+                    },
+                    name,
+                    path,
+                );
+            }
+        }
+    }
+
+    /// Translates a mount of a local path.
+    fn local(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str, path: &Path) {
+        let (diagnostics, node) = (service.diagnostics, mount.node);
+        let nested = self.nested(path).into_iter();
+        let tree = LocalTree {
+            project_dir: self.files.dir.clone(),
+            path: path.to_owned(),
+            mount_points: nested
+                .map(|(path, _)| (path.clone(), path.is_file()))
+                .collect(),
+        };
+        let name = self.volumes.get(path).cloned();
+        if tree.is_excluded() {
+            diagnostics.warn(
+                node,
+                format!("{source} is listed in .maelignore, so its content is not uploaded"),
+            );
+        } else if !path.exists() && (name.is_none() || path.extension().is_some()) {
+            diagnostics.warn(
+                node,
+                format!("{source} does not exist; as in Docker, it starts as an empty directory"),
+            );
+        }
+        let may_read =
+            !(path.is_file() || has_entries(path)) || service.may_read(path, &self.files.dir);
+        let Some(name) = name else {
+            if may_read {
+                self.send(service, node, &tree, &mount.target);
+            }
+            return;
+        };
+        if self
+            .project
+            .folders
+            .get(&name)
+            .is_some_and(|first| first.path != path)
+        {
+            let text =
+                "which another folder of this file is too; rename one, or use a named volume";
+            return diagnostics.error(node, format!("{source} would be the volume {name}, {text}"));
+        }
+        let advice = if !mount.read_only && (path.is_file() || has_entries(path)) {
+            "; if nothing writes to it, :ro lets the service run on any node"
+        } else {
+            ""
+        };
+        diagnostics.note(node, format!("{source} becomes the volume {name}{advice}"));
+        local_volume(service, mount, &name, path);
+        if may_read {
+            // The upload reports unreadable files.
+            if let Ok(listing) = tree.list() {
+                self.scan(service, node, path, &listing);
+            }
+            self.project.folders.insert(name, tree);
+        }
+    }
+
+    fn send(&mut self, service: &mut Service<'_>, node: &Node, tree: &LocalTree, target: &str) {
+        match tree
+            .list()
+            .and_then(|listing| Ok((listing.files_archive()?, listing)))
+        {
+            Ok((blob, listing)) => {
                 service.push(
                     "volumes",
                     node,
                     json!({"type": "files", "source": blob.digest, "target": target}),
                 );
                 self.project.blobs.push(blob);
+                self.scan(service, node, &tree.path, &listing);
             }
-            Err(error) => service
-                .diagnostics
-                .error(node, format!("cannot read {}: {error}", path.display())),
+            Err(error) => service.diagnostics.error(
+                node,
+                format!("cannot read {}: {error}", tree.path.display()),
+            ),
         }
-        let mut open = vec![path.to_owned()];
-        for _ in 0..SCANNED_FILES_MAX {
-            let Some(path) = open.pop() else { break };
-            let mut inner = Vec::from_iter(
-                fs::read_dir(&path)
-                    .into_iter()
-                    .flatten()
-                    .flatten()
-                    .map(|one| one.path())
-                    // The archive does not follow symlinks either.
-                    .filter(|path| !path.is_symlink()),
-            );
-            inner.sort();
-            open.extend(inner);
+    }
+
+    /// Looks for secrets and service names in uploaded files.
+    fn scan(&self, service: &mut Service<'_>, node: &Node, path: &Path, listing: &Listing) {
+        let (files, env) = (listing.files(), path.join(".env"));
+        if files.contains(env.as_path()) {
+            let text = "is uploaded and stored unencrypted; if the program does not read it, list it in .maelignore";
+            service
+                .diagnostics
+                .warn(node, format!("{} {text}", env.display()));
+        }
+        // The Compose file names every service.
+        if !self.files.dir.starts_with(path) {
+            let files = files.into_iter().take(SCANNED_FILES_MAX);
             service
                 .texts
-                .extend(path.is_file().then(|| read_text(&path).ok()).flatten());
+                .extend(files.filter_map(|file| read_text(file).ok()));
         }
     }
 
@@ -480,10 +530,15 @@ impl MountTranslator<'_> {
             .map(|file| self.files.local_path(file));
         let variable = declared.get_text("environment");
         let value = match (file, variable, declared.get("content").and_then(Node::text)) {
-            (Some(path), ..) if kind == "configs" => {
-                return self.send(service, declared, &path, &target);
-            }
             (Some(path), ..) if !service.may_read(&path, &self.files.dir) => return,
+            (Some(path), ..) if kind == "configs" && path.exists() => {
+                let tree = LocalTree {
+                    project_dir: self.files.dir.clone(),
+                    path,
+                    mount_points: BTreeMap::new(),
+                };
+                return self.send(service, declared, &tree, &target);
+            }
             (Some(path), ..) => read_secret(&path)
                 .map_err(|error| format!("cannot read {}: {error}", path.display())),
             (_, Some(name), _) => {
@@ -539,14 +594,25 @@ fn read_secret(path: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 fn volume(service: &mut Service<'_>, mount: &Mount<'_>, name: &str) {
-    let Mount {
-        target, read_only, ..
-    } = mount;
-    service.push(
-        "volumes",
-        mount.node,
-        json!({"type": "volume", "source": name, "target": target, "read_only": read_only}),
+    push_volume(service, mount, name, mount.is_nocopy().then_some(NOCOPY));
+}
+
+/// Mounts the volume of a local path. Like a bind mount, it hides what the image has at the target.
+fn local_volume(service: &mut Service<'_>, mount: &Mount<'_>, name: &str, path: &Path) {
+    push_volume(
+        service,
+        mount,
+        name,
+        Some(if path.is_file() { SINGLE_FILE } else { NOCOPY }),
     );
+}
+
+fn push_volume(service: &mut Service<'_>, mount: &Mount<'_>, name: &str, option: Option<&str>) {
+    let mut doc = json!({"type": "volume", "source": name, "target": mount.target, "read_only": mount.read_only});
+    if let Some(option) = option {
+        doc["options"] = option.into();
+    }
+    service.push("volumes", mount.node, doc);
 }
 
 fn tmpfs(service: &mut Service<'_>, node: &Node, target: &str, options: &str) {

@@ -101,7 +101,6 @@ const ALTERNATIVES: &[(&str, &str)] = &[
     ("cpu_rt_period", "To limit CPU and memory usage, use `cpus` and `mem_limit`"),
     ("deploy.placement.max_replicas_per_node", "To limit the replicas per node, set `x-maelstrom: {instances: {per_node: N}}`"),
     ("post_start", "Move lifecycle hook commands into the container's entrypoint script or into a job"),
-    ("volumes_from", "To share data between two services, mount the same named volume in both"),
     ("volumes[].volume.subpath", "Instead of mounting a subdirectory of a volume, use a separate volume"),
     ("pre_start", "Move each step into a service, and depend on it with `condition: service_completed_successfully`"),
 ];
@@ -215,7 +214,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("volumes: [./no.conf:/etc/no.conf]"),
-            "error: compose.yaml:4: there is no file ./no.conf",
+            "warning: compose.yaml:4: ./no.conf does not exist",
         ),
         (
             service("ports: ['80:http']"),
@@ -251,7 +250,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("volumes: [./data:/x]\nvolumes: {data: }"),
-            "error: compose.yaml:4: ./data would be the volume p_data",
+            "note: compose.yaml:4: ./data becomes the volume p_data__local",
         ),
         (service("depends_on: [a]"), "a depend on each other"),
         (service("extends: a"), "it extends this one"),
@@ -490,52 +489,51 @@ fn udp_is_published_and_warned_about_between_services() {
     assert_eq!(doc(&project, "dns")["kind"], "worker");
 }
 
+/// A service's mounts as `VOLUME:TARGET[:ro]`, with the type in place of other sources.
+fn mounts(project: &Project, service: &str) -> String {
+    let all = doc(project, service)["volumes"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let all = all.map(|one| {
+        let source = &one[if one["type"] == "volume" {
+            "source"
+        } else {
+            "type"
+        }];
+        let mode = if one["read_only"] == true { ":ro" } else { "" };
+        format!("{source}:{}{mode}", one["target"]).replace('"', "")
+    });
+    Vec::from_iter(all).join(" ")
+}
+
 #[test]
-fn local_path_is_uploaded_becomes_volume_or_is_omitted() {
+fn local_paths_are_volumes_if_any_service_can_write_to_them() {
     let file = "services:
-  app:
-    build: .
-    expose: [80]
-    volumes: ['.:/src', /src/node_modules, './static:/static', './uploads:/uploads', './init:/docker-entrypoint-initdb.d']
-  proxy:
-    image: proxy
-    ports: ['80:80']
-    volumes: ['./uploads:/www:ro', './app.conf:/etc/app.conf', '/srv/logs:/logs']
+  app: {build: app, volumes: ['./app:/src', /src/node_modules, './init:/init:ro']}
+  proxy: {image: x, volumes: ['./app/up:/www:ro', './app.conf:/app.conf', '/srv/logs:/logs']}
+  backup: {image: x, volumes: ['.:/all:ro', '/all/app']}
+  copy: {image: x, volumes_from: ['app:ro']}
 ";
-    let others = [
-        "Dockerfile",
-        "static/a",
-        "uploads/a",
-        "init/a.sql",
-        "app.conf",
-    ]
-    .map(|name| (name, ""));
+    let others = ["app/Dockerfile", "init/a.sql", "app.conf"].map(|name| (name, ""));
     let project = good(&[&[("compose.yaml", file)], &others[..]].concat());
-    let mounts = |service| {
-        let all = doc(&project, service)["volumes"]
-            .as_array()
-            .into_iter()
-            .flatten();
-        json!(Vec::from_iter(
-            all.map(|one| [&one["type"], &one["target"]])
-        ))
-    };
-    assert_eq!(
-        mounts("app"),
-        json!([
-            ["volume", "/uploads"],
-            ["files", "/docker-entrypoint-initdb.d"]
-        ])
-    );
-    assert_eq!(
-        mounts("proxy"),
-        json!([
-            ["volume", "/www"],
-            ["files", "/etc/app.conf"],
-            ["bind", "/logs"]
-        ])
-    );
-    assert_eq!(Vec::from_iter(project.folders.keys()), ["p_uploads"]);
+    for (service, expected) in [
+        (
+            "app",
+            "p_app:/src p_app_src_node_modules:/src/node_modules files:/init p_app_up:/src/up",
+        ),
+        ("proxy", "p_app_up:/www:ro p_app.conf:/app.conf bind:/logs"),
+        (
+            "backup",
+            "files:/all p_backup_all_app:/all/app p_app.conf:/all/app.conf:ro",
+        ),
+        (
+            "copy",
+            "p_app:/src:ro p_app_src_node_modules:/src/node_modules:ro files:/init p_app_up:/src/up:ro",
+        ),
+    ] {
+        assert_eq!(mounts(&project, service), expected);
+    }
 }
 
 #[test]
@@ -596,20 +594,10 @@ fn value_derived_from_secret_is_secret_or_warns() {
 }
 
 #[test]
-fn data_are_never_left_out_and_the_project_is_never_a_volume() {
-    let file = "services:
-  web: {build: app, image: shop, volumes: ['./app/Data:/a', './app/x:/var/lib/x', './фото:/b', './данные:/c']}
-  worker: {image: shop, command: work, volumes: ['.:/app']}
-  node: {image: node, command: work, volumes: ['.:/app']}
-";
-    let others = ["app/Dockerfile", "app/Data/a", "app/x/a"].map(|name| (name, ""));
-    let project = good(&[&[("compose.yaml", file)], &others[..]].concat());
-    assert_eq!(
-        Vec::from_iter(project.folders.keys()),
-        ["p_app_Data", "p_app_x"]
-    );
-    assert_eq!(doc(&project, "worker").get("volumes"), None);
-    assert_eq!(doc(&project, "node")["volumes"][0]["type"], "files");
+fn every_local_path_has_a_volume_of_its_own() {
+    let file =
+        "services: {web: {image: x, volumes: ['.:/app', './root:/a', './фото:/b', './данные:/c']}}";
+    assert_eq!(good(&[("compose.yaml", file)]).folders.len(), 4);
 }
 
 #[test]

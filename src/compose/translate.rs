@@ -8,11 +8,10 @@ use serde_json::{Value as Json, json};
 
 use super::call_graph::{CallGraph, ServiceRole};
 use super::diagnostics::Diagnostics;
-use super::mounts::{self, MountTranslator};
 use super::proxy_labels::Proxies;
 use super::service::Service;
 use super::yaml::{Node, Value};
-use super::{ComposeFiles, Permission, Project, keys, loader, ports, snapshots};
+use super::{ComposeFiles, Permission, Project, keys, loader, mounts, ports, snapshots};
 use crate::admin::api::ComponentSpec;
 use crate::deploy::release::find_cycle;
 use crate::model::address::parse_host;
@@ -84,15 +83,7 @@ impl ComposeFiles {
             project.builds.extend(build.map(|build| (image, build)));
             service.read(self);
         }
-        let data_dirs = mounts::data_dirs(&services, self);
-        let mut mounts = MountTranslator {
-            files: self,
-            top: &top,
-            data_dirs,
-            folders: BTreeMap::new(),
-            project: &mut project,
-        };
-        services.iter_mut().for_each(|service| mounts.read(service));
+        mounts::translate(&mut services, self, &top, &mut project);
         project.spec.snapshot_policies = snapshots::policies(&self.name, &top, diagnostics);
         let infers = top.get("x-maelstrom.infer").is_none_or(Node::is_true);
         if infers {

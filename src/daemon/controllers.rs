@@ -67,6 +67,7 @@ pub(crate) fn start(
     runner.spawn(volumes::binding::BindingController::new(services));
     runner.spawn(volumes::boot_gate::BootGateController(Arc::clone(services)));
     runner.spawn(volumes::moves::MoveController::new(services));
+    runner.spawn(volumes::seeds::SeedController(Arc::clone(services)));
     runner.spawn(snapshots::SnapshotController::new(services));
     runner.spawn(snapshots::repositories::RepositoryController(Arc::clone(
         services,

@@ -17,6 +17,7 @@ pub(crate) mod monitor;
 pub(crate) mod nodes;
 pub(crate) mod pollers;
 pub(crate) mod releases;
+pub(crate) mod seeds;
 pub(crate) mod server;
 pub(crate) mod snapshots;
 pub(crate) mod stream;
@@ -125,6 +126,7 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<volume_moves::GetMove>(services)
         .route::<volume_moves::StartMove>(services)
         .route::<volumes::FindConflict>(&services.volume_guard)
+        .route::<seeds::PreviewMerge>(services)
         .route::<volumes::FindData>(services)
         .route::<volumes::FindComposeMounts>(services)
         .route::<volumes::ListVolumes>(services)

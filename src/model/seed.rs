@@ -148,6 +148,16 @@ impl Index {
         )
     }
 
+    /// The files of this tree that `other` lacks or has in another version.
+    pub fn files_not_in(&self, other: &Self) -> BTreeSet<OsString> {
+        let is_file = |path: &&OsStr| matches!(self.content(path), Some(Content::File { .. }));
+        self.changes(other)
+            .into_iter()
+            .filter(is_file)
+            .map(OsStr::to_owned)
+            .collect()
+    }
+
     /// The paths whose content differs.
     fn changes<'a>(&'a self, other: &'a Self) -> BTreeSet<&'a OsStr> {
         let paths = self
@@ -269,11 +279,17 @@ impl Merge {
         }
         written.retain(|path| !is_within(path, &skipped));
         let diverged = merge.diverged_binaries(&written, [base, local, live]);
-        if diverged.is_empty() {
-            merge
-        } else {
-            Self::blocked(Obstacle::BinaryFiles, diverged)
+        if !diverged.is_empty() {
+            return Self::blocked(Obstacle::BinaryFiles, diverged);
         }
+        // A photo or an idle database that this checkout lacks may have no other copy.
+        let needs_answer = |path: &OsString| {
+            undo.is_none() && local.content(path).is_none() && live.is_binary(path)
+        };
+        merge
+            .conflicts
+            .extend(merge.updates.extract_if(.., needs_answer));
+        merge
     }
 
     /// The binary files among `written` that may belong together with a local binary change.
@@ -391,6 +407,7 @@ mod tests {
             None,
             &[
                 ["a=1", "", "a=1", "|"],
+                ["README=1 db#1", "README=1", "README=1 db#1", "|db"],
                 ["a=1", "a=0", "a=1", "|"],
                 ["a=1 .gitignore=1", ".gitignore=1", "a=1 .gitignore=1", "|"],
                 ["a=1 d/b=1 ?d", "a=2", "a=1 d/b=1", "a|"],

@@ -9,6 +9,8 @@ use crate::support::daemon::Daemon;
 use crate::support::machines::DockerHosts;
 use crate::support::workstation::{Workstation, assert_has, outcome};
 
+mod mounts;
+
 /// Creates a client machine with the sample projects and their images.
 pub(crate) fn laptop() -> Workstation {
     let laptop = Workstation::new();
@@ -97,8 +99,8 @@ fn one_service(sample: &SampleProject<'_>) {
     );
     assert_has(&sample.page("/"), &["hello from notes"]);
     assert_has(&sample.exec("notes", "cat /data/old"), &["from the laptop"]);
-    sample.laptop.write("data/notes/old", "changed later");
     assert_has(&sample.apply(0, ""), &["no changes"]);
+    sample.laptop.write("data/notes/old", "changed later");
     sample
         .laptop
         .edit(sample.file, "APP_NAME=notes", "APP_NAME=notes2");
@@ -106,7 +108,7 @@ fn one_service(sample: &SampleProject<'_>) {
         &sample.apply(0, ""),
         &["env.APP_NAME", "notes is away", "moves no data"],
     );
-    assert_has(&sample.exec("notes", "cat /data/old"), &["from the laptop"]);
+    assert_has(&sample.exec("notes", "cat /data/old"), &["changed later"]);
 }
 
 fn web_and_db(sample: &SampleProject<'_>) {
@@ -215,12 +217,12 @@ fn proxy_with_config(sample: &SampleProject<'_>) {
 }
 
 fn built_here(sample: &SampleProject<'_>) {
-    assert_has(&sample.apply(0, ""), &["./07 is source code"]);
+    assert_has(&sample.apply(0, ""), &["./07 becomes the volume"]);
     assert_has(&sample.page("/"), &["hello from built"]);
     assert_has(&sample.apply(0, ""), &["no changes"]);
     sample.laptop.write("07/hello", "a second build");
-    // Three blobs are uploaded: the manifest, the configuration and one layer.
-    assert_has(&sample.apply(0, ""), &["another build", ": 3 of "]);
+    // The manifest, the configuration, one layer, and the mount's index and archive are uploaded.
+    assert_has(&sample.apply(0, ""), &["another build", ": 5 of "]);
     assert_has(&sample.exec("web", "cat /src/hello"), &["a second build"]);
 }
 

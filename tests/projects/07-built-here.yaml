@@ -1,4 +1,4 @@
-# Built from the folder, as most examples for beginners are; the mount of the sources is for development only.
+# Built from the folder, as most examples for beginners are, with the sources also mounted.
 # Expect: "hello from built". Its base image is sample-web:1.
 services:
   web:

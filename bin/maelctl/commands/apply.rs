@@ -11,6 +11,7 @@ use maelstrom::admin::client::ClientError;
 use maelstrom::compose::{
     AllowRule, ComposeFiles, Consent, Diagnostics, Docker, Options, check_inputs,
 };
+use maelstrom::model::seed::OnConflict;
 
 use super::project::{self, ConfirmArgs};
 use crate::context::Context;
@@ -19,6 +20,7 @@ use crate::wait::WaitOptions;
 
 mod consent;
 mod git;
+mod seeds;
 mod upload;
 
 use upload::LocalArtifacts;
@@ -118,6 +120,10 @@ pub(crate) struct ApplyArgs {
     what: PlanArgs,
     #[command(flatten)]
     confirm: ConfirmArgs,
+    /// Keep or overwrite the cluster's version of mounted files that were changed both locally and by
+    /// a container [default: list them and change nothing]
+    #[arg(long, value_enum, value_name = "ACTION")]
+    on_conflict: Option<OnConflict>,
     /// Start the release and exit without waiting for it to finish
     #[arg(short, long)]
     detach: bool,
@@ -238,6 +244,13 @@ impl PlanArgs {
             &diagnostics,
         );
         project.spec.inputs = report_diagnostics(inputs, &diagnostics, context)?;
+        if let Some(file) = seeds::attach(name, &mut project, context).await?
+            && mode == Mode::Apply
+        {
+            let problem = format!("{} changed while it was being read", file.display());
+            let hint = "nothing was changed; stop the program that writes to it, for example with `docker compose stop`, or list it in .maelignore";
+            return Err(Failure::new(Exit::Failure, problem).hint(hint));
+        }
         let docker = Docker {
             cache: crate::contexts::xdg_dir("XDG_CACHE_HOME", ".cache")
                 .map(|dir| dir.join("images")),
@@ -287,15 +300,16 @@ pub(crate) async fn diff(args: DiffArgs, context: &Context) -> Result<(), Failur
 }
 
 pub(crate) async fn apply(args: ApplyArgs, context: &Context) -> Result<(), Failure> {
-    let (mut artifacts, query, plan) = args.what.plan(Mode::Apply, context).await?;
+    let (artifacts, query, plan) = args.what.plan(Mode::Apply, context).await?;
     let is_changed = args.confirm.plan(&plan, context)?;
     // Upload even if nothing changed: the nodes that stored an image may be gone.
-    artifacts.send(is_changed, context).await?;
+    artifacts.send(context).await?;
     if !is_changed {
         return project::unchanged(&plan, context).await;
     }
     let query = ReleaseQuery {
         dry_run: false,
+        on_conflict: args.on_conflict,
         base: Some(plan.base.clone()),
         ..query
     };

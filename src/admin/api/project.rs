@@ -7,6 +7,7 @@ use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
 use crate::admin::api::{ComponentDefinition, OperationView, SourceDefinition};
+use crate::model::seed::OnConflict;
 use crate::model::snapshot::PolicyUpdate;
 
 /// The complete desired state of a project.
@@ -18,9 +19,6 @@ pub struct ProjectSpec {
     /// The project's event source definitions, keyed by name.
     #[schema(value_type = BTreeMap<String, SourceDefinition>)]
     pub sources: BTreeMap<String, Value>,
-    /// Initial contents of new volumes: the blob digest of a tar archive containing the directory
-    /// `volumes/NAME`.
-    pub seeds: BTreeMap<String, String>,
     /// The volumes that must already exist. The release is rejected if one is missing.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub external_volumes: BTreeSet<String>,
@@ -78,6 +76,10 @@ pub struct ReleaseQuery {
     /// Skip the volume snapshots that precede a migration or an image change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_snapshot: bool,
+    /// What happens to mounted files that have changed both locally and in their volume. By default,
+    /// a release fails with 409, and an undo keeps the volume's version.
+    #[param(inline)]
+    pub on_conflict: Option<OnConflict>,
 }
 
 /// The changes that a release makes.

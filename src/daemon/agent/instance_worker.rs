@@ -28,7 +28,6 @@ use crate::base::time::{Backoff, Mono};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::daemon::monitor::event_log::EventLog;
 use crate::model::Component;
-use crate::model::blob::Artifact;
 use crate::model::component::{Kind, PORT_VARIABLE, Singleton, Workload};
 use crate::model::failure::Phase;
 use crate::model::instance::InstanceState;
@@ -43,8 +42,7 @@ use crate::runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
 use crate::runtime::logs::LogStore;
 use crate::runtime::probe::ProbeTarget;
 use crate::runtime::{
-    BlobFetcher as _, CheckError, InstanceSpec, Progress, ProgressCallback, Runtime, RuntimeError,
-    probe,
+    CheckError, InstanceSpec, Progress, ProgressCallback, Runtime, RuntimeError, probe,
 };
 
 /// Command queue capacity per worker. Except for a stop, the node task sends a command only after
@@ -282,30 +280,6 @@ impl WorkerContext {
         moves.iter().all(is_open)
     }
 
-    /// Seeds a component's new volumes from the archives uploaded with a release.
-    async fn fill_volumes(
-        &self,
-        component: &Component,
-        progress: &ProgressCallback,
-    ) -> Result<(), RuntimeError> {
-        for name in component.named_volumes().map(|volume| &volume.source) {
-            let Some(digest) = self.catalog.read().seed(name) else {
-                continue;
-            };
-            (self
-                .blobs
-                .fetch(Artifact::Archive(digest), Arc::clone(progress)))
-            .await?;
-            let filled = self
-                .moves
-                .fill(name, &self.blobs.store().path(digest))
-                .await;
-            let failed = |cause| format!("cannot fill volume {name}: {cause}");
-            filled.map_err(|cause| RuntimeError::new(Phase::Pull, failed(cause)))?;
-        }
-        Ok(())
-    }
-
     /// The kind of a component according to its current definition.
     fn kind(&self, name: &ComponentName) -> Option<Kind> {
         let definitions = self.catalog.read();
@@ -534,7 +508,10 @@ impl InstanceTask {
         let (context, progress) = (Arc::clone(&self.worker_context), self.progress());
         let mut starting = telemetry::spawn("start", async move {
             context.volume_guard.check(&spec.component).await?;
-            context.fill_volumes(&spec.component, &progress).await?;
+            context
+                .moves
+                .sync_seeds(&spec.component, &context.blobs, &progress)
+                .await?;
             context.runtime.start(&spec, progress).await
         });
         let started = tokio::select! {

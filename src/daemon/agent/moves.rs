@@ -8,7 +8,6 @@
 //! `model::volume_move` defines which copy may be used at each stage.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +25,7 @@ use crate::runtime::Runtime;
 use crate::runtime::docker::VolumeCopier;
 
 pub(crate) mod error;
+mod seeds;
 pub(crate) mod source;
 pub(crate) mod target;
 
@@ -90,20 +90,6 @@ impl VolumeMover {
 
     pub(crate) fn copier(&self) -> Result<&VolumeCopier, MoveError> {
         self.copier.as_ref().ok_or(MoveError::Unsupported)
-    }
-
-    /// Creates a volume from an archive, unless it already exists.
-    pub(super) async fn fill(&self, name: &str, archive: &Path) -> Result<(), MoveError> {
-        // The lock also prevents two instances from seeding a shared volume concurrently.
-        let (_lock, copier) = (self.move_lock.lock().await, self.copier()?);
-        copier.clear().await?;
-        if copier.has(name).await? {
-            return Ok(());
-        }
-        let file = tokio::fs::File::open(archive).await?;
-        let filled = copier.seed(name, file).await;
-        self.clear().await;
-        Ok(filled?)
     }
 
     /// Removes a move's temporary Docker resources. On failure, the next move retries.

@@ -13,6 +13,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::blobs::ClusterBlobs;
+use super::moves::VolumeMover;
 use super::task::Message;
 use super::volume_guard::{MountError, VolumeGuard};
 use crate::activation::InstanceView;
@@ -34,7 +36,9 @@ use crate::proxy::admission::{Admission, AdmissionOutcome, Permit, PermitRequest
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::{Catalog, SettingError};
 use crate::runtime::exec::Pipes;
-use crate::runtime::{AdoptedInstance, ExecError, InstanceSpec, Runtime, RuntimeError};
+use crate::runtime::{
+    AdoptedInstance, ExecError, InstanceSpec, ProgressCallback, Runtime, RuntimeError,
+};
 
 /// Poll interval for the instance's state. Bounds how long a session delays a rollout.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -95,6 +99,8 @@ pub(crate) struct ExecSessions {
     messages: mpsc::Sender<Message>,
     event_log: Arc<EventLog>,
     volume_guard: Arc<VolumeGuard>,
+    moves: Arc<VolumeMover>,
+    blobs: Arc<ClusterBlobs>,
     /// Cancelled on daemon shutdown or handover.
     closed: CancellationToken,
     tasks: TaskTracker,
@@ -116,6 +122,7 @@ impl ExecSessions {
         messages: &mpsc::Sender<Message>,
         event_log: &Arc<EventLog>,
         volume_guard: &Arc<VolumeGuard>,
+        (moves, blobs): (&Arc<VolumeMover>, &Arc<ClusterBlobs>),
     ) -> Arc<Self> {
         Arc::new(Self {
             runtime: Arc::clone(runtime),
@@ -124,6 +131,8 @@ impl ExecSessions {
             messages: messages.clone(),
             event_log: Arc::clone(event_log),
             volume_guard: Arc::clone(volume_guard),
+            moves: Arc::clone(moves),
+            blobs: Arc::clone(blobs),
             closed: CancellationToken::new(),
             tasks: TaskTracker::new(),
         })
@@ -191,7 +200,13 @@ impl ExecSessions {
             }
             self.check_volumes(&request.component)?;
             self.volume_guard.check(&spec.component).await?;
-            let started = self.runtime.start(&spec, Arc::new(|_| {})).await;
+            let progress: ProgressCallback = Arc::new(|_| {});
+            let synced = self
+                .moves
+                .sync_seeds(&spec.component, &self.blobs, &progress)
+                .await;
+            synced.map_err(MountError::Runtime)?;
+            let started = self.runtime.start(&spec, progress).await;
             let started = started.map_err(|error| explain(error, &request.component))?;
             // Recheck for a volume move that began during the start. Any later move sees the
             // container and does not copy.

@@ -174,6 +174,8 @@ pub(crate) fn start(
         shutdown.jobs.clone(),
     );
     let guard = VolumeGuard::new(&view, config.name.as_str(), &runtime.runtime, catalog);
+    let moves = VolumeMover::new(catalog, &view, &*runtime.runtime, shutdown);
+    let blobs = ClusterBlobs::new(BlobStore::new(&config.data_dir), &cluster, catalog, &view);
     let services = Services {
         sessions: ExecSessions::new(
             &runtime.runtime,
@@ -182,6 +184,7 @@ pub(crate) fn start(
             &messages,
             &event_log,
             &guard,
+            (&moves, &blobs),
         ),
         volume_guard: guard,
         cron_store: Arc::new(CronStore {
@@ -197,9 +200,9 @@ pub(crate) fn start(
             cluster: cluster.clone(),
             removed: catalog.removed.subscribe(),
         },
-        moves: VolumeMover::new(catalog, &view, &*runtime.runtime, shutdown),
+        moves,
         snapshots: Snapshots::new(config, me.node, catalog, shutdown),
-        blobs: ClusterBlobs::new(BlobStore::new(&config.data_dir), &cluster, catalog, &view),
+        blobs,
         catalog: Arc::clone(catalog),
         registry_writer: registry.writer.clone(),
         event_log,

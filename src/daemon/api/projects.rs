@@ -19,7 +19,6 @@ use crate::daemon::monitor::event_log::AUTHOR;
 use crate::daemon::rpc::snapshots::GetOperation;
 use crate::deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use crate::model::Component;
-use crate::model::blob::Artifact;
 use crate::model::component::Kind;
 use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
@@ -31,6 +30,7 @@ mod networking;
 mod placement;
 mod plan;
 mod protection;
+mod seeds;
 mod spec;
 mod takeover;
 mod waiting;
@@ -259,10 +259,13 @@ fn undo_target(
     };
     let Some(number) = to else {
         let found = project.origin().and_then(|origin| {
-            Some((
-                origin.parent?,
-                content(origin, SnapshotKind::Before)?.restored(),
-            ))
+            let mut before = content(origin, SnapshotKind::Before)?.restored();
+            let parent = project
+                .releases()
+                .find(|one| Some(one.number) == origin.parent);
+            let parent = parent.and_then(|one| content(one, SnapshotKind::Target));
+            before.seeds = parent.map(|one| one.seeds).unwrap_or_default();
+            Some((origin.parent?, before))
         });
         return found.ok_or_else(|| {
             let message = format!("project {name} has no earlier release to go back to");
@@ -417,6 +420,7 @@ impl ApiContext {
         self.place_volumes(&mut plan, &mut target, query.base.as_deref(), origin)
             .await?;
         self.plan_ports(&mut plan, &target)?;
+        self.plan_seeds(&mut plan, &target);
         self.plan_policies(&mut plan, &mut target)?;
         let owner = ReleaseOwner::Project(name);
         let snapshots = self.plan_snapshots(&owner, &mut plan, &mut target, query.no_snapshot);
@@ -445,8 +449,7 @@ impl ApiContext {
             )
             .hint("`maelctl diff` lists all remaining conflicts"));
         }
-        let seeds = target.seeds.values().copied().map(Artifact::Archive);
-        for artifact in BTreeSet::from_iter(target.artifacts().chain(seeds)) {
+        for artifact in BTreeSet::from_iter(target.artifacts()) {
             let warning = self.blobs.secure(artifact).await.map_err(|reason| {
                 ApiError::new(
                     ErrorCode::Unavailable,
@@ -457,6 +460,8 @@ impl ApiContext {
                 warning.map(|reason| format!("only one node has {}: {reason}", artifact.digest()));
             plan.warnings.extend(warning);
         }
+        self.resolve_seeds(&mut plan, &mut target, query.on_conflict, undo_to.is_some())
+            .await?;
         let restored = project
             .iter()
             .flat_map(|one| one.releases())

@@ -23,6 +23,7 @@ use crate::runtime::Runtime;
 pub(super) mod binding;
 pub(super) mod boot_gate;
 pub(super) mod moves;
+pub(super) mod seeds;
 
 /// Volume listing interval, absent definition changes and node removals. A listing takes Docker a
 /// few milliseconds.

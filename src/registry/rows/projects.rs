@@ -17,10 +17,11 @@ use crate::deploy::Revision;
 use crate::deploy::release::{
     Project, ProjectResources, Release, ReleaseFailure, RollbackSkipReason, Stage,
 };
-use crate::model::blob::{Artifact, Digest};
+use crate::model::blob::Artifact;
 use crate::model::cfg::CfgKey;
 use crate::model::component;
 use crate::model::event_kind::EventKind;
+use crate::model::seed::DesiredSeed;
 use crate::observe::events::Subject;
 use crate::registry::audit::AuditEntry;
 use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
@@ -157,9 +158,42 @@ impl Definitions {
         })
     }
 
-    /// Returns the archive with which an in-progress release seeds `volume` if it is new.
-    pub(crate) fn seed(&self, volume: &str) -> Option<Digest> {
-        (self.rolling()).find_map(|content| content.seeds.get(volume).copied())
+    /// Returns the seed of `volume` in the in-progress release, or else in the last successful one. The
+    /// definition of a starting instance does not decide, because an outdated one would revert the files.
+    pub(crate) fn seed(&self, volume: &str) -> Option<DesiredSeed> {
+        self.projects.iter().find_map(|(name, project)| {
+            let (release, current) = (&project.release, self.current_content(name));
+            let rolling = (release.stage == Stage::Rolling)
+                .then(|| self.releases.get(name, release.id, SnapshotKind::Target));
+            let content = rolling.flatten().or(current)?;
+            let (seed, old) = (
+                *content.seeds.get(volume)?,
+                current.and_then(|one| one.seeds.get(volume)),
+            );
+            Some(DesiredSeed {
+                seed,
+                resolution: content.resolutions.get(volume).copied(),
+                is_new: old.is_none_or(|old| old.index != seed.index),
+                is_rollback: release.undo_to.is_some()
+                    || matches!(release.stage, Stage::GoingBack(_) | Stage::Failed(_)),
+            })
+        })
+    }
+
+    /// Iterates over the seeded volumes of the projects that are not rolling forward, each with the ID
+    /// of the latest release.
+    pub(crate) fn settled_seeds(&self) -> impl Iterator<Item = (&String, u64)> {
+        let all = self
+            .projects
+            .iter()
+            .filter(|(_, project)| project.release.stage != Stage::Rolling);
+        all.flat_map(move |(name, project)| {
+            let volumes = self
+                .current_content(name)
+                .into_iter()
+                .flat_map(|one| one.seeds.keys());
+            volumes.map(move |volume| (volume, project.release.id))
+        })
     }
 
     /// Returns the binding that an in-progress release has planned for a component.
@@ -170,9 +204,10 @@ impl Definitions {
 
     /// Returns the artifacts needed to apply or roll back releases.
     pub(crate) fn project_artifacts(&self) -> BTreeSet<Artifact> {
-        let seeds = self.rolling().flat_map(|content| content.seeds.values());
-        let all = self.releases.all().flat_map(|content| content.artifacts());
-        all.chain(seeds.copied().map(Artifact::Archive)).collect()
+        self.releases
+            .all()
+            .flat_map(|content| content.artifacts())
+            .collect()
     }
 }
 

@@ -14,9 +14,10 @@ use crate::base::id::{CallId, ComponentName, SourceName};
 use crate::crdt::{Kind, Register, Row, Write};
 use crate::deploy::release::ProjectResources;
 use crate::model::Source;
-use crate::model::blob::{Artifact, Digest};
+use crate::model::blob::Artifact;
 use crate::model::cfg::CfgKey;
-use crate::model::component::NodeBinding;
+use crate::model::component::{NodeBinding, Volume};
+use crate::model::seed::{Resolution, Seed};
 use crate::model::snapshot::PolicyUpdate;
 use crate::model::{Component, ValidationErrors};
 use crate::registry::access::{Authors, Principal};
@@ -54,8 +55,10 @@ pub(crate) struct ProjectSnapshot {
     pub(crate) jobs: BTreeSet<ComponentName>,
     /// The `before` job of each component that gets a new version. It need not belong to the project.
     pub(crate) migrations: BTreeMap<ComponentName, ComponentName>,
-    /// Seed archives for new volumes, by volume name.
-    pub(crate) seeds: BTreeMap<String, Digest>,
+    /// The seeds of the components' mounts, by volume name.
+    pub(crate) seeds: BTreeMap<String, Seed>,
+    /// The answers to conflicts between seeds and existing volumes, by volume name.
+    pub(crate) resolutions: BTreeMap<String, Resolution>,
     /// The volumes that must already exist.
     pub(crate) external_volumes: BTreeSet<String>,
     /// The node bindings that the plan chose.
@@ -161,6 +164,7 @@ impl ProjectSnapshot {
         });
         before.components.extend(self.components);
         before.sources.extend(self.sources);
+        before.seeds = self.seeds;
         before.host = self.host;
         before.inputs = self.inputs;
         before.policies = self.policies;
@@ -174,7 +178,13 @@ impl ProjectSnapshot {
             .filter(|job| !self.components.contains_key(*job))
     }
 
-    /// Iterates over the components' artifacts, excluding volume seeds.
+    pub(crate) fn mounts(&self) -> impl Iterator<Item = Volume> {
+        let all = self.components.iter();
+        let all = all.filter_map(|(name, one)| Component::parse_stored(name, &one.doc, &[]).ok());
+        all.flat_map(|component| component.volumes)
+    }
+
+    /// Iterates over the components' artifacts.
     pub(crate) fn artifacts(&self) -> impl Iterator<Item = Artifact> {
         let all = self.components.iter();
         let all = all.filter_map(|(name, one)| Component::parse_stored(name, &one.doc, &[]).ok());

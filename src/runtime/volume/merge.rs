@@ -80,8 +80,8 @@ pub(crate) struct Comparison {
     pub(crate) fingerprint: u64,
     is_undo: bool,
     base: Index,
-    local: Index,
-    live: Index,
+    pub(crate) local: Index,
+    pub(crate) live: Index,
     stats: BTreeMap<OsString, Stat>,
 }
 
@@ -127,7 +127,9 @@ impl Comparison {
             (from == Some(index) && Some(to) == digest).then_some(paths)
         });
         let merge = Merge::new(&base, &local, &live, undo.as_ref());
-        let fingerprint = hash64(format!("{digest:?}{:?}", merge.conflicts).as_bytes());
+        // A restore replaces the root, and must not be overwritten because of an earlier answer.
+        let root = volume.metadata()?.ino();
+        let fingerprint = hash64(format!("{root}{digest:?}{:?}", merge.conflicts).as_bytes());
         Ok(Self {
             merge,
             fingerprint,

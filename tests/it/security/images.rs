@@ -122,9 +122,9 @@ fn scoped_token_must_upload_a_blob_to_use_it() {
     let files =
         json!({"image": "app:1", "volumes": [{"type": "files", "source": secret, "target": "/x"}]});
     assert_denied(put(&files), &secret);
+    let mount = json!({"source": "shop", "target": "/x", "seed": format!("{secret},{secret}")});
     let seeded = json!({
-        "components": {"shop": {"service": "web", "definition": {"image": "app:1"}}},
-        "seeds": {"shop": secret},
+        "components": {"shop": {"service": "web", "definition": {"image": "app:1", "volumes": [mount]}}},
     });
     assert_denied(call(node, &shop, "PUT projects/shop", &seeded), &secret);
     assert_denied(

@@ -2,7 +2,6 @@
 //! the cluster are sent.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
 use maelstrom::admin::ErrorCode;
 use maelstrom::admin::api::{BlobList, ProjectSpec};
@@ -26,8 +25,6 @@ pub(super) struct LocalArtifacts {
     /// CPU architectures of the nodes that run containers.
     architectures: BTreeSet<String>,
     blobs: BTreeMap<Digest, Blob>,
-    /// Local directories with the initial contents of new volumes, by volume name.
-    folders: BTreeMap<String, PathBuf>,
 }
 
 fn failed(error: impl ToString) -> Failure {
@@ -76,14 +73,12 @@ impl LocalArtifacts {
             .into_iter()
             .map(|blob| (blob.digest, blob))
             .collect();
-        let (spec, folders) = (project.spec, project.folders);
         let mut this = Self {
-            spec,
+            spec: project.spec,
             permissions: project.permissions,
             docker,
             architectures,
             blobs,
-            folders,
         };
         for name in this.unpinned_images() {
             let is_built = project.builds.contains_key(&name);
@@ -186,34 +181,8 @@ impl LocalArtifacts {
         Ok(())
     }
 
-    /// Uploads missing blobs. With `seed_volumes`, also uploads the initial contents of volumes
-    /// that do not exist yet.
-    pub(super) async fn send(
-        &mut self,
-        seed_volumes: bool,
-        context: &Context,
-    ) -> Result<(), Failure> {
-        if seed_volumes && !self.folders.is_empty() {
-            let mut volumes = context.client.volumes().await?.items;
-            volumes.retain(|one| one.node_outage.is_none());
-            for (name, dir) in &self.folders {
-                if volumes.iter().any(|one| one.name == *name) {
-                    let dir = dir.display();
-                    context.print_status(&format!(
-                        "note: volume {name} exists and keeps its data; {dir} is not copied again"
-                    ));
-                    continue;
-                }
-                let blob = Blob::of_volume(name, dir).map_err(|error| {
-                    let hint = "stop the containers that use the folder, and run this as a user who can read it";
-                    failed(format!("cannot fill volume {name}: {error}")).hint(hint)
-                })?;
-                self.spec
-                    .seeds
-                    .insert(name.clone(), blob.digest.to_string());
-                self.blobs.insert(blob.digest, blob);
-            }
-        }
+    /// Uploads missing blobs.
+    pub(super) async fn send(&self, context: &Context) -> Result<(), Failure> {
         let all = list(self.blobs.values().map(|blob| (blob.digest, blob.size)));
         let missing = context.client.missing_blobs(&all).await?.blobs;
         let total: u64 = missing.values().sum();

@@ -145,9 +145,7 @@ impl ApiContext {
             }
         }
         if !dry_run {
-            let mut artifacts =
-                BTreeSet::from_iter(components.iter().flat_map(Component::artifacts));
-            artifacts.extend(target.seeds.values().copied().map(Artifact::Archive));
+            let artifacts = BTreeSet::from_iter(components.iter().flat_map(Component::artifacts));
             self.admit_artifacts(&caller, &usage, artifacts).await?;
         }
         Ok(denied)

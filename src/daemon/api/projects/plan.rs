@@ -404,7 +404,7 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
     let files = new
         .volumes
         .iter()
-        .filter(|one| one.kind == VolumeKind::Files);
+        .filter(|one| one.kind == VolumeKind::Files || one.seed.is_some());
     let files = Vec::from_iter(files.filter(|one| !old.volumes.contains(one)));
     all.extend(files.iter().map(|one| format!("files at {}", one.target)));
     for path in BTreeSet::from_iter(gone.into_iter().chain(changed)) {

@@ -95,9 +95,10 @@ impl ApiContext {
             }
             content.sources.insert(name, source.to_doc());
         }
-        for (volume, digest) in spec.seeds {
-            content.seeds.insert(volume, parsed("seeds", &digest)?);
-        }
+        content.seeds = content
+            .mounts()
+            .filter_map(|mount| Some((mount.source, mount.seed?)))
+            .collect();
         content.reused = self.catalog.read().authors.of_all(kept);
         content.host = spec.host;
         content.inputs = spec.inputs;

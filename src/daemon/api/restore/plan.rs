@@ -47,6 +47,17 @@ pub(super) async fn plan(
         return Err(ApiError::new(first.code, skipped.join("; ")));
     }
     planner.warn_about_remaining();
+    for volume in planner.steps.values().flat_map(|step| &step.volumes) {
+        if !planner.selector.import
+            && context
+                .catalog
+                .read()
+                .seed(&volume.name)
+                .is_some_and(|one| !one.seed.is_empty)
+        {
+            planner.warnings.push(format!("volume {} keeps the local edits of the current release; `maelctl rollback` reverts those", volume.name));
+        }
+    }
     Ok(RestorePlan {
         steps: planner.steps.into_values().collect(),
         skipped,

@@ -1,0 +1,198 @@
+//! Finds the conflicts between a release's local files and its volumes, before anything changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use crate::admin::api::{ApiError, ErrorCode, PlannedAction, PlannedChange, ProjectPlan};
+use crate::daemon::api::ApiContext;
+use crate::daemon::rpc::seeds::{MergePreview, PreviewMerge};
+use crate::model::component::VolumeKind;
+use crate::model::seed::{Obstacle, OnConflict, Resolution};
+use crate::registry::rows::releases::ProjectSnapshot;
+
+impl ApiContext {
+    /// Plans a release for seeds alone. A rollback reverts them even if it leaves a component in place.
+    pub(super) fn plan_seeds(&self, plan: &mut ProjectPlan, target: &ProjectSnapshot) {
+        if !plan.changes.is_empty() {
+            return;
+        }
+        for (volume, seed) in &target.seeds {
+            if self
+                .catalog
+                .read()
+                .seed(volume)
+                .is_none_or(|current| current.seed != *seed)
+            {
+                plan.changes.push(PlannedChange {
+                    action: PlannedAction::Change,
+                    kind: "volume".to_owned(),
+                    name: volume.clone(),
+                    fields: Vec::new(),
+                    effect: "gets the local changes".to_owned(),
+                });
+            }
+        }
+    }
+
+    /// The seeded volumes whose place another local mount takes, as after renaming a directory. Docker
+    /// would still show their files.
+    fn replaced_volumes(&self, target: &ProjectSnapshot) -> Vec<PreviewMerge> {
+        let (definitions, mut replaced) = (self.catalog.read(), BTreeMap::new());
+        for (name, wanted) in &target.components {
+            let (Some(old), Ok(new)) = (
+                definitions.component(name),
+                definitions.wanted(name, wanted),
+            ) else {
+                continue;
+            };
+            for mount in &old.value.volumes {
+                let mut local = new
+                    .volumes
+                    .iter()
+                    .filter(|one| one.seed.is_some() || one.kind == VolumeKind::Files);
+                if let Some(seed) = mount.seed
+                    && !target.seeds.contains_key(&mount.source)
+                    && local.any(|one| Path::new(&mount.target).starts_with(&one.target))
+                {
+                    let request = PreviewMerge {
+                        volume: mount.source.clone(),
+                        index: seed.index,
+                        target: mount.target.clone(),
+                        is_file: mount.is_single_file(),
+                        is_rollback: false,
+                        is_replaced: true,
+                    };
+                    replaced.insert(mount.source.clone(), request);
+                }
+            }
+        }
+        replaced.into_values().collect()
+    }
+
+    /// Fails unless `answer` resolves all conflicts, and records it in `target`.
+    pub(super) async fn resolve_seeds(
+        &self,
+        plan: &mut ProjectPlan,
+        target: &mut ProjectSnapshot,
+        answer: Option<OnConflict>,
+        is_rollback: bool,
+    ) -> Result<(), ApiError> {
+        let answer = answer.or_else(|| is_rollback.then_some(OnConflict::Keep));
+        let mounts =
+            BTreeMap::from_iter(target.mounts().map(|mount| (mount.source.clone(), mount)));
+        let (mut problems, mut hints) = (Vec::new(), BTreeSet::new());
+        for (volume, seed) in &target.seeds {
+            let current = self.catalog.read().seed(volume).map(|one| one.seed.index);
+            let Some(mount) = mounts.get(volume).filter(|_| current != Some(seed.index)) else {
+                continue;
+            };
+            let request = PreviewMerge {
+                volume: volume.clone(),
+                index: seed.index,
+                target: mount.target.clone(),
+                is_file: mount.is_single_file(),
+                is_rollback,
+                is_replaced: false,
+            };
+            let planned = plan.volumes.iter().filter(|one| one.name == *volume);
+            let mut nodes = BTreeSet::from_iter(planned.filter_map(|one| one.node_id.parse().ok()));
+            if nodes.is_empty() {
+                nodes = self.cluster.live_nodes();
+            }
+            for node in nodes {
+                let preview = self.cluster.call(node, &request).await.map_err(|error| {
+                    let message = format!("nothing was changed: cannot compare volume {volume} with the local files: {error}");
+                    ApiError::new(ErrorCode::Unavailable, message)
+                })?;
+                let Some(MergePreview {
+                    conflicts,
+                    retained,
+                    deleted,
+                    obstacle,
+                    fingerprint,
+                }) = preview
+                else {
+                    continue;
+                };
+                if !deleted.is_empty() && !is_rollback {
+                    plan.warnings.push(format!("volume {volume}: deleting files that were deleted locally, which a rollback restores: {deleted}"));
+                }
+                if !retained.is_empty() {
+                    plan.warnings.push(format!("volume {volume} keeps files that are missing locally, because they may be data: {retained}"));
+                }
+                let resolution = Resolution {
+                    answer,
+                    fingerprint,
+                };
+                if conflicts.is_empty() {
+                    target
+                        .resolutions
+                        .entry(volume.clone())
+                        .or_insert(resolution);
+                    continue;
+                }
+                target.resolutions.insert(volume.clone(), resolution);
+                let (cause, hint) = explain(obstacle);
+                let problem = format!("volume {volume}: {cause}: {conflicts}");
+                let outcome = match (answer, obstacle) {
+                    (Some(OnConflict::Overwrite), None) => "overwriting them",
+                    (Some(OnConflict::Keep), None) => "keeping the volume's version",
+                    (
+                        Some(OnConflict::Keep),
+                        Some(Obstacle::BinaryFiles | Obstacle::Directory | Obstacle::NoAccess),
+                    ) => "no local change is applied to this volume",
+                    _ => {
+                        problems.push(problem);
+                        hints.insert(hint);
+                        continue;
+                    }
+                };
+                plan.warnings.push(format!("{problem}; {outcome}"));
+            }
+        }
+        if !is_rollback && answer != Some(OnConflict::Overwrite) {
+            for request in self.replaced_volumes(target) {
+                let previews = self.cluster.gather_all(&request).await.responses;
+                if let Some(found) = previews
+                    .into_values()
+                    .flatten()
+                    .find(|one| !one.conflicts.is_empty())
+                {
+                    problems.push(format!("volume {} would no longer be mounted, which hides files that a container has written: {}", request.volume, found.conflicts));
+                    hints.insert("copy the files that you need to the local folder with `maelctl cp`, then add `--on-conflict overwrite`; the old volume is kept");
+                }
+            }
+        }
+        if problems.is_empty() {
+            return Ok(());
+        }
+        let message = format!("nothing was changed: {}", problems.join("; "));
+        Err(ApiError::new(ErrorCode::Conflict, message).hint(Vec::from_iter(hints).join("; ")))
+    }
+}
+
+/// Returns the cause of a conflict and its remedy.
+fn explain(obstacle: Option<Obstacle>) -> (&'static str, &'static str) {
+    match obstacle {
+        None => (
+            "files have changed both locally and in the volume, or are binary and missing locally",
+            "add `--on-conflict keep` to keep the volume's version, or `--on-conflict overwrite` to replace or delete it",
+        ),
+        Some(Obstacle::BinaryFiles) => (
+            "binary files have changed on both sides, and mixing them could corrupt a database",
+            "list the database's folder or files in .maelignore, or add `--on-conflict keep` to leave the whole volume as it is; `maelctl volume import` replaces its data",
+        ),
+        Some(Obstacle::HiddenFiles) => (
+            "a new nested mount would hide files that a container has written",
+            "copy those files to the local folder with `maelctl cp`, then delete them with `maelctl exec`",
+        ),
+        Some(Obstacle::Directory) => (
+            "a local file would replace a directory to which a container has written",
+            "move that directory away with `maelctl exec`",
+        ),
+        Some(Obstacle::NoAccess) => (
+            "maelstromd must run as root on the Docker host to update a writable mount",
+            "add :ro to the mount, or run maelstromd as root; `--on-conflict keep` leaves a folder's volume as it is",
+        ),
+    }
+}
