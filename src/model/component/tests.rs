@@ -98,7 +98,7 @@ fn an_image_alone_gets_every_default() {
     assert_eq!(component.to_doc(), json!({"image": "nginx:latest"}));
     let container = json!({
         "user": null, "cwd": null, "hostname": null, "peers": [], "network_aliases": [], "network_links": [], "read_only": false, "privileged": false, "host_access": false, "cap_add": [], "cap_drop": [], "security_opt": [],
-        "ulimits": {}, "sysctls": {}, "shm_size": null, "pids_limit": null, "extra_hosts": [], "publish": [], "devices": [],
+        "ulimits": {}, "sysctls": {}, "shm_size": null, "pids_limit": null, "extra_hosts": [], "publish": [], "devices": [], "restart_policy": "always",
     });
     let engine = json!({
         "tty": false, "stdin_open": false, "domainname": null, "dns": [], "dns_search": [],
@@ -125,7 +125,7 @@ fn an_image_alone_gets_every_default() {
             "idle": {"freeze": "never", "stop": "5m"}, "start_timeout": "5m", "request_timeout": "5m",
             "queue": 4096, "max_body": "64MiB", "access_log": null, "buffer": true,
             "health": {"command": [], "path": null, "host": null, "headers": {}, "interval": "10s", "timeout": "5s", "failures": 3},
-            "affinity": null, "singleton": null, "before": null, "restart": "start-first", "restart_policy": "always",
+            "affinity": null, "singleton": null, "before": null, "restart": "start-first",
             "rollout": {"order": "series-first", "rollback": true, "deadline": "10m", "trial": "2m"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
         })
     );
