@@ -46,6 +46,9 @@ pub(in crate::model) use values::component_name;
 pub(in crate::model) use volumes::absolute_path;
 pub use volumes::check_name as check_volume_name;
 
+/// Label whose value is changed to trigger a rollout, as `kubectl rollout restart` does.
+pub const RESTART_LABEL: &str = "restarted-at";
+
 /// A validated component definition.
 ///
 /// # Examples

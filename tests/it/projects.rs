@@ -137,6 +137,7 @@ fn everyday_commands_take_a_project_and_follow_its_dependencies() {
         assert_eq!(node.get("shop.example"), 200);
     }
     assert_eq!(runs(&laptop), 1);
+    assert_has(&laptop.expect(0, node, "apply"), &["no changes"]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `maelctl restart`: replaces the instances of components with new ones of the same definition.
 
 use maelstrom::admin::api::{PutQuery, VersionPrecondition, rfc3339};
+use maelstrom::model::component::RESTART_LABEL;
 use serde_json::json;
 
 use crate::cli;
@@ -9,9 +10,6 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
 use crate::wait::WaitOptions;
-
-/// Label whose value is changed to trigger a rollout, as `kubectl rollout restart` does.
-const LABEL: &str = "restarted-at";
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = "Examples:\n  maelctl restart hello\n  maelctl restart hello --wait\n")]
@@ -27,7 +25,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let changes = json!({"labels": {LABEL: rfc3339(context.now)}});
+    let changes = json!({"labels": {RESTART_LABEL: rfc3339(context.now)}});
     let targets = targets::resolve(&args.names, context).await?;
     context
         .each(&targets, async |target| {

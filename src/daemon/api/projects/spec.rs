@@ -10,10 +10,11 @@ use futures_util::future::try_join_all;
 
 use crate::admin::api::{ApiError, ComponentSpec, ProjectSpec};
 use crate::base::id::{ComponentName, ProjectName, SourceName};
+use crate::base::time::Wall;
 use crate::daemon::api::{ApiContext, change};
 use crate::deploy::release::find_cycle;
 use crate::model::cfg::CfgKey;
-use crate::model::component::{Kind, Workload};
+use crate::model::component::{Kind, RESTART_LABEL, Workload};
 use crate::model::{Component, Source};
 use crate::registry::image_digest::pin;
 use crate::registry::rows::Rows as _;
@@ -122,6 +123,15 @@ impl ApiContext {
         let (doc, unpinned) = pin(&self.runtime, &self.catalog, name, doc).await;
         let mut component = Component::parse(name, &doc)
             .map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
+        // Dropping the label would replace the instances and run their migrations again.
+        if let Some(before) = self.catalog.read().component(name)
+            && let Some(time) = before.value.labels.get(RESTART_LABEL)
+            && Wall::parse(time).is_some()
+        {
+            component
+                .labels
+                .insert(RESTART_LABEL.to_owned(), time.clone());
+        }
         self.complete(&mut component)?;
         if spec.runs && component.kind != Kind::Job {
             return Err(ApiError::invalid(format!(
