@@ -83,6 +83,8 @@ pub struct ComposeFiles {
     pub dir: PathBuf,
     /// Translation reads nothing outside the project directory that this does not cover.
     pub consent: Consent,
+    /// Traefik configuration files that the caller named.
+    pub traefik_files: Vec<PathBuf>,
     /// The files as written.
     documents: Vec<Node>,
     /// The merged files. Translation resolves `include` and `extends`, which may need consent.
@@ -184,6 +186,7 @@ impl ComposeFiles {
             name,
             dir,
             consent: Consent::default(),
+            traefik_files: Vec::new(),
             documents,
             root,
             variables,

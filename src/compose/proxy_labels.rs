@@ -8,8 +8,10 @@ use std::path::Path;
 
 use serde_json::{Value as Json, json};
 
+use super::diagnostics::Diagnostics;
+use super::permissions::escapes;
 use super::service::{Service, image_name};
-use super::yaml::Node;
+use super::yaml::{Node, read_text};
 use crate::base::hash::hash64;
 use crate::model::Source;
 
@@ -203,28 +205,63 @@ fn mounts_docker_socket(service: &Service<'_>) -> bool {
         .any(|(_, target)| target.ends_with("docker.sock"))
 }
 
+/// Whether a mount of nginx-proxy has access rules, or configuration that cannot be checked for them.
+fn may_restrict_nginx(mount: &Node, dir: &Path) -> bool {
+    let Some((source, target)) = mount_paths(mount) else {
+        return false;
+    };
+    let is_open = |path: &Path| {
+        let directives = [
+            "deny",
+            "auth_",
+            "ssl_verify_client",
+            "return",
+            "include",
+            "internal",
+        ];
+        !escapes(path, dir)
+            && path.is_file()
+            && read_text(path).is_ok_and(|text| directives.iter().all(|one| !text.contains(one)))
+    };
+    let path = dir.join(source);
+    let has_rules = || match path.read_dir() {
+        Ok(all) => !all.flatten().all(|entry| is_open(&entry.path())),
+        Err(_) => path.exists() && !is_open(&path),
+    };
+    let is_config = ["vhost.d", "conf", ".tmpl"]
+        .iter()
+        .any(|part| target.contains(part))
+        && target.contains("nginx");
+    target.contains("htpasswd") || (is_config && (source.starts_with(['/', '~']) || has_rules()))
+}
+
 impl Proxies {
+    /// Adds a configuration file of a Traefik outside the project.
+    pub(super) fn read_traefik_file(&mut self, path: &Path, diagnostics: &Diagnostics) {
+        if let Some(root) = Node::read(path, &path.to_string_lossy(), diagnostics) {
+            self.traefik.add_external(&root);
+        }
+    }
+
     /// Removes the proxies from `services`, except those with an `x-maelstrom` section.
     pub(super) fn extract(services: &mut Vec<Service<'_>>, dir: &Path) -> Self {
         let (mut proxies, mut first) = (Self::default(), None);
         services.retain(|service| {
             let node = &service.node;
             let image = image_name(node.get_text("image").unwrap_or_default());
-            let is_proxy = if PROXY_IMAGES.contains(&image) {
-                let has_rules = |mount: &&Node| {
-                    mount_paths(mount).is_some_and(|(source, target)| {
-                        let path = dir.join(source);
-                        let has_content = || path.is_file() || path.read_dir().is_ok_and(|mut all| all.next().is_some());
-                        target.contains("htpasswd") || (target.contains("vhost.d") && (source.starts_with('/') || has_content()))
-                    })
-                };
-                if let Some(mount) = node.list("volumes").iter().find(has_rules) {
+            let mounts = node.list("volumes");
+            // Images that are built on nginx-proxy keep its socket path.
+            let is_derived = mounts.iter().filter_map(mount_paths).any(|(_, target)| target == "/tmp/docker.sock")
+                && service.published().iter().any(|port| port.target == 80);
+            let is_traefik = image == "traefik" || service.name == "traefik";
+            let is_proxy = if !is_traefik && (is_derived || PROXY_IMAGES.contains(&image)) {
+                if let Some(mount) = mounts.iter().find(|one| may_restrict_nginx(one, dir)) {
                     proxies.nginx_rules = Some(mount.clone());
                 }
                 let variables = node.get("environment").map(Node::pairs).unwrap_or_default();
                 mounts_docker_socket(service) || variables.iter().any(|(name, _)| name == "DOCKER_HOST")
             } else {
-                (image == "traefik" || service.name == "traefik") && proxies.traefik.read(service, dir)
+                is_traefik && proxies.traefik.read(service, dir)
             };
             if !is_proxy || node.get("x-maelstrom").is_some() {
                 return true;
@@ -273,7 +310,7 @@ impl Proxies {
                     ),
                     Err(error) => {
                         let text = format!(
-                            "{error}; change that, or replace the proxy settings of {} with `x-maelstrom: {{http: {{host: HOST, \
+                            "{error}. You can replace the proxy settings of {} with `x-maelstrom: {{http: {{host: HOST, \
                              port: PORT}}}}`, plus `forward_auth`, `basic_auth` or `allow` to restrict access",
                             service.name
                         );

@@ -76,7 +76,10 @@ impl ComposeFiles {
             .or_else(|| top.get_text("x-maelstrom.host"))
             .map(str::to_owned);
         let mut services = self.services(diagnostics)?;
-        let proxies = Proxies::extract(&mut services, &self.dir);
+        let mut proxies = Proxies::extract(&mut services, &self.dir);
+        for path in &self.traefik_files {
+            proxies.read_traefik_file(path, diagnostics);
+        }
         for service in &mut services {
             let build = service.read_image(self, &top, builds);
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();

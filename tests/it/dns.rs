@@ -198,10 +198,15 @@ fn projects_share_an_external_network_and_labels_become_routes() {
         let networks = json!({"default": {"external": true, "name": "proxy"}});
         let file = json!({"name": project, "services": {name: service}, "networks": networks});
         laptop.write("compose.yaml", &file.to_string());
-        laptop.expect(0, node, "apply");
+        laptop.expect(0, node, "apply --traefik-config dynamic.yml");
         instances(node, project).remove(0)
     };
+    laptop.write(
+        "dynamic.yml",
+        "http: {middlewares: {default: {compress: {}}}}",
+    );
     let labels = [
+        "traefik.http.routers.web.middlewares=default@file",
         "traefik.http.routers.web.rule=Host(`wiki.test`)",
         "traefik.http.services.web.loadbalancer.server.port=8080",
     ];

@@ -88,6 +88,10 @@ struct PlanArgs {
     /// omit the flag [default: PROJECT.localhost]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
+    /// YAML configuration file of a Traefik outside the project, which defines the middlewares and
+    /// entry points that labels refer to (repeatable)
+    #[arg(long, value_name = "FILE")]
+    traefik_config: Vec<PathBuf>,
     /// Remove components that are no longer in the Compose file, but keep their volumes
     #[arg(long)]
     prune: bool,
@@ -200,6 +204,7 @@ impl PlanArgs {
             .host
             .or_else(|| files.host())
             .or_else(|| before.as_ref().ok()?.as_ref()?.host.clone());
+        files.traefik_files = self.traefik_config;
         files.consent = Consent {
             rules: self.allow,
             granted: consent::load().remove(&files.dir).unwrap_or_default(),

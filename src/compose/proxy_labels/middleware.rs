@@ -31,9 +31,16 @@ impl Translator<'_, '_> {
             }
             let definition = self.middleware(&name);
             if definition.0.is_empty() {
+                let hint = if name.ends_with("@file") {
+                    "; pass the YAML file that defines it with --traefik-config"
+                } else {
+                    ""
+                };
                 return unsupported(
                     &at,
-                    format!("middleware {name} is not defined in this project, and may be a login"),
+                    format!(
+                        "middleware {name} is not defined in this project, and may be a login{hint}"
+                    ),
                 );
             }
             for kind in definition.names() {

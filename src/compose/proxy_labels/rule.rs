@@ -26,6 +26,17 @@ pub(super) fn parse_v1(text: &str) -> Option<Vec<Match<'_>>> {
         })
 }
 
+/// Parses a provider constraint that requires one label.
+pub(super) fn parse_constraint(text: &str) -> Option<(&str, &str)> {
+    let inner = text.trim().strip_prefix("Label(")?.strip_suffix(')')?;
+    let (key, value) = inner.split_once(',').filter(|_| !inner.contains(')'))?;
+    Some(
+        [key, value]
+            .map(|one| one.trim_matches(['`', '"', ' ']))
+            .into(),
+    )
+}
+
 fn eat(text: &mut &str, token: &str) -> bool {
     let rest = text.trim_start().strip_prefix(token);
     *text = rest.unwrap_or(*text);

@@ -134,3 +134,34 @@ fn ingress_replaces_traefik_and_keeps_the_login_of_its_entry_point() {
             .contains_key(secret)
     );
 }
+
+#[test]
+fn restrictions_in_the_configuration_of_a_replaced_proxy_are_kept() {
+    let proxy =
+        "  proxy: {image: traefik, command: ['--providers.docker.constraints=Label(`a`, `b`)']}";
+    assert_eq!(
+        routes(&(labeled(&["R.a.rule=Host(`a`)"]) + proxy)),
+        json!([])
+    );
+    assert_eq!(
+        routes(&(labeled(&["R.a.rule=Host(`a`)", "a=b"]) + proxy))[0]["host"],
+        "a"
+    );
+
+    let file = "services:
+  web: {image: web, environment: {VIRTUAL_HOST: a}}
+  proxy:
+    build: ./proxy
+    ports: ['80:80']
+    volumes: ['/var/run/docker.sock:/tmp/docker.sock', './my.conf:/etc/nginx/conf.d/my.conf']
+";
+    good(&[
+        ("compose.yaml", file),
+        ("my.conf", "client_max_body_size 1g;"),
+    ]);
+    assert!(
+        read(&[("compose.yaml", file), ("my.conf", "deny all;")])
+            .0
+            .is_none()
+    );
+}

@@ -32,6 +32,8 @@ pub(super) struct Config {
     /// Arguments, variables and mounted YAML files.
     pub(super) settings: Labels,
     labels: Labels,
+    /// The project's Traefik services.
+    proxies: Vec<Node>,
     /// The container ports that are published on all addresses.
     public_ports: BTreeSet<u16>,
     /// A static configuration file that was not parsed, and may attach middlewares to entry points.
@@ -42,6 +44,7 @@ impl Config {
     /// Reads a Traefik service's configuration. Returns whether it uses the Docker provider.
     pub(super) fn read(&mut self, service: &Service<'_>, dir: &Path) -> bool {
         let node = &service.node;
+        self.proxies.push(node.clone());
         for item in node.list("command") {
             for argument in format!(" {}", item.text().unwrap_or_default())
                 .replace('\n', " ")
@@ -129,6 +132,15 @@ impl Config {
         }
     }
 
+    pub(super) fn add_external(&mut self, root: &Node) {
+        if self.proxies.is_empty() {
+            self.public_ports.extend([80, 443]);
+        }
+        for (key, value) in root.entries() {
+            self.add(key, value);
+        }
+    }
+
     fn add(&mut self, key: &str, node: &Node) {
         if node.entries().is_empty() || key.len() > KEY_MAX {
             self.settings
@@ -196,6 +208,27 @@ impl Translator<'_, '_> {
             || (is_opt_in && labels.text("enable").is_none())
         {
             return Ok(Vec::new());
+        }
+        if let [_, second, ..] = &self.config.proxies[..] {
+            return unsupported(
+                second,
+                "one ingress cannot keep the routes of several Traefik services apart",
+            );
+        }
+        for (_, at) in settings
+            .0
+            .iter()
+            .filter(|(key, _)| key.ends_with("constraints"))
+        {
+            let Some((key, value)) = at.text().and_then(rule::parse_constraint) else {
+                return unsupported(
+                    at,
+                    "only a constraint of the form Label(`KEY`,`VALUE`) is supported",
+                );
+            };
+            if Labels::of(service).text(&key.to_ascii_lowercase()) != Some(value) {
+                return Ok(Vec::new());
+            }
         }
         if let Some(mount) = &self.config.opaque {
             return unsupported(
@@ -362,7 +395,7 @@ impl Translator<'_, '_> {
             Some(name) if public.is_empty() => unsupported(
                 at,
                 format!(
-                    "entry point {name} may be private, but routes are public, like web and websecure"
+                    "routes are public, but entry point {name} is not known to be published on port 80 or 443 of all addresses"
                 ),
             ),
             _ => Ok(public),
