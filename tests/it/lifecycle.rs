@@ -36,8 +36,16 @@ services:
     let node = &cluster.nodes[0];
     assert_has(&laptop.expect(0, node, apply), &["completed"]);
     node.until("both replicas complete", || completed(node, "pair") == 2);
-    assert_has(&laptop.expect(0, node, apply), &["no changes"]);
+    assert_has(
+        &laptop.expect(0, node, apply),
+        &["no changes", "p-once has completed"],
+    );
     assert_eq!(runs(), [1, 2]);
+    laptop.edit("project/compose.yaml", "echo once", "echo newer");
+    laptop.expect(0, node, apply);
+    laptop.expect(0, node, "rollback p");
+    assert_eq!(runs(), [1, 2], "a rollback repeats nothing");
+    laptop.edit("project/compose.yaml", "echo newer", "echo once");
     laptop.edit("project/compose.yaml", "TOKEN=one", "TOKEN=two");
     for (command, count) in [
         (apply, 2),

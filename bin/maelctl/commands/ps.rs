@@ -43,6 +43,20 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .wide("HANDLE", |instance| optional(instance.handle.as_ref()))
         .wide("VERSION", |instance| &instance.version)
         .column("AGE", |instance| context.ago(&instance.started_at));
-    let empty = "no instances; the next request starts one, or `maelctl invoke NAME`";
+    let mut empty = "no instances; the next request starts one, or `maelctl invoke NAME`";
+    for name in targets.iter().map(|target| &target.name) {
+        if list.items.iter().all(|one| one.component != *name)
+            && let Ok(view) = context.client.component(name).await
+            && view.stopped
+        {
+            let state = if view.completed > 0 {
+                "has completed"
+            } else {
+                "is stopped"
+            };
+            context.print_status(&format!("{name} {state}; `maelctl start {name}` starts it"));
+            empty = "no instances";
+        }
+    }
     context.list(&list, &table, empty)
 }

@@ -61,9 +61,15 @@ impl ObservationRows {
         self.0.contains_key(name)
     }
 
-    /// The write that makes a component's completed replicas run again.
-    pub(super) fn reset_completions(&self, name: &ComponentName) -> Result<Write, EditError> {
-        self.update(name, |row| row.completed.clear())
+    /// The write that makes a component's replicas with this fingerprint run again.
+    pub(super) fn reset_completions(
+        &self,
+        name: &ComponentName,
+        fingerprint: &str,
+    ) -> Result<Write, EditError> {
+        self.update(name, |row| {
+            row.completed.retain(|_, other| other != fingerprint)
+        })
     }
 
     fn update(
@@ -111,8 +117,11 @@ pub(crate) fn complete(id: InstanceId, fingerprint: String) -> Edit {
         if !definitions.awaits_completion(&name, &fingerprint) {
             return Ok(EditOutcome::default());
         }
+        // Earlier revisions stay completed, so that a rollback does not repeat an old migration.
+        let history = definitions.revisions(&name).unwrap_or_default();
         let write = definitions.observations.update(&name, |row| {
-            row.completed.retain(|_, other| *other == fingerprint);
+            row.completed
+                .retain(|_, other| history.iter().any(|one| one.fingerprint == *other));
             row.completed.insert(id, fingerprint);
         })?;
         Ok(EditOutcome::of([write]))

@@ -53,8 +53,8 @@ impl OverrideRows {
 /// Stops a component until it is started again, or starts it, including its completed replicas.
 pub(crate) fn stop(name: ComponentName, is_stopped: bool) -> Edit {
     Edit::new(move |definitions, _| {
-        let completed = definitions.require_component(&name)?.overrides.completed;
-        let runs_again = !is_stopped && completed > 0;
+        let component = definitions.require_component(&name)?;
+        let runs_again = !is_stopped && component.overrides.completed > 0;
         let overrides = definitions.overrides.of(&name);
         // Avoid writing a row and an event for a no-op.
         if overrides.is_stopped == is_stopped && !runs_again {
@@ -67,7 +67,12 @@ pub(crate) fn stop(name: ComponentName, is_stopped: bool) -> Edit {
         };
         let mut writes = vec![write(&name, overrides.stop(is_stopped))?];
         if runs_again {
-            writes.push(definitions.observations.reset_completions(&name)?);
+            let fingerprint = definitions.fingerprint(component);
+            writes.push(
+                definitions
+                    .observations
+                    .reset_completions(&name, &fingerprint)?,
+            );
         }
         Ok(EditOutcome::of(writes).logged(AuditEntry::component(kind, &name, text)))
     })

@@ -103,7 +103,10 @@ impl ApiContext {
             let runs = target.jobs.contains(name);
             let (action, fields, effect) = match changed.get(name) {
                 None if runs => (PlannedAction::Run, Vec::new(), JOB_RUN_EFFECT.to_owned()),
-                None => continue,
+                None => {
+                    plan.warnings.extend(self.completed_server_warning(name));
+                    continue;
+                }
                 Some((old, new)) => {
                     self.check_nodes_for(new, &mut plan.warnings)?;
                     if is_undo
@@ -193,6 +196,17 @@ impl ApiContext {
             .map(|component| self.volume_conflicts(component));
         let conflicts = futures_util::future::join_all(checks).await;
         conflicts.into_iter().flatten().collect()
+    }
+
+    fn completed_server_warning(&self, name: &ComponentName) -> Option<String> {
+        let entry = self.catalog.read().component(name).cloned()?;
+        let has_ports = entry.value.declared_ports().next().is_some();
+        (has_ports && entry.value.is_completed()).then(|| {
+            format!(
+                "{name} has completed, so nothing serves its ports; `maelctl start {name}` runs it \
+                 again, and `restart: always` keeps it running"
+            )
+        })
     }
 
     fn check_nodes_for(&self, new: &Component, warnings: &mut Vec<String>) -> Result<(), ApiError> {

@@ -288,11 +288,18 @@ fn put(
     if let Some(before) = before.filter(|_| reason != ChangeReason::Put) {
         component.inherit_credentials(before);
     }
+    let fingerprint = definitions.fingerprint(&component);
     // Deploying an earlier definition runs it again, but rolling back to it does not.
     let runs_again = reason == ChangeReason::Put
         && definitions.completions(&component) > 0
-        && before.is_none_or(|before| before.overrides.completed == 0);
-    let reset = runs_again.then(|| definitions.observations.reset_completions(&component.name));
+        && before.is_none_or(|before| {
+            !before.can_complete() || definitions.fingerprint(before) != fingerprint
+        });
+    let reset = runs_again.then(|| {
+        definitions
+            .observations
+            .reset_completions(&component.name, &fingerprint)
+    });
     let replaced = revisions::replaced(definitions, &component, reason, serves, now)?;
     let row = Some(json_row(&component.to_doc()));
     let put = ComponentRows::write_if(&component.name, row, expect)?;
