@@ -542,7 +542,7 @@ impl MountTranslator<'_> {
             (Some(path), ..) => read_secret(&path)
                 .map_err(|error| format!("cannot read {}: {error}", path.display())),
             (_, Some(name), _) => {
-                let value = self.files.variables.get(name);
+                let value = self.files.variables.get_at(declared, name);
                 service
                     .diagnostics
                     .input(name, value, Some(&declared.location));
