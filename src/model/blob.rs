@@ -110,7 +110,10 @@ impl Component {
     pub fn artifacts(&self) -> Vec<Artifact> {
         let image = match &self.workload {
             Workload::Image(image) if image.pull == PullPolicy::Cluster => image.pinned.as_deref(),
-            Workload::Image(_) | Workload::Command(_) => None,
+            Workload::Image(_) => None,
+            Workload::Command(command) => {
+                return Vec::from_iter(command.files.map(Artifact::Archive));
+            }
         };
         let image = image.and_then(|digest| digest.parse().ok());
         let files = self.volumes.iter();

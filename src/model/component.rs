@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
 use crate::base::id::ComponentName;
+use crate::model::blob::Digest;
 use crate::model::cfg::SettingRef;
 use crate::model::constraint::Constraint;
 use crate::model::overrides::OperatorOverrides;
@@ -359,6 +360,8 @@ pub struct Command {
     pub argv: Vec<String>,
     /// Working directory; `None` for the instance's own scratch directory.
     pub cwd: Option<String>,
+    /// The uploaded archive that is copied into each instance's scratch directory.
+    pub files: Option<Digest>,
     /// The user to run as; `None` means the daemon's user. The admin API fills in a default.
     pub user: Option<User>,
 }

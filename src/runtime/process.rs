@@ -23,7 +23,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -39,14 +39,15 @@ use super::freezer;
 use super::logs::LogStore;
 use super::oom;
 use super::{
-    AdoptedInstance, BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, IsolationConfig,
-    Progress, ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, listening,
-    supervisor,
+    AdoptedInstance, BlobFetcher, BoxFuture, InstanceExit, InstanceOwner, InstanceSpec,
+    IsolationConfig, Progress, ProgressCallback, RunningInstance, Runtime, RuntimeError,
+    RuntimeEvent, listening, supervisor,
 };
 use crate::base::disk::on_disk;
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::model::Component;
+use crate::model::blob::Artifact;
 use crate::model::component::{Kind, Workload};
 use crate::model::failure::Phase;
 use crate::model::instance::ResourceUsage;
@@ -105,6 +106,7 @@ struct Inner {
     /// Host-wide OOM kill count at the last instance exit.
     out_of_memory_kills: AtomicU64,
     files: InstanceFiles,
+    blobs: OnceLock<Weak<dyn BlobFetcher>>,
     running: Mutex<BTreeMap<InstanceId, Arc<RunningProcess>>>,
     detached: CancellationToken,
 }
@@ -193,6 +195,7 @@ impl ProcessRuntime {
             confinement: OnceLock::new(),
             out_of_memory_kills: AtomicU64::new(tree::out_of_memory_kills()),
             files: InstanceFiles::new(&owner),
+            blobs: OnceLock::new(),
             running: Mutex::default(),
             detached: CancellationToken::new(),
         })))
@@ -249,7 +252,31 @@ impl Inner {
             .map_err(|error| failed(error.to_string()))
     }
 
-    fn start(self: &Arc<Self>, spec: &InstanceSpec) -> Result<RunningInstance, RuntimeError> {
+    /// Fetches and unpacks a component's uploaded files, if it has any.
+    async fn fetch_files(
+        &self,
+        component: &Component,
+        progress: &ProgressCallback,
+    ) -> Result<Option<PathBuf>, RuntimeError> {
+        let Some(digest) = command::command_of(component)?.files else {
+            return Ok(None);
+        };
+        let blobs = self.blobs.get().and_then(Weak::upgrade);
+        let blobs = blobs.ok_or_else(|| failed("the blob store is not available".to_owned()))?;
+        blobs
+            .fetch(Artifact::Archive(digest), Arc::clone(progress))
+            .await?;
+        let path = on_disk(move || blobs.store().unpacked(digest)).await;
+        let path = path.ok_or_else(|| failed("unpacking the files panicked".to_owned()))?;
+        path.map(Some)
+            .map_err(|error| failed(format!("this node cannot unpack the files: {error}")))
+    }
+
+    fn start(
+        self: &Arc<Self>,
+        spec: &InstanceSpec,
+        files: Option<&Path>,
+    ) -> Result<RunningInstance, RuntimeError> {
         let component = &spec.component;
         let (wanted, login) = (command::command_of(component)?, self.login(component)?);
         let user = login.as_ref().map(|login| &login.account);
@@ -272,7 +299,8 @@ impl Inner {
         instance_dir.remove().map_err(io)?;
         self.reserve.release_if_full();
         instance_dir
-            .create(wanted.cwd.is_none(), user)
+            .create(wanted.cwd.is_none(), files, user)
+            .inspect_err(|_| instance_dir.clear())
             .map_err(io)?;
         let limits = Limits {
             memory: component.memory_limit,
@@ -879,6 +907,10 @@ impl Runtime for ProcessRuntime {
         Some(&self.0.files)
     }
 
+    fn set_blobs(&self, blobs: Weak<dyn BlobFetcher>) {
+        _ = self.0.blobs.set(blobs);
+    }
+
     fn detach(&self) {
         self.0.detached.cancel();
     }
@@ -889,6 +921,11 @@ impl Runtime for ProcessRuntime {
         progress: ProgressCallback,
     ) -> BoxFuture<'a, Result<RunningInstance, RuntimeError>> {
         Box::pin(async move {
+            let files = self.0.fetch_files(&spec.component, &progress).await?;
+            // Copying many files is slow even on a healthy disk.
+            let copy_time = files
+                .as_ref()
+                .map_or(Duration::ZERO, |_| spec.component.start_timeout);
             progress(Progress::Creating);
             // Kill the process if this future is canceled. Otherwise it could appear after `stop`
             // has found nothing and the caller has assumed that it is gone.
@@ -896,7 +933,7 @@ impl Runtime for ProcessRuntime {
             let _abandon = is_abandoned.clone().drop_guard();
             let (inner, wanted) = (Arc::clone(&self.0), spec.clone());
             let start = move || {
-                let started = inner.start(&wanted);
+                let started = inner.start(&wanted, files.as_deref());
                 if is_abandoned.is_cancelled()
                     && let Some(running) = inner.get(&wanted.id)
                 {
@@ -904,7 +941,7 @@ impl Runtime for ProcessRuntime {
                 }
                 started
             };
-            let started = tokio::time::timeout(START_TIMEOUT, on_disk(start)).await;
+            let started = tokio::time::timeout(START_TIMEOUT + copy_time, on_disk(start)).await;
             let started = started.map_err(|_| RuntimeError {
                 unavailable: true,
                 ..failed("the disk of this node does not answer".to_owned())

@@ -26,6 +26,7 @@ fn program(argv: &[&str]) -> Workload {
         user: None,
         argv: argv.iter().map(|&word| word.into()).collect(),
         cwd: None,
+        files: None,
     })
 }
 

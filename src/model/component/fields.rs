@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::base::id::ComponentName;
+use crate::model::blob::Digest;
 use crate::model::component::{
     AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, EventFormat,
     HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RestartPolicy, RolloutOrder,
@@ -338,6 +339,9 @@ fields! { Command {
     argv: "command" command_line() = Vec::new(),
     cwd: "cwd" parsed(volumes::absolute_path),
     user: "user" parsed(|text| text.parse::<User>()),
+    /// Digest of the uploaded files in the working directory of a host process. Set by
+    /// `maelctl deploy --command`
+    files: "files" parsed(|text| text.parse::<Digest>()) => json!(files),
 }}
 
 fields! { LogOptions {

@@ -175,6 +175,8 @@ impl Command {
         let Self {
             user,
             argv: _,
+            // Admitted as an artifact.
+            files: _,
             cwd: _,
         } = self;
         let is_root = |name: &&String| *name == "root" || name.parse() == Ok(0_u32);

@@ -204,6 +204,7 @@ fn a_program_gets_a_free_port_for_each_instance() {
         Workload::Command(Command {
             argv,
             cwd: None,
+            files: None,
             user: None
         })
     );

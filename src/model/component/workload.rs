@@ -46,6 +46,13 @@ impl Workload {
         if program.argv.first().is_some_and(String::is_empty) || command.is_empty_list() {
             command.reject(e, "names no program", "a program and its arguments");
         }
+        if program.files.is_some() && program.cwd.is_some() {
+            top.get("cwd").reject(
+                e,
+                "is set, but the uploaded files are the working directory",
+                "leave it out",
+            );
+        }
         Self::Command(program)
     }
 

@@ -9,7 +9,7 @@
 use std::fs;
 use std::io::{self, Read as _};
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
@@ -63,7 +63,13 @@ impl InstanceDir {
     }
 
     /// Creates the daemon-private directory and, if `user` is given, a writable one for that user.
-    pub(super) fn create(&self, scratch: bool, user: Option<&Account>) -> io::Result<()> {
+    /// The scratch directory starts as a copy of `files`.
+    pub(super) fn create(
+        &self,
+        scratch: bool,
+        files: Option<&Path>,
+        user: Option<&Account>,
+    ) -> io::Result<()> {
         let mut builder = fs::DirBuilder::new();
         builder.mode(0o700);
         builder.create(&self.0)?;
@@ -72,6 +78,10 @@ impl InstanceDir {
             let own = account::instances()?.join(self.0.file_name().unwrap_or_default());
             symlink(&own, self.0.join("own"))?;
             builder.create(own)?;
+        }
+        if let Some(files) = files {
+            builder.create(self.scratch())?;
+            copy_tree(files, &self.scratch(), user)?;
         }
         // Create the inner directory first; once chowned, the parent is open to symlink attacks.
         let dirs = scratch.then(|| self.scratch()).into_iter();
@@ -151,6 +161,28 @@ impl InstanceDir {
                 _ => Ok(()),
             })
     }
+}
+
+/// Copies a directory's content for `user`, without following links. Only the daemon may have
+/// access to either side.
+fn copy_tree(from: &Path, to: &Path, user: Option<&Account>) -> io::Result<()> {
+    let mut open = vec![(from.to_owned(), to.to_owned())];
+    while let Some((from, to)) = open.pop() {
+        for entry in fs::read_dir(from)? {
+            let entry = entry?;
+            let (kind, copy) = (entry.file_type()?, to.join(entry.file_name()));
+            if kind.is_dir() {
+                fs::create_dir(&copy)?;
+                open.push((entry.path(), copy.clone()));
+            } else if kind.is_symlink() {
+                symlink(fs::read_link(entry.path())?, &copy)?;
+            } else {
+                fs::copy(entry.path(), &copy)?;
+            }
+            user.map_or(Ok(()), |user| lchown(copy, Some(user.uid), Some(user.gid)))?;
+        }
+    }
+    Ok(())
 }
 
 /// Lists all instance directories, including those without a valid record.
