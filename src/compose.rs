@@ -24,6 +24,7 @@ mod loader;
 mod mounts;
 mod networks;
 mod options;
+mod package;
 mod permissions;
 mod ports;
 mod proxy_labels;
@@ -39,9 +40,10 @@ mod yaml;
 pub use blob::Blob;
 pub use diagnostics::{Diagnostic, Diagnostics, Severity};
 pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
-pub use export::export;
+pub use export::{escape, export};
 pub use inputs::check_inputs;
 pub use mounts::LOCAL_SUFFIX;
+pub use package::is_env_file;
 pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
 pub use tree::{Listing, LocalTree};
 pub use variables::read_env_file;
@@ -51,7 +53,7 @@ use variables::Variables;
 use yaml::Node;
 
 /// Default compose file names, in Docker Compose's order of precedence.
-const FILE_NAMES: [&str; 4] = [
+pub const FILE_NAMES: [&str; 4] = [
     "compose.yaml",
     "compose.yml",
     "docker-compose.yml",
@@ -64,6 +66,8 @@ pub struct Options {
     /// The compose files to load. Later files are merged into earlier ones. If empty, files are
     /// discovered automatically.
     pub files: Vec<PathBuf>,
+    /// The content of a compose file to load instead, as if it were in `working_dir`.
+    pub generated: Option<String>,
     /// Env files to load instead of the `.env` next to the first compose file.
     pub env_files: Vec<PathBuf>,
     pub name: Option<String>,
@@ -121,7 +125,7 @@ impl ComposeFiles {
             Some(dir) => dir.to_owned(),
             None => options.working_dir.clone(),
         };
-        if paths.is_empty() {
+        if paths.is_empty() && options.generated.is_none() {
             // `COMPOSE_FILE` may be set in `.env`. Discard diagnostics here; the second read below
             // reports them.
             let variables = Variables::read(options, &dir, &Diagnostics::default());
@@ -150,6 +154,9 @@ impl ComposeFiles {
         let dir = mounts::normal(&dir);
         let variables = Variables::read(options, &dir, diagnostics);
         let mut documents = Vec::new();
+        if let Some(text) = &options.generated {
+            documents.push(Node::parse(text, "<generated>", diagnostics)?);
+        }
         for path in &paths {
             let display_name = path.strip_prefix(&options.working_dir).unwrap_or(path);
             documents.push(Node::read(

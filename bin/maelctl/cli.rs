@@ -17,6 +17,7 @@ pub(crate) mod layout;
 
 const EXAMPLES: &str = "\
 Examples:
+  maelctl deploy --handler app.handler
   maelctl apply -f compose.yaml
   maelctl comp put hello --command '/usr/local/bin/hello --fast'
   maelctl es put hello --component hello --http-host hello.example

@@ -46,8 +46,10 @@ mod volume;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Deploy a directory or zip file, and print its URL
+    Deploy(Box<apply::DeployArgs>),
     /// Deploy or update a project from a Compose file
-    #[command(aliases = ["up", "deploy"])]
+    #[command(alias = "up")]
     Apply(apply::ApplyArgs),
     /// Preview the changes that `maelctl apply` would make
     Diff(apply::DiffArgs),
@@ -167,6 +169,7 @@ impl Command {
 
 pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failure> {
     match command {
+        Command::Deploy(args) => apply::deploy(*args, context).await,
         Command::Apply(args) => apply::apply(args, context).await,
         Command::Diff(args) => apply::diff(args, context).await,
         Command::Rollback(args) => project::run(project::ProjectCommand::Undo(args), context).await,

@@ -91,7 +91,7 @@ pub fn export(name: &str, spec: &ProjectSpec) -> Json {
 }
 
 /// Escapes `$` as `$$` to prevent interpolation.
-fn escape(value: &mut Json) {
+pub fn escape(value: &mut Json) {
     match value {
         Json::String(text) => *text = text.replace('$', "$$"),
         Json::Array(items) => items.iter_mut().for_each(escape),

@@ -265,6 +265,8 @@ pub(super) fn rebase(tree: &mut Node, dir: &Path, diagnostics: &Diagnostics) {
         "env_file.[]",
         "env_file.[].path",
         "label_file.[]",
+        "x-maelstrom.code.[]",
+        "x-maelstrom.layers.[]",
         "secrets.*.file",
         "configs.*.file",
     ] {

@@ -85,6 +85,7 @@ impl ComposeFiles {
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
             project.builds.extend(build.map(|build| (image, build)));
             service.read(self);
+            project.blobs.extend(service.read_packages(self));
         }
         mounts::translate(&mut services, self, &top, &mut project);
         project.spec.snapshot_policies = snapshots::policies(&self.name, &top, diagnostics);
@@ -514,7 +515,7 @@ impl Service<'_> {
                 node.items()
                     .iter()
                     .for_each(|item| self.push(field, item, item.json()));
-            } else if !["sources", "secrets", "run"]
+            } else if !["sources", "secrets", "run", "code", "layers"]
                 .iter()
                 .chain(Trigger::NAMES)
                 .any(|other| other == field)

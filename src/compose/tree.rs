@@ -16,7 +16,7 @@ use crate::base::wire;
 use crate::model::blob::{CONTENT_ENTRY, VOLUMES};
 use crate::model::seed::{BINARY_PROBE, Content, Entry, INDEX_MAX, Index};
 
-const MAELIGNORE: &str = ".maelignore";
+pub(super) const MAELIGNORE: &str = ".maelignore";
 
 /// A local path that is mounted. A missing one is an empty directory, as in Docker.
 #[derive(Debug, Clone)]
@@ -48,11 +48,11 @@ const EMPTY_DIRECTORY: Item = Item::Placeholder { is_file: false };
 
 /// The ignore files of one name that apply in a directory, outermost first.
 #[derive(Clone)]
-struct Rules(&'static str, Vec<Rc<Gitignore>>);
+pub(super) struct Rules(&'static str, Vec<Rc<Gitignore>>);
 
 impl Rules {
     /// Reads the files above the tree, and returns whether they exclude it.
-    fn above(name: &'static str, tree: &LocalTree) -> (Self, bool) {
+    pub(super) fn above(name: &'static str, tree: &LocalTree) -> (Self, bool) {
         let path = tree.path.as_path();
         let (mut rules, mut is_excluded) = (Self(name, Vec::new()), false);
         for step in Vec::from_iter(path.ancestors()).into_iter().rev() {
@@ -68,7 +68,7 @@ impl Rules {
         (rules, is_excluded)
     }
 
-    fn enter(&mut self, dir: &Path) {
+    pub(super) fn enter(&mut self, dir: &Path) {
         let file = dir.join(self.0);
         if file.is_file() {
             // Like Git, skip invalid patterns.
@@ -77,14 +77,19 @@ impl Rules {
     }
 
     fn exclude(&self, path: &Path, is_dir: bool) -> bool {
+        self.verdict(path, is_dir) == Some(true)
+    }
+
+    /// Whether the innermost matching pattern excludes `path`. `None` if no pattern matches.
+    pub(super) fn verdict(&self, path: &Path, is_dir: bool) -> Option<bool> {
         let mut matches = self.1.iter().rev().map(|file| file.matched(path, is_dir));
         matches
             .find(|one| !one.is_none())
-            .is_some_and(|one| one.is_ignore())
+            .map(|one| one.is_ignore())
     }
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 

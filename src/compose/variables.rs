@@ -45,10 +45,11 @@ impl Variables {
             names.extend(listed.filter(|name| !name.is_empty()).map(PathBuf::from));
         }
         let mut base = options.working_dir.as_path();
-        let is_disabled = matches!(
-            shell("COMPOSE_DISABLE_ENV_FILE"),
-            Some("1" | "true" | "True" | "TRUE")
-        );
+        let is_disabled = options.generated.is_some()
+            || matches!(
+                shell("COMPOSE_DISABLE_ENV_FILE"),
+                Some("1" | "true" | "True" | "TRUE")
+            );
         if names.is_empty() && !is_disabled && dir.join(".env").is_file() {
             if escapes(&dir.join(".env"), dir) {
                 diagnostics.fail(

@@ -19,10 +19,13 @@ use crate::exit::{Exit, Failure};
 use crate::wait::WaitOptions;
 
 mod consent;
+mod deploy;
 mod git;
+mod lambda;
 mod seeds;
 mod upload;
 
+pub(super) use deploy::{DeployArgs, deploy};
 use upload::LocalArtifacts;
 
 const APPLY_EXAMPLES: &str = "\
@@ -57,6 +60,12 @@ pub(crate) struct ComposeArgs {
     /// Compose profile to enable
     #[arg(long = "profile", value_name = "NAME")]
     profiles: Vec<String>,
+    /// The directory that `deploy` was given.
+    #[arg(skip)]
+    dir: Option<PathBuf>,
+    /// The Compose file that `deploy` generated.
+    #[arg(skip)]
+    generated: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -175,11 +184,15 @@ impl ComposeArgs {
         };
         let options = Options {
             files: self.files,
+            generated: self.generated,
             env_files: self.env_files,
             name: self.project_name,
             profiles: self.profiles,
             environment: crate::input::environment(),
-            working_dir: std::env::current_dir().map_err(failed)?,
+            working_dir: self
+                .dir
+                .map_or_else(std::env::current_dir, Ok)
+                .map_err(failed)?,
         };
         ComposeFiles::open(&options, diagnostics)
             .map_or_else(|| report_diagnostics(None, diagnostics, context), Ok)

@@ -352,10 +352,11 @@ pub(super) async fn remove(
 
 /// Prints the result for an empty plan.
 pub(super) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(), Failure> {
+    let view = context.client.project(&plan.name).await?;
     context.show(
-        &context.client.project(&plan.name).await?,
+        &view,
         &plan.name,
-        plan_text(plan),
+        plan_text(plan) + &url_lines(&view, context).await,
     )
 }
 
@@ -482,32 +483,37 @@ async fn follow(
     interrupt::detach_on_interrupt(view, &hint).await
 }
 
+/// The project's addresses, each on a new line.
+async fn url_lines(view: &ProjectView, context: &Context) -> String {
+    let urls = view
+        .sources
+        .values()
+        .filter(|one| one.starts_with("http") || one.starts_with("TCP"));
+    let port = context.client.nodes().await.ok().and_then(|nodes| {
+        let own = nodes.items.into_iter().find(|node| node.own)?;
+        Some(own.address.rsplit_once(':')?.1.to_owned()).filter(|port| port != "80")
+    });
+    let with_port = |url: &String| match (
+        url.strip_prefix("http://")
+            .and_then(|rest| rest.split_once('/')),
+        &port,
+    ) {
+        (Some((host, path)), Some(port)) => format!("\n  http://{host}:{port}/{path}"),
+        _ => format!("\n  {url}"),
+    };
+    String::from_iter(urls.map(with_port))
+}
+
 /// Prints the outcome of a release: the project's URLs, or the log tail of the failed component.
 async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let ProjectView { name, number, .. } = view;
     if view.state == ReleaseState::Done {
-        let urls = view
-            .sources
-            .values()
-            .filter(|one| one.starts_with("http") || one.starts_with("TCP"));
-        let port = context.client.nodes().await.ok().and_then(|nodes| {
-            let own = nodes.items.into_iter().find(|node| node.own)?;
-            Some(own.address.rsplit_once(':')?.1.to_owned()).filter(|port| port != "80")
-        });
-        let with_port = |url: &String| match (
-            url.strip_prefix("http://")
-                .and_then(|rest| rest.split_once('/')),
-            &port,
-        ) {
-            (Some((host, path)), Some(port)) => format!("\n  http://{host}:{port}/{path}"),
-            _ => format!("\n  {url}"),
-        };
         return context.show(
             view,
             name,
             format!(
                 "project {name}: release {number} is done{}",
-                String::from_iter(urls.map(with_port))
+                url_lines(view, context).await
             ),
         );
     }

@@ -223,7 +223,7 @@ impl LocalArtifacts {
                         bar.suspend(|| context.print_status(&format!("{error}; sending again")));
                     }
                     Err(error) => {
-                        let hint = "nothing was changed; the next `maelctl apply` sends only what is still missing";
+                        let hint = "nothing was changed; running the command again sends only what is still missing";
                         return Err(Failure::from(error).hint(hint));
                     }
                 }
