@@ -2,15 +2,12 @@
 //!
 //! Parses the file and uploads its artifacts. The node computes and executes the plan.
 
-use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
 use maelstrom::admin::ErrorCode;
 use maelstrom::admin::api::{ProjectPlan, ReleaseQuery};
 use maelstrom::admin::client::ClientError;
-use maelstrom::compose::{
-    AllowRule, ComposeFiles, Consent, Diagnostics, Docker, Options, check_inputs,
-};
+use maelstrom::compose::{AllowRule, ComposeFiles, Consent, Diagnostics, Options, check_inputs};
 use maelstrom::model::seed::OnConflict;
 
 use super::project::{self, ConfirmArgs};
@@ -27,6 +24,7 @@ mod upload;
 
 pub(super) use deploy::{DeployArgs, deploy};
 use upload::LocalArtifacts;
+pub(super) use upload::upload_local_image;
 
 const APPLY_EXAMPLES: &str = "\
 Examples:
@@ -269,12 +267,7 @@ impl PlanArgs {
             let hint = "nothing was changed; stop the program that writes to it, for example with `docker compose stop`, or list it in .maelignore";
             return Err(Failure::new(Exit::Failure, problem).hint(hint));
         }
-        let docker = Docker {
-            cache: crate::contexts::xdg_dir("XDG_CACHE_HOME", ".cache")
-                .map(|dir| dir.join("images")),
-            is_verbose: std::io::stderr().is_terminal(),
-        };
-        let mut artifacts = LocalArtifacts::new(project, docker, builds, context).await?;
+        let mut artifacts = LocalArtifacts::new(project, builds, context).await?;
         let query = ReleaseQuery {
             dry_run: true,
             prune: self.prune,

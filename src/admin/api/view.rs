@@ -65,6 +65,9 @@ pub struct PutResponse {
     /// Informational messages about the change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// Whether a dry run found the component's image in no registry, so that it should be uploaded.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unresolved: bool,
 }
 
 /// The result of a deletion. The change is durable; instances stop asynchronously.

@@ -63,6 +63,7 @@ pub(super) async fn put_alert(
             changed: PutOutcome::Unchanged,
             warnings: Vec::new(),
             notes: Vec::new(),
+            unresolved: false,
         });
     }
     let key = AlertRows::key(&name).map_err(change::to_api_error)?;

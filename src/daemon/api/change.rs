@@ -112,6 +112,7 @@ pub(super) fn put_response(name: &str, edited: EditOutcome) -> PutResponse {
         },
         warnings: edited.warnings,
         notes: Vec::new(),
+        unresolved: false,
     }
 }
 
@@ -134,5 +135,6 @@ pub(super) fn dry_run<T: PartialEq>(
         },
         warnings: Vec::new(),
         notes: Vec::new(),
+        unresolved: false,
     })
 }

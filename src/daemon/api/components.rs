@@ -213,6 +213,8 @@ struct ValidatedComponent {
     /// The node binding, if known before the first start.
     home: Option<NodeBinding>,
     notes: Vec<String>,
+    /// Whether no registry has the image.
+    unresolved: bool,
     /// The current definition at validation time.
     old: Option<Arc<Entry<Component>>>,
 }
@@ -241,10 +243,33 @@ async fn put(
     if dry_run {
         checked.notes.extend(release.describe_snapshots());
         let ValidatedComponent {
-            new, old, notes, ..
+            new,
+            old,
+            notes,
+            unresolved,
+            ..
         } = checked;
         let response = change::dry_run(name.as_str(), &new, old.as_deref(), &precondition)?;
-        return Ok(PutResponse { notes, ..response });
+        return Ok(PutResponse {
+            notes,
+            unresolved,
+            ..response
+        });
+    }
+    let known = checked
+        .old
+        .as_ref()
+        .map(|old| old.value.artifacts())
+        .unwrap_or_default();
+    for artifact in checked.new.artifacts() {
+        // An upload must survive the loss of the node that received it.
+        if !known.contains(&artifact)
+            && let Ok(Some(reason)) | Err(reason) = context.blobs.secure(artifact).await
+        {
+            checked
+                .notes
+                .push(format!("{} is not replicated: {reason}", artifact.digest()));
+        }
     }
     let edited = if release.is_needed() {
         let version = checked.old.as_ref().map(|old| old.version.to_string());
@@ -374,6 +399,7 @@ impl ApiContext {
             notes.extend(found.await.ok().flatten().unwrap_or_default());
         }
         Ok(ValidatedComponent {
+            unresolved: note.as_ref().is_some_and(|note| !note.is_kept),
             notes: note
                 .map(|reason| reason.note)
                 .into_iter()

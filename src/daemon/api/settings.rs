@@ -182,6 +182,7 @@ fn check_setting(
         changed,
         warnings: absent.into_iter().collect(),
         notes: Vec::new(),
+        unresolved: false,
     })
 }
 

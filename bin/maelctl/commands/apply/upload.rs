@@ -2,13 +2,15 @@
 //! the cluster are sent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal as _;
 
 use maelstrom::admin::ErrorCode;
-use maelstrom::admin::api::{BlobList, ProjectSpec};
+use maelstrom::admin::api::{BlobList, ComponentSpec, ProjectSpec, PutResponse};
 use maelstrom::admin::client::ClientError;
 use maelstrom::compose::{Blob, Docker, LocalImage, Permission, Project};
 use maelstrom::model::blob::Digest;
 use maelstrom::model::units::round_bytes;
+use serde_json::Value;
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -25,6 +27,58 @@ pub(super) struct LocalArtifacts {
     /// CPU architectures of the nodes that run containers.
     architectures: BTreeSet<String>,
     blobs: BTreeMap<Digest, Blob>,
+}
+
+/// Uploads the image of a definition or patch if only the local Docker has it, and pins `doc` to
+/// the upload. `validate` sends `doc` as a dry run.
+pub(crate) async fn upload_local_image(
+    doc: &mut Value,
+    validate: impl AsyncFnOnce(&Value) -> Result<PutResponse, ClientError>,
+    dry_run: bool,
+    context: &Context,
+) -> Result<(), Failure> {
+    let is_unpinned = doc.get("pinned").or_else(|| doc.get("pull")).is_none();
+    // `--image` writes the long form, in which any other key configures a pull.
+    let long = doc["image"].as_object().filter(|image| image.len() == 1);
+    let name = long
+        .and_then(|image| image.get("reference"))
+        .unwrap_or_else(|| &doc["image"])
+        .as_str()
+        .filter(|name| is_unpinned && local_docker().inspect(name).is_some());
+    let Some(name) = name.map(str::to_owned) else {
+        return Ok(());
+    };
+    match validate(doc).await {
+        Ok(response) if response.unresolved => {}
+        // A scoped token may upload an image that it may not pull.
+        Err(ClientError::Api(error)) if error.code == ErrorCode::Unauthorized => {}
+        // The real request reports any error.
+        Ok(_) | Err(_) => return Ok(()),
+    }
+    context.print_status(&format!("note: image {name} comes from the local Docker"));
+    doc["image"] = name.as_str().into();
+    let mut project = Project::default();
+    let component = ComponentSpec {
+        definition: doc.clone(),
+        ..ComponentSpec::default()
+    };
+    project.spec.components.insert(name.clone(), component);
+    let mut artifacts = LocalArtifacts::new(project, false, context).await?;
+    artifacts.add_unresolved(&[name], context).await?;
+    if !dry_run {
+        artifacts.send(context).await?;
+    }
+    if let Some((_, component)) = artifacts.spec.components.pop_first() {
+        *doc = component.definition;
+    }
+    Ok(())
+}
+
+fn local_docker() -> Docker {
+    Docker {
+        cache: crate::contexts::xdg_dir("XDG_CACHE_HOME", ".cache").map(|dir| dir.join("images")),
+        is_verbose: std::io::stderr().is_terminal(),
+    }
 }
 
 fn failed(error: impl ToString) -> Failure {
@@ -51,10 +105,10 @@ impl LocalArtifacts {
     /// Builds the images and pins those that exist only locally.
     pub(super) async fn new(
         project: Project,
-        docker: Docker,
         builds: bool,
         context: &Context,
     ) -> Result<Self, Failure> {
+        let docker = local_docker();
         let nodes = context.client.nodes().await?.items.into_iter();
         let architectures = BTreeSet::from_iter(
             nodes

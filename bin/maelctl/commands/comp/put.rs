@@ -11,6 +11,7 @@ use maelstrom::admin::client::{ClientError, DefinitionKind};
 use serde_json::Value;
 
 use crate::cli::{self, Format};
+use crate::commands::apply::upload_local_image;
 use crate::commands::comp::flags::FieldFlags;
 use crate::commands::comp::rollout;
 use crate::context::Context;
@@ -89,9 +90,15 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
              examples",
         ));
     }
-    let (kind, document) = (DefinitionKind::Component, document.into_value());
+    let (kind, mut document) = (DefinitionKind::Component, document.into_value());
     let is_default = document.get("kind").is_none_or(Value::is_null);
     let client = &context.client;
+    let check = PutQuery {
+        dry_run: true,
+        ..query
+    };
+    let validate = async |doc: &Value| client.put_with(kind, &name, doc, &expect, &check).await;
+    upload_local_image(&mut document, validate, dry_run, context).await?;
     let put = || client.put_with(kind, &name, &document, &expect, &query);
     let response = retry_while_busy(put, context).await?;
     if purge_assets && response.is_ok() {
@@ -149,7 +156,13 @@ pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
         return Err(Failure::usage("there is nothing to change")
             .hint("give the new values as flags; `maelctl comp set --help` has examples"));
     }
-    let changes = changes.into_value();
+    let mut changes = changes.into_value();
+    let check = PutQuery {
+        dry_run: true,
+        ..query
+    };
+    let validate = async |doc: &Value| context.client.change(&name, doc, &expect, &check).await;
+    upload_local_image(&mut changes, validate, query.dry_run, context).await?;
     change(&name, &changes, &expect, &query, wait, context).await
 }
 
