@@ -64,6 +64,7 @@ mod security;
 mod shop;
 mod singleton;
 mod snapshots;
+mod source_deploys;
 mod sqs;
 mod stop;
 mod store;

@@ -15,8 +15,17 @@ pub(crate) fn files() -> BTreeMap<PathBuf, String> {
     };
     let mut pending = children(&root);
     pending.retain(|path| path.is_file());
-    pending
-        .extend([".github", "docs", "packaging", "simulations", "src"].map(|dir| root.join(dir)));
+    pending.extend(
+        [
+            ".github",
+            "docs",
+            "examples",
+            "packaging",
+            "simulations",
+            "src",
+        ]
+        .map(|dir| root.join(dir)),
+    );
     let mut files = BTreeMap::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() {

@@ -1,0 +1,3 @@
+from datetime import date
+
+print(f"Report for {date.today()}")

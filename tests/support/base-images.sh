@@ -1,0 +1,65 @@
+#!/usr/bin/env bash
+# Imports stand-ins for public images, made of this machine's programs and AWS's runtime interface clients.
+#
+# Usage: base-images.sh TOOLS_DIR python|node|postgres...
+set -euo pipefail
+tools=$1
+root=$(mktemp -d)
+trap 'rm -rf "$root"' EXIT
+
+# Copies files and directories, with the libraries that they load.
+add() {
+    cp -rL --preserve=mode,timestamps --parents "$@" .
+    { find -L "$@" -type f \( -name '*.so' -o -name '*.node' -o -path '*/bin/*' \) -exec ldd {} + 2>/dev/null || true; } |
+        sed -n 's|^[^/]*\(/[^ ]*\) (0x.*|\1|p' | sort -u | xargs -r cp -uL --parents -t .
+}
+
+import() { # import IMAGE SCRIPT [OPTION...]
+    printf '#!/bin/sh -e\n%s\n' "$2" >entrypoint
+    chmod +x entrypoint
+    tar -c . | docker import -c 'ENV PATH=/usr/bin:/bin' -c 'ENTRYPOINT ["/entrypoint"]' "${@:3}" - "$1"
+}
+
+for name in "${@:2}"; do
+    mkdir -p "$root/$name"/{bin,etc,opt,root,tmp,usr/bin,var/task}
+    cd "$root/$name"
+    chmod 1777 tmp
+    cp /bin/busybox bin/
+    for applet in cat chown ln ls mkdir rm sh; do ln -s busybox "bin/$applet"; done
+    ln -s /bin/busybox usr/bin/env
+    grep -E '^(root|nobody|postgres):' /etc/passwd >etc/passwd
+    case $name in
+    python)
+        python=$(basename "$(readlink -f /usr/bin/python3)")
+        packages=$tools/lambda-python/lib/$python/site-packages
+        add /usr/bin/python3 "/usr/lib/$python" /usr/lib/python3/dist-packages/psycopg2 "$packages"
+        rm -rf "usr/lib/$python"/{config-*,test,EXTERNALLY-MANAGED}
+        mv ".$packages"/* usr/lib/python3/dist-packages/
+        # Debian's psycopg2 satisfies pip without a package index.
+        printf 'Name: psycopg2-binary\nVersion: 2.9\n' |
+            install -Dm644 /dev/stdin usr/lib/python3/dist-packages/psycopg2_binary-2.9.dist-info/METADATA
+        import public.ecr.aws/lambda/python:3.13 'PYTHONPATH=/opt/python exec python3 -m awslambdaric "$1"' -c 'WORKDIR /var/task'
+        printf 'FROM public.ecr.aws/lambda/python:3.13\nENTRYPOINT []\n' | docker build -q -t python:3.13-slim -
+        ;;
+    node)
+        node=$(readlink -f "$(command -v node)") npm=$(readlink -f "$(command -v npm)")
+        client=$tools/lambda-node/node_modules/aws-lambda-ric
+        add "$node" "${npm%/bin/*}" "$client"/{index.mjs,package.json,rapid-client.node}
+        # Debian splits Node.js and npm into many packages.
+        if [[ $npm = /usr/share/nodejs/* ]]; then add /usr/share/nodejs; fi
+        ln -s "$node" bin/node
+        ln -s "$npm" bin/npm
+        import public.ecr.aws/lambda/nodejs:22 "NODE_PATH=/opt/nodejs/node_modules exec node $client/index.mjs \"\$1\"" -c 'WORKDIR /var/task'
+        ;;
+    postgres)
+        home=$(printf '%s\n' /usr/lib/postgresql/* | tail -n 1)
+        add "$home"/bin/{initdb,postgres} "$home"/lib/{dict_snowball,plpgsql}.so "/usr/share/postgresql/${home##*/}" /usr/share/zoneinfo/UTC
+        install -d -o postgres -m 700 var/lib/postgresql/data
+        import postgres:17 "export PGDATA=/var/lib/postgresql/data
+            echo \"\$POSTGRES_PASSWORD\" >/tmp/password
+            [ -e \$PGDATA/PG_VERSION ] || $home/bin/initdb --no-sync --wal-segsize 1 --pwfile /tmp/password
+            echo 'host all all all scram-sha-256' >\$PGDATA/pg_hba.conf
+            exec $home/bin/postgres -h 0.0.0.0 -k ''" -c 'USER postgres' -c 'EXPOSE 5432'
+        ;;
+    esac
+done
