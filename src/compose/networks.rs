@@ -17,6 +17,7 @@ impl Service<'_> {
             }
             return;
         }
+        self.isolate(top);
         // The node numbers the instances of a service with several replicas.
         let replicas = node
             .get_text("deploy.replicas")
@@ -76,10 +77,25 @@ impl Service<'_> {
             );
             self.diagnostics.error(driver, text);
         }
-        if let Some(internal) = network.get("internal").filter(|one| one.is_true()) {
-            let text = "internal is ignored: nobody reaches these services from outside, but they can reach \
-                        the internet; block that in the firewall of the nodes";
-            self.diagnostics.warn(internal, text);
+    }
+
+    /// Blocks the outbound traffic of a container whose networks are all internal.
+    fn isolate(&mut self, top: &Node) {
+        let internal = |key: &String| {
+            let flag = top.get("networks")?.child(key)?.get("internal")?;
+            flag.is_true().then_some(flag)
+        };
+        let flags: Option<Vec<&Node>> = self.networks().keys().map(internal).collect();
+        if let Some([flag, ..]) = flags.as_deref()
+            && self.doc.get("image").is_some()
+            && self.extension("network").is_none()
+        {
+            self.set("internal", flag, true);
+            if let Some(ports) = self.node.take("ports") {
+                let text =
+                    "as in Docker, ports has no effect if all networks of a service are internal";
+                self.diagnostics.note(&ports, text);
+            }
         }
     }
 }

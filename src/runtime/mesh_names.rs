@@ -39,6 +39,9 @@ const CONTAINER_INVOKE_API: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 254);
 /// The default Docker network, which all projects share.
 pub(super) const SHARED_NETWORK: &str = "maelstrom";
 
+/// Its counterpart without outbound connectivity.
+pub(super) const INTERNAL_NETWORK: &str = "maelstrom-internal";
+
 /// The environment variable from which the AWS SDKs read the Invoke API endpoint.
 const LAMBDA_VARIABLE: &str = "AWS_ENDPOINT_URL_LAMBDA";
 
@@ -256,8 +259,12 @@ impl MeshNames {
         }
         if self.has_names() && !self.is_on_host {
             let is_shared = spec.component.network.is_none();
+            let network = match &spec.component.workload {
+                Workload::Image(image) if image.container.internal => INTERNAL_NETWORK,
+                Workload::Image(_) | Workload::Command(_) => SHARED_NETWORK,
+            };
             let table = DnsTable {
-                shared_network: is_shared.then(|| SHARED_NETWORK.to_owned()),
+                shared_network: is_shared.then(|| network.to_owned()),
                 ..DnsTable::default()
             };
             write_dns_table(dir, &table)?;

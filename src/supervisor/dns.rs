@@ -322,21 +322,32 @@ fn key(name: &Name) -> String {
     labels.join(".").to_ascii_lowercase()
 }
 
-/// Whether an address is in one of the container's own subnets.
-fn is_on_link(address: Ipv4Addr) -> bool {
-    let matches = |line: &str| {
-        let column = |index| u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok();
+/// The network address and mask of each of the container's own subnets.
+fn subnets() -> Option<Vec<(Ipv4Addr, Ipv4Addr)>> {
+    let parse = |line: &str| {
+        let column = |index| {
+            let number = u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok()?;
+            Some(Ipv4Addr::from(number.to_ne_bytes()))
+        };
         let (destination, gateway, mask) = (column(1)?, column(2)?, column(7)?);
-        Some(gateway == 0 && u32::from_ne_bytes(address.octets()) & mask == destination)
+        gateway.is_unspecified().then_some((destination, mask))
     };
-    let routes = fs::read_to_string("/proc/net/route").ok();
-    routes.is_none_or(|routes| routes.lines().any(|line| matches(line) == Some(true)))
+    let routes = fs::read_to_string("/proc/net/route").ok()?;
+    Some(routes.lines().filter_map(parse).collect())
 }
 
-/// The source address of the default route. Connecting a UDP socket sends no packet.
+fn is_on_link(address: Ipv4Addr) -> bool {
+    subnets().is_none_or(|all| all.iter().any(|&(network, mask)| address & mask == network))
+}
+
+/// The source address of the default route, or of the subnet on an internal network, which has no
+/// default route. Connecting a UDP socket sends no packet.
 fn own_address() -> Ipv4Addr {
     let local = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
-        socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
+        if let Err(error) = socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)) {
+            let (network, _) = subnets().and_then(|mut all| all.pop()).ok_or(error)?;
+            socket.connect((network | Ipv4Addr::from_bits(1), 9))?;
+        }
         socket.local_addr()
     });
     match local.map(|local| local.ip()) {

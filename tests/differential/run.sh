@@ -4,7 +4,8 @@
 #
 # Usage: run.sh compose|maelstrom SHAPE
 #
-# HOSTS lists the addresses of the tool's hosts. MAELCTL is the path of maelctl.
+# HOSTS lists the addresses of the tool's hosts. OUTSIDE is the address and port of a server on another machine.
+# MAELCTL is the path of maelctl.
 set -euo pipefail
 tool="$1" shape="$2"
 

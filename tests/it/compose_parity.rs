@@ -1,6 +1,7 @@
 //! Differential test: runs the project shapes in `tests/differential` under Docker Compose and on a
 //! three-node cluster, and compares what they observe. `SHAPE=NAME` runs a single shape.
 
+use std::net::TcpListener;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -8,6 +9,7 @@ use std::sync::Mutex;
 
 use crate::support::machines::DockerHosts;
 use crate::support::maelctl;
+use crate::support::netns::SWITCH;
 use crate::support::workstation::{Workstation, outcome};
 
 const NODES: usize = 3;
@@ -46,12 +48,14 @@ fn projects_behave_as_under_docker_compose() {
     );
     assert_eq!(code, 0, "{output}");
 
+    let _outside = TcpListener::bind((SWITCH, 9999)).expect("a free port");
     let sites = machines.hosts.sites();
     let run = |tool: &str, hosts: Range<usize>, shape: &Path| {
         let hosts = Vec::from_iter(sites[hosts].iter().map(|site| site.host.to_string()));
         bash(laptop.path(tool).join(shape.file_stem().expect("a name")))
             .args([&sources.join("run.sh"), Path::new(tool), shape])
             .env("HOSTS", hosts.join(" "))
+            .env("OUTSIDE", format!("{SWITCH} 9999"))
             .output()
             .expect("bash starts")
     };

@@ -56,6 +56,7 @@ pub struct ContainerOptions {
     pub publish: Vec<PortMapping>,
     pub tty: bool,
     pub stdin_open: bool,
+    pub internal: bool,
     pub domainname: Option<String>,
     pub dns: Vec<String>,
     pub dns_search: Vec<String>,
@@ -155,6 +156,9 @@ fields! { ContainerOptions {
     /// Keep standard input open
     #[flag(Runtime, 30, "BOOL", implicit_value = "true")]
     stdin_open: "stdin_open" flag() = false,
+    /// Block outbound traffic, as on an internal Docker network. Service discovery and routes still work
+    #[flag(Networking, 30, "BOOL", implicit_value = "true")]
+    internal: "internal" flag() = false,
     /// Domain name of the container
     #[flag(Networking, 30, "NAME")]
     domainname: "domainname" parsed(volumes::check_name),

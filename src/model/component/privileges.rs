@@ -257,6 +257,7 @@ impl ContainerOptions {
             volume_drivers,
             tty: _,
             stdin_open: _,
+            internal: _,
             domainname: _,
             dns: _,
             dns_search: _,

@@ -58,6 +58,14 @@ impl Component {
             top.get("network")
                 .reject(e, problem, "leave it out, or kind: worker");
         }
+        if let Workload::Image(image) = &self.workload
+            && image.container.internal
+            && (self.network.is_some() || !image.container.publish.is_empty())
+        {
+            let problem = "cannot be combined with network or publish";
+            top.get("internal")
+                .reject(e, problem, "false, or remove those fields");
+        }
         let health = &self.health;
         for (field, is_given) in [
             ("health.host", health.host.is_some()),

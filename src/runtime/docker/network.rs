@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::firewall;
 use crate::base::time::Backoff;
-use crate::runtime::mesh_names::SHARED_NETWORK as NAME;
+use crate::runtime::mesh_names::{INTERNAL_NETWORK, SHARED_NETWORK};
 
 /// The option of the bridge driver that lets containers of one network reach each other.
 const ICC: &str = "com.docker.network.bridge.enable_icc";
@@ -20,6 +20,7 @@ const ICC: &str = "com.docker.network.bridge.enable_icc";
 /// Fixed bridge interface name, which makes duplicate creation fail. Before Docker 25, concurrent
 /// requests could create two networks with one name, leaving both unusable.
 const INTERFACE: (&str, &str) = ("com.docker.network.bridge.name", "br-maelstrom");
+const INTERNAL_INTERFACE: (&str, &str) = (INTERFACE.0, "br-maelstrom-i");
 
 /// Attempts and backoff when polling for a network that another node is creating.
 const POLL_POLICY: (u32, Backoff) = (
@@ -40,11 +41,21 @@ impl PrivateNetwork {
     /// all components are scaled to zero). `None` if it cannot be created.
     ///
     /// # Errors
-    /// The engine is unreachable, or the firewall rule cannot be added.
-    pub(super) async fn name(&self, client: &Client) -> Result<Option<String>, CallError> {
+    /// The engine is unreachable, the firewall rule cannot be added, or the internal network, which
+    /// has no safe fallback, is unavailable.
+    pub(super) async fn name(
+        &self,
+        client: &Client,
+        is_internal: bool,
+    ) -> Result<Option<String>, CallError> {
+        let name = if is_internal {
+            INTERNAL_NETWORK
+        } else {
+            SHARED_NETWORK
+        };
         let find = || {
             client.call("inspect network", SHORT_TIMEOUT, async |docker| {
-                docker.inspect_network(NAME, None).await
+                docker.inspect_network(name, None).await
             })
         };
         let mut found = find().await;
@@ -52,7 +63,7 @@ impl PrivateNetwork {
             let _guard = self.creation_lock.lock().await;
             found = find().await;
             if found.is_err() {
-                let created = make(client).await;
+                let created = make(client, name, is_internal).await;
                 found = find().await;
                 // Another node on this engine may be creating the network concurrently.
                 let is_taken = created
@@ -70,15 +81,27 @@ impl PrivateNetwork {
         let has_ipv6 = found
             .as_ref()
             .is_ok_and(|network| network.enable_ipv6 == Some(true));
+        let is_same_kind = found
+            .as_ref()
+            .is_ok_and(|network| network.internal.unwrap_or_default() == is_internal);
         let why = match found.map(|network| network.options.unwrap_or_default()) {
-            Ok(options) if options.get(ICC).is_some_and(|icc| icc == "false") => {
-                self.block_metadata(has_ipv6).await?;
-                return Ok(Some(NAME.to_owned()));
+            Ok(options) if is_same_kind && options.get(ICC).is_some_and(|icc| icc == "false") => {
+                if !is_internal {
+                    self.block_metadata(has_ipv6).await?;
+                }
+                return Ok(Some(name.to_owned()));
             }
-            Ok(_) => format!("somebody else has made a network {NAME}; remove it"),
+            Ok(_) => format!("somebody else has made a network {name}; remove it"),
             Err(error) if error.unavailable => return Err(error),
             Err(error) => error.to_string(),
         };
+        if is_internal {
+            return Err(CallError {
+                status: None,
+                message: why,
+                unavailable: false,
+            });
+        }
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 why,
@@ -109,12 +132,18 @@ impl PrivateNetwork {
     }
 }
 
-async fn make(client: &Client) -> Result<(), CallError> {
+async fn make(client: &Client, name: &str, is_internal: bool) -> Result<(), CallError> {
+    let interface = if is_internal {
+        INTERNAL_INTERFACE
+    } else {
+        INTERFACE
+    };
     let request = NetworkCreateRequest {
-        name: NAME.to_owned(),
+        name: name.to_owned(),
+        internal: Some(is_internal),
         driver: Some("bridge".to_owned()),
         options: Some(
-            [(ICC, "false"), INTERFACE]
+            [(ICC, "false"), interface]
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .into(),
         ),

@@ -312,7 +312,10 @@ async fn run(
         claim_port(shared, instance, port)?;
     }
     if spec.component.network.is_none() {
-        let network = shared.network.name(&shared.client).await;
+        let network = shared
+            .network
+            .name(&shared.client, image.container.internal)
+            .await;
         let network = network.map_err(|error| error.at(Phase::Start))?;
         body.host_config.get_or_insert_default().network_mode = network;
     }
