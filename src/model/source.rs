@@ -18,6 +18,7 @@ mod http;
 mod once;
 mod queue;
 mod request;
+mod route_path;
 mod sqs;
 mod tcp;
 #[cfg(test)]
@@ -29,8 +30,9 @@ pub use cron::{
 };
 pub use http::{Http, RouteOptions};
 pub use once::Once;
-pub use request::RequestTemplate;
+pub use request::{METHODS, RequestTemplate};
 pub(in crate::model) use request::{header_name, header_value};
+pub use route_path::Segment;
 pub use sqs::{RejectionPolicy, Sqs, WAIT};
 pub use tcp::{ProxyProtocol, Tcp};
 

@@ -292,6 +292,7 @@ impl Forwarder {
             upgrade: protocol,
         };
         headers::to_instance(&mut parts, &info);
+        headers::set_route(&mut parts, target);
         if let Some(host) = &target.upstream_tls
             && let Ok(host) = HeaderValue::from_str(host)
         {

@@ -12,6 +12,7 @@ use http::{Method, Version, request, response};
 
 use crate::base::id::ComponentName;
 use crate::proxy::origin::{HeaderKind, Origin, TrustedProxies, header_kind};
+use crate::proxy::router::RouteTarget;
 
 /// The id of the request, sent to the instance and back to the client.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("maelstrom-request-id");
@@ -38,6 +39,11 @@ pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for")
 const CLIENT_IP: HeaderName = HeaderName::from_static("maelstrom-client-ip");
 /// The client's original scheme: `https` or `http`.
 pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+
+/// The template route that matched, such as `GET /todos/{id}`.
+const ROUTE: HeaderName = HeaderName::from_static("maelstrom-route");
+/// The route's parameters as a JSON object with percent-encoded values.
+const PATH_PARAMETERS: HeaderName = HeaderName::from_static("maelstrom-path-parameters");
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
@@ -181,6 +187,21 @@ pub(crate) fn set_client_ip(headers: &mut HeaderMap, proxies: &TrustedProxies) {
     let client = proxies.client_behind([127, 0, 0, 1].into(), headers);
     if let Ok(client) = HeaderValue::try_from(client.to_string()) {
         headers.insert(CLIENT_IP, client);
+    }
+}
+
+/// Sets the headers that describe a template route. Call after [`to_instance`], which removes the
+/// client's.
+pub(crate) fn set_route(parts: &mut request::Parts, target: &RouteTarget) {
+    let Some(template) = &target.template else {
+        return;
+    };
+    let route = format!("{} {}", template.method, template.path);
+    let parameters = serde_json::Value::from_iter(template.parameters(parts.uri.path()));
+    for (name, value) in [(ROUTE, route), (PATH_PARAMETERS, parameters.to_string())] {
+        if let Ok(value) = HeaderValue::try_from(value) {
+            parts.headers.insert(name, value);
+        }
     }
 }
 

@@ -229,9 +229,9 @@ enum Routes {
 }
 
 impl Routes {
-    fn lookup(&self, host: &str, path: &str) -> Option<Arc<RouteTarget>> {
+    fn lookup(&self, method: &str, host: &str, path: &str) -> Option<Arc<RouteTarget>> {
         match self {
-            Self::Table(table) => table.load().lookup(host, path).map(Arc::clone),
+            Self::Table(table) => table.load().lookup(method, host, path).map(Arc::clone),
             Self::Mesh(call) => Some(Arc::new(RouteTarget::direct(
                 call.callee.clone(),
                 call.components.live(&call.callee),
@@ -243,10 +243,16 @@ impl Routes {
         matches!(self, Self::Table(table) if table.load().has_exact_route(host, path))
     }
 
-    /// Delegates to [`Table::protected_aliases`]. Service mesh routes have no aliases.
-    fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<RouteTarget>> {
+    /// Delegates to [`Table::other_policies`]. Service mesh routes have no policies.
+    fn other_policies(
+        &self,
+        target: &RouteTarget,
+        method: Option<&str>,
+        host: &str,
+        path: &str,
+    ) -> Vec<Arc<RouteTarget>> {
         match self {
-            Self::Table(table) => table.load().protected_aliases(host, path),
+            Self::Table(table) => table.load().other_policies(target, method, host, path),
             Self::Mesh(_) => Vec::new(),
         }
     }

@@ -122,7 +122,7 @@ pub(crate) enum EditError {
         suggestion: Option<String>,
     },
     #[error(
-        "event source {other} already has this host and path; change or disable one of the two"
+        "event source {other} already has this host, path and method; change or disable one of the two"
     )]
     RouteInUse { other: SourceName },
     #[error("component {name} {problem}")]

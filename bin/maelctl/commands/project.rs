@@ -501,7 +501,9 @@ async fn url_lines(view: &ProjectView, context: &Context) -> String {
         (Some((host, path)), Some(port)) => format!("\n  http://{host}:{port}/{path}"),
         _ => format!("\n  {url}"),
     };
-    String::from_iter(urls.map(with_port))
+    let mut lines = Vec::from_iter(urls.map(with_port));
+    lines.sort();
+    lines.concat()
 }
 
 /// Prints the outcome of a release: the project's URLs, or the log tail of the failed component.

@@ -205,7 +205,7 @@ fn source_view(
         .filter(|_| matches!(source.trigger, Trigger::Cron(_)));
     let winner = context.catalog.shadowed_by(&source.name);
     let shadowed = winner.map(|winner| {
-        format!("event source {winner} has the same host and path, and gets the requests")
+        format!("event source {winner} has the same host, path and method, and gets the requests")
     });
     let closed = context.tcp_problems.lock().get(&source.name).cloned();
     let component = &source.component;

@@ -306,8 +306,12 @@ fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
 fn address(trigger: &Trigger) -> String {
     match trigger {
         Trigger::Http(http) => match &http.host {
-            Some(host) => format!("{host}{}", http.path.trim_end_matches('/')),
-            None => http.path.clone(),
+            Some(host) => format!(
+                "{host}{}{}",
+                http.path.trim_end_matches('/'),
+                http.method_label()
+            ),
+            None => format!("{}{}", http.path, http.method_label()),
         },
         Trigger::Tcp(tcp) => format!("port {}", tcp.listen.map_or(0, u16::from)),
         Trigger::Cron(cron) => cron.expression.clone(),

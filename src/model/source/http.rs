@@ -1,22 +1,26 @@
-//! The `http` source: external requests, matched by host and path.
+//! The `http` source: external requests, matched by host, path and method.
 
 use std::num::NonZeroU16;
 
+use super::request::METHODS;
+use super::route_path::{self, Segment};
 use crate::model::fields::fields;
-use crate::model::reader::{Errors, Field, Object};
+use crate::model::reader::{Errors, Field, Object, choose};
 use crate::model::source::{AccessPolicy, TriggerSection};
 use crate::model::{ValueError, address};
 
-/// Requests to a host and path prefix. At least one of the two is given.
+/// Requests to a host and path. At least one of the two is given.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Http {
     /// Host in lower case and without port: an exact one, or `*.` and a domain; `None` for any
     /// host.
     pub host: Option<String>,
-    /// The path prefix, matched on whole segments. Starts with `/` and has no trailing `/` unless
-    /// it is the root.
+    /// A path prefix or a [template](Self::template_method), matched on whole segments. Starts with
+    /// `/` and has no trailing `/` unless it is the root.
     pub path: String,
-    /// Whether the prefix is removed before the component sees the path.
+    /// An HTTP method in upper case, or [`Self::ANY_METHOD`].
+    pub method: Option<String>,
+    /// Whether the literal prefix is removed before the component sees the path.
     pub strip_prefix: bool,
     /// The port of the component that gets the requests; `None` for its main port.
     pub port: Option<NonZeroU16>,
@@ -27,13 +31,78 @@ pub struct Http {
 fields! { Http {
     host: "host" parsed(address::parse_host),
     // Defaults to all paths of the host. Required if no host is given.
-    path: "path" parsed(address::parse_prefix)
+    path: "path" parsed(route_path::parse)
         = (if host.is_some() { "/" } else { "" }).to_owned(),
+    method: "method" parsed(parse_method),
     strip_prefix: "strip_prefix" flag() = false,
     port: "port" whole(1..=65_535),
     ..guards: AccessPolicy,
     ..options: RouteOptions,
 }}
+
+impl Http {
+    pub const ANY_METHOD: &'static str = "ANY";
+
+    /// Returns the method of a template route, or `None` for a prefix route. A route with a method
+    /// or a path parameter is a template, and matches only whole paths.
+    pub fn template_method(&self) -> Option<&str> {
+        self.method
+            .as_deref()
+            .or_else(|| self.path.contains('{').then_some(Self::ANY_METHOD))
+    }
+
+    /// The path up to its first parameter, without a trailing slash.
+    pub fn literal_prefix(&self) -> &str {
+        self.path
+            .split('{')
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches('/')
+    }
+
+    /// Whether both routes match the same methods and paths.
+    pub fn has_same_pattern(&self, other: &Self) -> bool {
+        self.template_method() == other.template_method()
+            && Segment::split(&self.path).eq(Segment::split(&other.path))
+    }
+
+    /// Whether some path matches both routes.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let (mut ours, mut theirs) = (Segment::split(&self.path), Segment::split(&other.path));
+        loop {
+            match (ours.next(), theirs.next()) {
+                (None, Some(_)) => return self.template_method().is_none(),
+                (Some(_), None) => return other.template_method().is_none(),
+                (None, None) | (Some(Segment::Greedy), _) | (_, Some(Segment::Greedy)) => {
+                    return true;
+                }
+                (Some(Segment::Literal(a)), Some(Segment::Literal(b)))
+                    if !a.eq_ignore_ascii_case(b) =>
+                {
+                    return false;
+                }
+                (Some(_), Some(_)) => {}
+            }
+        }
+    }
+
+    /// The method as a suffix for the route's URL, such as ` (GET)`.
+    pub fn method_label(&self) -> String {
+        self.method
+            .as_ref()
+            .map(|method| format!(" ({method})"))
+            .unwrap_or_default()
+    }
+}
+
+fn parse_method(text: &str) -> Result<String, ValueError> {
+    let methods = METHODS.into_iter().chain([Http::ANY_METHOD]);
+    choose(
+        text,
+        &Vec::from_iter(methods.map(|method| (method, method))),
+    )
+    .map(str::to_owned)
+}
 
 /// Optional processing of a route's requests and responses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

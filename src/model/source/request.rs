@@ -10,7 +10,7 @@ use crate::model::reader::choose;
 use crate::model::validation::ValueError;
 
 /// Allowed HTTP methods.
-pub(super) const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
+pub const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
 /// Maximum size of one header in bytes, name included. Common servers reject more than 8 KiB of
 /// headers in total.
 const HEADER_MAX: usize = 4_096;

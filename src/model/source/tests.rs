@@ -64,7 +64,7 @@ fn each_kind_gets_its_defaults() {
     assert_eq!(
         good(json!({"component": "api", "http": {"host": "API.example.com"}})).with_defaults(),
         json!({"component": "api", "enabled": true,
-            "http": {"host": "api.example.com", "path": "/", "strip_prefix": false, "port": null, "allow": [],
+            "http": {"host": "api.example.com", "path": "/", "method": null, "strip_prefix": false, "port": null, "allow": [],
                 "basic_auth": null, "bearer_auth": null, "rate": null, "hold": false, "hsts": null,
                 "forward_auth": null, "forward_auth_headers": [],
                 "redirect": null, "compress": false, "cors": [], "cors_credentials": false, "upstream_tls": false}})
@@ -531,7 +531,7 @@ fn any_doc() -> impl Strategy<Value = Value> {
     let path = || "/[a-z?]{0,8}";
     let request = || {
         [
-            given("method", prop::sample::select(request::METHODS.to_vec())),
+            given("method", prop::sample::select(METHODS.to_vec())),
             given(
                 "headers",
                 prop::collection::btree_map("[a-l][a-l-]{0,5}x", "[ -~]{0,8}", 0..3),

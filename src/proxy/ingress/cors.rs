@@ -9,6 +9,14 @@ use crate::proxy::{Body, Payload, headers};
 /// How long a browser may cache a preflight response, in seconds.
 const MAX_AGE: u32 = 600;
 
+/// The method that a preflight asks about, or `None` for any other request.
+pub(super) fn requested_method(request: &Request<Payload>) -> Option<&HeaderValue> {
+    if request.method() != Method::OPTIONS || !request.headers().contains_key(header::ORIGIN) {
+        return None;
+    }
+    request.headers().get(header::ACCESS_CONTROL_REQUEST_METHOD)
+}
+
 /// Answers the request if it is a preflight. The response grants nothing until [`apply`] adds the
 /// origin.
 pub(super) fn preflight(
@@ -16,13 +24,7 @@ pub(super) fn preflight(
     request: &Request<Payload>,
 ) -> Option<Response<Body>> {
     let asked = request.headers();
-    if options.cors.is_empty()
-        || request.method() != Method::OPTIONS
-        || !asked.contains_key(header::ORIGIN)
-    {
-        return None;
-    }
-    let method = asked.get(header::ACCESS_CONTROL_REQUEST_METHOD)?;
+    let method = requested_method(request).filter(|_| !options.cors.is_empty())?;
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let granted = response.headers_mut();

@@ -41,6 +41,8 @@ pub enum RequestRejection {
     /// `CONNECT` is unsupported: this is not a forward proxy.
     #[error("CONNECT is not supported")]
     Connect,
+    #[error("no route for this path has this method; the Allow header lists the methods")]
+    Method,
     /// The source does not allow the client's network.
     #[error("this address is not allowed here")]
     Forbidden,
@@ -80,7 +82,7 @@ impl RequestRejection {
                 (StatusCode::BAD_REQUEST, "bad_request")
             }
             Self::Coding => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
-            Self::Connect => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
+            Self::Connect | Self::Method => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
             Self::Forbidden | Self::PrivilegedCallee => (StatusCode::FORBIDDEN, "forbidden"),
             Self::Unauthorized(_) => (StatusCode::UNAUTHORIZED, "unauthorized"),
             Self::RateLimited(_) => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),

@@ -14,7 +14,7 @@ use super::request::host;
 use crate::model::failure::{Failure, Phase};
 use crate::model::source::ForwardAuth;
 use crate::proxy::headers::{self, IdentityHeaders};
-use crate::proxy::router::RouteTarget;
+use crate::proxy::router::{RouteTarget, pattern};
 use crate::proxy::{Body, Payload};
 
 /// Includes a cold start and the response body. A shorter `request_timeout` takes precedence.
@@ -65,7 +65,9 @@ pub(super) async fn check(
             }
         };
         // A route that matches only ambiguously may have another owner.
-        if route.component != target.component {
+        if route.component != target.component
+            && !pattern::covers(&route.prefix, request.uri().path())
+        {
             continue;
         }
         for name in policy

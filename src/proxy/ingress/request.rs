@@ -13,10 +13,12 @@ use super::access_log::AccessLogEntry;
 use super::connection::Connection;
 use super::stream::{self, ClientStreamState};
 use super::{
-    CHALLENGE, ClientLimits, HEALTH, Routes, compression, cors, forward_auth, policy, redirect,
+    CHALLENGE, ClientLimits, HEALTH, Routes, Server, compression, cors, forward_auth, policy,
+    redirect,
 };
 use crate::model::component::PrivilegeClass;
 use crate::model::failure::Failure;
+use crate::model::source::METHODS;
 use crate::observe::metrics::StatusClass;
 use crate::proxy::ingress::error_response::{self, ErrorFormat, RequestRejection};
 use crate::proxy::router::{RouteTarget, pattern};
@@ -49,8 +51,8 @@ pub(super) async fn handle_request(
     if let Some(response) = builtin_response(connection, &request) {
         return response;
     }
-    let Some(mut target) = server.routes.lookup(host(&request), request.uri().path()) else {
-        return server.failed(&Failure::NoRoute, &format);
+    let Some(mut target) = route(server, &request) else {
+        return unrouted(server, &request, &format);
     };
     // The access log entry is boxed, so that it does not enlarge the future of every request.
     let mut access = None;
@@ -84,9 +86,7 @@ pub(super) async fn handle_request(
         }
     }
     if let Some((edge, client)) = edge {
-        let others = server
-            .routes
-            .protected_aliases(host(&request), request.uri().path());
+        let others = other_policies(server, &target, &request);
         let has_body = is_buffered && !request.body().is_end_stream();
         if let Some(options) = &target.options {
             accepts_gzip = options.compress && compression::is_accepted(&request);
@@ -150,6 +150,66 @@ pub(super) async fn handle_request(
         access.follow(&mut response);
     }
     response
+}
+
+/// Finds the route of a request. A preflight belongs to the route of the method that it asks about,
+/// if that route has the ingress answer it.
+fn route(server: &Server, request: &Request<Payload>) -> Option<Arc<RouteTarget>> {
+    let lookup = |method: &str| {
+        server
+            .routes
+            .lookup(method, host(request), request.uri().path())
+    };
+    cors::requested_method(request)
+        .and_then(|method| lookup(method.to_str().ok()?))
+        .filter(|target| {
+            target
+                .options
+                .as_ref()
+                .is_some_and(|one| !one.cors.is_empty())
+        })
+        .or_else(|| lookup(request.method().as_str()))
+}
+
+/// Responds with 405 if the path has routes for other methods, and otherwise with 404.
+#[cold]
+fn unrouted(server: &Server, request: &Request<Payload>, format: &ErrorFormat) -> Response<Body> {
+    let (host, path) = (host(request), request.uri().path());
+    let allowed = METHODS
+        .into_iter()
+        .filter(|method| server.routes.lookup(method, host, path).is_some());
+    match HeaderValue::try_from(Vec::from_iter(allowed).join(", ")) {
+        Ok(allowed) if !allowed.is_empty() => {
+            let mut response = error_response::rejected(RequestRejection::Method, format, false);
+            response.headers_mut().insert(header::ALLOW, allowed);
+            response
+        }
+        Ok(_) | Err(_) => server.failed(&Failure::NoRoute, format),
+    }
+}
+
+fn other_policies(
+    server: &Server,
+    target: &RouteTarget,
+    request: &Request<Payload>,
+) -> Vec<Arc<RouteTarget>> {
+    // Frameworks take `delete`, or a `POST` with an override header, for `DELETE`.
+    let is_overridden = request.headers().keys().any(|name| {
+        // CGI servers do not distinguish punctuation in header names.
+        let letters = || name.as_str().bytes().filter(u8::is_ascii_alphanumeric);
+        name.as_str().starts_with('x')
+            && ["xhttpmethodoverride", "xhttpmethod", "xmethodoverride"]
+                .iter()
+                .any(|one| letters().eq(one.bytes()))
+    });
+    let method = request.method().as_str();
+    let is_certain = !is_overridden && !method.bytes().any(|byte| byte.is_ascii_lowercase());
+    server.routes.other_policies(
+        target,
+        is_certain.then_some(method),
+        host(request),
+        request.uri().path(),
+    )
 }
 
 impl Connection {
@@ -248,10 +308,11 @@ async fn admit(
     if is_held(target) {
         let _permit = edge.buffers.wait(client.into())?;
         let (host, uri) = (host(request).to_owned(), request.uri().clone());
+        let method = request.method().clone();
         let released = async {
             while is_held(target) {
                 tokio::time::sleep(HOLD_CHECK).await;
-                let current = server.routes.lookup(&host, uri.path());
+                let current = server.routes.lookup(method.as_str(), &host, uri.path());
                 *target = current?;
             }
             Some(())
@@ -259,7 +320,7 @@ async fn admit(
         let released = tokio::time::timeout(hold_timeout, released).await;
         released.ok().flatten().ok_or(RequestRejection::Held)?;
         // Check the access policy again, since it may have changed while the request was on hold.
-        let others = server.routes.protected_aliases(&host, uri.path());
+        let others = other_policies(server, target, request);
         let response = intercept(
             connection,
             edge,

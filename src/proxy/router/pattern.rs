@@ -35,12 +35,7 @@ pub fn wildcard(host: &str) -> Option<&str> {
     host.strip_prefix("*.")
 }
 
-/// A path prefix without its trailing slash; the root becomes the empty prefix.
-pub fn normalize_prefix(path: &str) -> &str {
-    path.strip_suffix('/').unwrap_or(path)
-}
-
-/// Whether `prefix` (as from [`normalize_prefix`]) covers `path` in whole segments: `/foo` covers
+/// Whether `prefix` (without a trailing slash) covers `path` in whole segments: `/foo` covers
 /// `/foo` and `/foo/bar`, not `/foobar`. Percent-encoding is compared literally.
 pub fn covers(prefix: &str, path: &str) -> bool {
     path.starts_with('/')
@@ -88,6 +83,22 @@ pub fn may_cover(prefix: &str, path: &str) -> bool {
         Some('.') => !rest.next().is_some_and(is_literal),
         Some(char) => !is_literal(char),
     }
+}
+
+/// The start of a [folded](fold) segment that all servers take literally.
+pub(super) fn unambiguous_start(segment: &str) -> &str {
+    let end = segment.char_indices().find(|&(at, char)| match char {
+        '.' => !segment[at + 1..].starts_with(is_literal),
+        _ => !is_literal(char),
+    });
+    end.map_or(segment, |(at, _)| &segment[..at])
+}
+
+/// Whether no server splits a [folded](fold) segment or ends the path in it.
+pub(super) fn is_single_segment(segment: &str) -> bool {
+    segment
+        .chars()
+        .all(|char| is_literal(char) || matches!(char, ' ' | '.' | ':' | '+' | '|'))
 }
 
 fn is_literal(char: char) -> bool {

@@ -1,8 +1,8 @@
 //! Immutable routing table mapping requests to sources and components.
 //!
 //! The most specific host with a matching path wins: exact, then longest wildcard, then catch-all.
-//! Within a host, the longest path prefix wins. Lookups do not allocate and touch only a few cache
-//! lines regardless of table size.
+//! Within a host, the longest literal prefix wins, and then a template over a prefix route. Prefix
+//! lookups do not allocate and touch only a few cache lines regardless of table size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,8 +10,10 @@ use std::sync::Arc;
 use crate::activation::endpoints::EndpointSet;
 use crate::base::id::{ComponentName, SourceName};
 use crate::model::Component;
-use crate::model::source::{AccessPolicy, Http, RouteOptions, Source, Trigger};
+use crate::model::source::{AccessPolicy, Http, RouteOptions, Segment, Source, Trigger};
 use crate::proxy::router::pattern::{self, HOST_MAX};
+use crate::proxy::router::policy_index::PolicyIndex;
+use crate::proxy::router::template::{Template, Templates, method_rank};
 
 #[derive(Debug)]
 pub struct RouteTarget {
@@ -21,7 +23,11 @@ pub struct RouteTarget {
     pub component: ComponentName,
     /// The component and its live instances; `None` if the component does not exist.
     pub live: Option<(Arc<Component>, Arc<EndpointSet>)>,
-    /// The path prefix to remove, in the form of [`pattern::normalize_prefix`].
+    /// See [`Http::literal_prefix`].
+    pub prefix: String,
+    /// `None` for a prefix route.
+    pub template: Option<Box<Template>>,
+    /// The path prefix to remove, without a trailing slash.
     pub strip: Option<String>,
     /// The port of the instances; `None` for their main port.
     pub port: Option<u16>,
@@ -34,6 +40,29 @@ pub struct RouteTarget {
 }
 
 impl RouteTarget {
+    fn of(source: &Source, http: &Http, live: Option<(Arc<Component>, Arc<EndpointSet>)>) -> Self {
+        let prefix = http.literal_prefix();
+        Self {
+            source: Some(source.name.clone()),
+            component: source.component.clone(),
+            live,
+            prefix: prefix.to_owned(),
+            template: http.template_method().map(|method| {
+                Box::new(Template {
+                    method: method.to_owned(),
+                    path: http.path.clone(),
+                })
+            }),
+            strip: (http.strip_prefix && !prefix.is_empty()).then(|| prefix.to_owned()),
+            port: http.port.map(u16::from),
+            guards: (http.guards != AccessPolicy::default()).then(|| Box::new(http.guards.clone())),
+            options: (http.options != RouteOptions::default())
+                .then(|| Box::new(http.options.clone())),
+            upstream_tls: (http.options.upstream_tls)
+                .then(|| http.host.clone().unwrap_or_default()),
+        }
+    }
+
     /// The main port of a component, for requests that do not come through a route.
     pub fn direct(
         component: ComponentName,
@@ -43,6 +72,8 @@ impl RouteTarget {
             source: None,
             component,
             live,
+            prefix: String::new(),
+            template: None,
             strip: None,
             port: None,
             guards: None,
@@ -52,7 +83,7 @@ impl RouteTarget {
     }
 }
 
-/// Two enabled sources claim the same host and path. Both were accepted (at the same time, on
+/// Two enabled sources match the same requests. Both were accepted (at the same time, on
 /// different nodes); the one whose name sorts first serves until someone resolves the conflict.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteConflict {
@@ -76,19 +107,19 @@ pub struct Table {
     /// lookup.
     wild_labels: usize,
     shadowed: Vec<RouteConflict>,
-    /// The path prefixes of routes with an access policy.
-    protected: BTreeMap<String, ProtectedPrefix>,
+    len: usize,
+    /// Whether any route has an access policy.
+    has_policies: bool,
     /// Disabled sources that restrict access. They keep their route, so that their requests do not
     /// fall through to a broader one.
     disabled: BTreeSet<SourceName>,
 }
 
+/// The indexes that most hosts do not need.
 #[derive(Debug, Default)]
-struct ProtectedPrefix {
-    /// The prefix after [`pattern::fold`].
-    folded: String,
-    /// The sources with this prefix, on all hosts.
-    sources: BTreeSet<SourceName>,
+struct HostIndexes {
+    templates: Templates,
+    policies: Option<PolicyIndex>,
 }
 
 /// Host key used while building the table. Must sort by variant first, then by hostname.
@@ -111,6 +142,27 @@ struct Host {
     /// Lookups ignore the path beyond these bounds.
     longest: u32,
     depth: u32,
+    indexes: Option<Box<HostIndexes>>,
+}
+
+impl Host {
+    fn add_to_indexes(&mut self, target: &Arc<RouteTarget>) {
+        let path = target
+            .template
+            .as_ref()
+            .map_or(&target.prefix, |one| &one.path);
+        if target.guards.is_some() && !path.is_empty() {
+            let policies = &mut self.indexes.get_or_insert_default().policies;
+            policies
+                .get_or_insert_default()
+                .insert(path, Arc::clone(target));
+        }
+        if let Some(template) = &target.template {
+            let templates = &mut self.indexes.get_or_insert_default().templates;
+            let inserted = templates.insert(template, Arc::clone(target));
+            debug_assert!(inserted.is_ok(), "{path} is valid and unique: {inserted:?}");
+        }
+    }
 }
 
 /// A path prefix and its target. Fits in one cache line, like [`Host`].
@@ -157,7 +209,7 @@ impl Table {
     pub fn build<'s>(
         sources: impl IntoIterator<Item = (&'s Source, Option<(Arc<Component>, Arc<EndpointSet>)>)>,
     ) -> Self {
-        let mut routes: BTreeMap<(HostKey, &'s str), (&'s Source, RouteTarget)> = BTreeMap::new();
+        let mut routes: BTreeMap<_, (&'s Source, RouteTarget)> = BTreeMap::new();
         let rank = |source: &'s Source| (!source.enabled, &source.name);
         let mut losers = Vec::new();
         for (source, live) in sources {
@@ -167,21 +219,14 @@ impl Table {
             if !source.enabled && !http.guards.restricts_access() {
                 continue;
             }
-            let prefix = pattern::normalize_prefix(&http.path);
-            let target = RouteTarget {
-                source: Some(source.name.clone()),
-                component: source.component.clone(),
-                live,
-                strip: (http.strip_prefix && !prefix.is_empty()).then(|| prefix.to_owned()),
-                port: http.port.map(u16::from),
-                guards: (http.guards != AccessPolicy::default())
-                    .then(|| Box::new(http.guards.clone())),
-                options: (http.options != RouteOptions::default())
-                    .then(|| Box::new(http.options.clone())),
-                upstream_tls: (http.options.upstream_tls)
-                    .then(|| http.host.clone().unwrap_or_default()),
-            };
-            let key = (host, prefix);
+            let (prefix, method) = (http.literal_prefix(), http.template_method());
+            let target = RouteTarget::of(source, http, live);
+            let key = (
+                host,
+                prefix,
+                method,
+                method.map(|_| Vec::from_iter(Segment::split(&http.path))),
+            );
             match routes.get_mut(&key) {
                 Some(served) if rank(source) < rank(served.0) => {
                     let (loser, _) = std::mem::replace(served, (source, target));
@@ -194,7 +239,10 @@ impl Table {
             }
         }
         losers.retain(|(_, loser)| loser.enabled);
-        let mut table = Self::default();
+        let mut table = Self {
+            len: routes.len(),
+            ..Self::default()
+        };
         table
             .shadowed
             .extend(losers.iter().filter_map(|(key, loser)| {
@@ -207,7 +255,7 @@ impl Table {
         table.shadowed.sort_by(|a, b| a.loser.cmp(&b.loser));
 
         let (mut hosts, mut sums): (Vec<HostKey>, Vec<u64>) = Default::default();
-        for ((key, prefix), (source, target)) in routes {
+        for ((key, prefix, ..), (source, target)) in routes {
             if hosts.last() != Some(&key) {
                 hosts.push(key.clone());
                 let text = match key {
@@ -219,6 +267,7 @@ impl Table {
                     root: None,
                     longest: 0,
                     depth: 0,
+                    indexes: None,
                 });
             }
             if !source.enabled {
@@ -227,14 +276,14 @@ impl Table {
             let at = table.hosts.len() - 1;
             let host = &mut table.hosts[at];
             let target = Arc::new(target);
+            table.has_policies |= target.guards.is_some();
+            host.add_to_indexes(&target);
+            if target.template.is_some() {
+                continue;
+            }
             if prefix.is_empty() {
                 host.root = Some(target);
                 continue;
-            }
-            if target.guards.is_some() {
-                let protected = table.protected.entry(prefix.to_owned()).or_default();
-                protected.folded = pattern::fold(prefix);
-                protected.sources.insert(source.name.clone());
             }
             host.depth = host
                 .depth
@@ -271,58 +320,72 @@ impl Table {
 
     /// Finds the target of a request. `host` is as the client wrote it, including the port; `path`
     /// is without the query.
-    pub fn lookup(&self, host: &str, path: &str) -> Option<&Arc<RouteTarget>> {
-        let is_disabled = |name| self.disabled.contains(name);
-        self.best_match(host, path)
-            .filter(|target| !target.source.as_ref().is_some_and(is_disabled))
-    }
-
-    fn best_match(&self, host: &str, path: &str) -> Option<&Arc<RouteTarget>> {
+    pub fn lookup(&self, method: &str, host: &str, path: &str) -> Option<&Arc<RouteTarget>> {
         if !path.starts_with('/') {
             return None;
         }
-        let mut buffer = [0; HOST_MAX];
-        if let Some(host) = pattern::normalize_host(host, &mut buffer) {
-            if let Some(target) = self
-                .host(&self.exact, host)
-                .and_then(|at| self.longest_prefix(at, path))
-            {
-                return Some(target);
-            }
-            if self.wild_labels > 0
-                && let Some(target) = self.by_wildcard(host, path)
-            {
-                return Some(target);
-            }
-        }
-        self.any.and_then(|at| self.longest_prefix(at, path))
+        let is_disabled = |name| self.disabled.contains(name);
+        self.find_in_hosts(host, |at| self.best_match(at, method, path))
+            .filter(|target| !target.source.as_ref().is_some_and(is_disabled))
     }
 
-    /// Returns the other protected routes under which an application [could
-    /// resolve](pattern::may_cover) the path. Their access policies also apply, or `//x/admin` and
-    /// `/%61dmin` would bypass that of `/admin`.
-    pub fn protected_aliases(&self, host: &str, path: &str) -> Vec<Arc<RouteTarget>> {
-        if self.protected.is_empty() {
-            return Vec::new();
+    /// Returns the other routes whose access policies apply to a request for `target`:
+    ///
+    /// - The prefix route that would serve it if there were no templates.
+    /// - Prefixes under which an application [could resolve](pattern::may_cover) the path, or
+    ///   `//x/admin` and `/%61dmin` would bypass the policy of `/admin`.
+    /// - Templates that match the request, or could after such resolution.
+    ///
+    /// `method` is `None` if the application could take the request for any method.
+    pub fn other_policies(
+        &self,
+        target: &RouteTarget,
+        method: Option<&str>,
+        host: &str,
+        path: &str,
+    ) -> Vec<Arc<RouteTarget>> {
+        let mut routes = Vec::new();
+        if !self.has_policies {
+            return routes;
         }
-        let folded = pattern::fold(path);
-        let alias = |(prefix, protected): (&String, &ProtectedPrefix)| {
-            // A prefix that matches literally is the request's own route, or lost to a longer one.
-            if !pattern::may_cover(&protected.folded, &folded) || pattern::covers(prefix, path) {
-                return None;
-            }
-            let target = self.best_match(host, prefix)?;
-            let is_on_this_host = protected.sources.contains(target.source.as_ref()?);
-            is_on_this_host.then(|| Arc::clone(target))
-        };
-        self.protected.iter().filter_map(alias).collect()
+        let prefix_of = |path: &str| self.find_in_hosts(host, |at| self.longest_prefix(at, path));
+        let mut enclosing: Option<(u32, &Arc<RouteTarget>)> = None;
+        self.find_in_hosts(host, |at| {
+            enclosing = enclosing.or_else(|| Some((at, self.longest_prefix(at, path)?)));
+            let policies = self.hosts[at as usize]
+                .indexes
+                .as_ref()?
+                .policies
+                .as_ref()?;
+            let applies = |route: &&Arc<RouteTarget>| {
+                let Some(template) = &route.template else {
+                    // A prefix that matches literally is the enclosing one, or lost to it.
+                    return !pattern::covers(&route.prefix, path)
+                        && prefix_of(&route.prefix).is_some_and(|best| Arc::ptr_eq(best, route));
+                };
+                // Otherwise the forward auth of `/{x}/login` would see another owner's `/bank/login`.
+                let is_delegated = enclosing.is_some_and(|(host, prefix)| {
+                    prefix.component != route.component
+                        && target.component != route.component
+                        && (host != at || prefix.prefix.len() > route.prefix.len())
+                });
+                !is_delegated
+                    && method.is_none_or(|method| method_rank(&template.method, method).is_some())
+            };
+            routes.extend(policies.find(path).into_iter().filter(applies).cloned());
+            None::<()>
+        });
+        let enclosing = enclosing.filter(|(_, route)| route.guards.is_some());
+        routes.extend(enclosing.map(|(_, route)| Arc::clone(route)));
+        routes.retain(|route| route.source != target.source);
+        routes
     }
 
-    /// Whether a route that names exactly this host matches the path.
+    /// Whether a route that names exactly this host matches a `GET` of the path.
     pub fn has_exact_route(&self, host: &str, path: &str) -> bool {
         pattern::normalize_host(host, &mut [0; HOST_MAX])
             .and_then(|host| self.host(&self.exact, host))
-            .is_some_and(|at| self.longest_prefix(at, path).is_some())
+            .is_some_and(|at| self.best_match(at, "GET", path).is_some())
     }
 
     /// The sources shadowed by another one with the same host and path, sorted by name.
@@ -332,7 +395,7 @@ impl Table {
 
     /// The number of routes.
     pub fn len(&self) -> usize {
-        self.routes.len() + self.hosts.iter().filter(|host| host.root.is_some()).count()
+        self.len
     }
 
     /// Whether there are no routes.
@@ -340,8 +403,33 @@ impl Table {
         self.hosts.is_empty()
     }
 
-    /// Looks up the target among wildcard hosts, longest domain first.
-    fn by_wildcard(&self, host: &[u8], path: &str) -> Option<&Arc<RouteTarget>> {
+    fn best_match(&self, at: u32, method: &str, path: &str) -> Option<&Arc<RouteTarget>> {
+        let prefix = self.longest_prefix(at, path);
+        let indexes = self.hosts[at as usize].indexes.as_ref();
+        indexes
+            .and_then(|indexes| indexes.templates.lookup(method, path))
+            .filter(|found| prefix.is_none_or(|route| route.prefix.len() <= found.prefix.len()))
+            .or(prefix)
+    }
+
+    /// Visits the entries that match `host`, most specific first, until `visit` returns a value.
+    fn find_in_hosts<T>(&self, host: &str, mut visit: impl FnMut(u32) -> Option<T>) -> Option<T> {
+        let mut buffer = [0; HOST_MAX];
+        if let Some(host) = pattern::normalize_host(host, &mut buffer) {
+            if let Some(found) = self.host(&self.exact, host).and_then(&mut visit) {
+                return Some(found);
+            }
+            if self.wild_labels > 0
+                && let Some(found) = self.by_wildcard(host, &mut visit)
+            {
+                return Some(found);
+            }
+        }
+        self.any.and_then(visit)
+    }
+
+    /// Visits the wildcard hosts, longest domain first.
+    fn by_wildcard<T>(&self, host: &[u8], mut visit: impl FnMut(u32) -> Option<T>) -> Option<T> {
         let mut left = labels(host);
         for (dot, _) in host
             .iter()
@@ -352,10 +440,7 @@ impl Table {
             if left > self.wild_labels {
                 continue;
             }
-            if let Some(target) = self
-                .host(&self.wild, &host[dot + 1..])
-                .and_then(|at| self.longest_prefix(at, path))
-            {
+            if let Some(target) = self.host(&self.wild, &host[dot + 1..]).and_then(&mut visit) {
                 return Some(target);
             }
         }
@@ -399,7 +484,7 @@ impl Table {
     }
 }
 
-/// The other enabled source that claims the same host and path as `candidate`; if there are
+/// The other enabled source that matches the same requests as `candidate`; if there are
 /// several, the one whose name sorts first. To be called when a source is written or enabled; a
 /// disabled candidate never conflicts.
 pub fn conflict<'s>(
@@ -407,14 +492,12 @@ pub fn conflict<'s>(
     others: impl IntoIterator<Item = &'s Source>,
 ) -> Option<&'s SourceName> {
     let (http, host) = route_of(candidate).filter(|_| candidate.enabled)?;
-    let prefix = pattern::normalize_prefix(&http.path);
     others
         .into_iter()
         .filter(|other| other.enabled && other.name != candidate.name)
         .filter(|other| {
-            route_of(other).is_some_and(|(http, other)| {
-                other == host && pattern::normalize_prefix(&http.path) == prefix
-            })
+            route_of(other)
+                .is_some_and(|(route, other)| other == host && route.has_same_pattern(http))
         })
         .map(|other| &other.name)
         .min()
@@ -529,7 +612,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn source(name: &str, host: Option<&str>, path: &str) -> Source {
+    fn source(name: &str, host: Option<&str>, route: &str) -> Source {
+        let (method, path) = route.split_once(' ').unzip();
         Source {
             name: name.parse().expect("a name"),
             component: "api".parse().expect("a name"),
@@ -539,15 +623,16 @@ mod tests {
                 options: RouteOptions::default(),
                 port: None,
                 host: host.map(str::to_owned),
-                path: path.to_owned(),
-                strip_prefix: true,
+                path: path.unwrap_or(route).to_owned(),
+                method: method.map(str::to_owned),
+                strip_prefix: false,
             }),
         }
     }
 
     fn found<'t>(table: &'t Table, host: &str, path: &str) -> Option<&'t str> {
         table
-            .lookup(host, path)
+            .lookup("GET", host, path)
             .and_then(|target| Some(target.source.as_ref()?.as_str()))
     }
 
@@ -640,6 +725,108 @@ mod tests {
         }
     }
 
+    /// Builds sources named `s0`, `s1` and so on. A leading `!` protects a route.
+    fn numbered(routes: &[&str]) -> Vec<Source> {
+        Vec::from_iter(routes.iter().enumerate().map(|(n, route)| {
+            let mut source = source(&format!("s{n}"), Some("h"), route.trim_start_matches('!'));
+            if let Trigger::Http(http) = &mut source.trigger
+                && route.starts_with('!')
+            {
+                http.guards.bearer_auth = Some("T".parse().expect("a name"));
+            }
+            source
+        }))
+    }
+
+    fn is_protected(table: &Table, request: &str) -> bool {
+        let (method, path) = request.split_once(' ').expect("a method");
+        let target = table.lookup(method, "h", path).expect(request);
+        target.guards.is_some()
+            || !table
+                .other_policies(target, Some(method), "h", path)
+                .is_empty()
+    }
+
+    #[test]
+    fn the_most_specific_path_wins_and_then_the_closest_method() {
+        let cases = [
+            ("/", "GET /"),
+            ("/{proxy+}", "GET /a/7/x"),
+            ("/a/{id}", "PUT /a/7"),
+            ("GET /a/{id}", "HEAD /a/7/"),
+            ("ANY /a/new", "GET /a/new"),
+            ("/{x}/b/{rest+}", "GET /a/b/c/d"),
+            ("/c", "GET /c/b/d"),
+            ("GET /c", "GET /c"),
+            ("HEAD /c", "HEAD /c"),
+        ];
+        let table = table(&numbered(&cases.map(|(route, _)| route)));
+        for (n, (_, request)) in cases.into_iter().enumerate() {
+            let (method, path) = request.split_once(' ').expect("a method");
+            let target = table.lookup(method, "h", path).expect(request);
+            assert_eq!(target.source, format!("s{n}").parse().ok(), "{request}");
+        }
+    }
+
+    #[test]
+    fn templates_that_differ_only_in_names_conflict_in_any_order() {
+        let mut sources = numbered(&["/a/{id}", "ANY /a/{key}", "GET /a/{id}", "/a/{id+}"]);
+        assert_eq!(conflict(&sources[1], &sources), Some(&sources[0].name));
+        let expected = [RouteConflict {
+            winner: sources[0].name.clone(),
+            loser: sources[1].name.clone(),
+        }];
+        for _ in 0..sources.len() {
+            sources.rotate_left(1);
+            assert_eq!(table(&sources).shadowed(), expected);
+        }
+    }
+
+    #[test]
+    fn a_template_never_bypasses_an_access_policy() {
+        for (routes, protected, open) in [
+            ("!/,GET /a/{id},/pub,/pub/{id}", "GET /a/1", "GET /pub/1"),
+            (
+                "!/admin,/{x}/secret,GET /admin/a",
+                "GET /admin/secret,GET /%41dmin/secret,GET /admin/a",
+                "GET /b/secret",
+            ),
+            (
+                "!/a/{rest+},GET /a/b/c,/a/d,/",
+                "GET /a/b/c,GET /a/d",
+                "GET /a",
+            ),
+            (
+                "/,!PUT /a/{id}",
+                "PUT /a/1//,PUT //x/a/1,PUT /A/1%2F2,PUT /a%2F1,PUT /a/./1,PUT /a/1%3F/b",
+                "GET /a/1,PUT /a/,PUT /a/1/b",
+            ),
+            (
+                "/,!GET /a/{id}/key",
+                "HEAD /a/1/KEY,GET /a/1%2Fkey,GET /a/1%5Ckey,GET /a/1/key;x",
+                "GET /a/b%20c,GET /a/1/keys",
+            ),
+        ] {
+            let table = table(&numbered(&Vec::from_iter(routes.split(','))));
+            for (requests, expected) in [(protected, true), (open, false)] {
+                for request in requests.split(',') {
+                    assert_eq!(
+                        is_protected(&table, request),
+                        expected,
+                        "{routes}: {request}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_template_does_not_see_requests_to_a_longer_prefix_of_another_component() {
+        let mut sources = numbered(&["!/{x}/login", "/bank"]);
+        sources[1].component = "bank".parse().expect("a name");
+        assert!(!is_protected(&table(&sources), "GET /bank/login"));
+    }
+
     /// Reference implementation: sort by specificity and take the first match.
     fn reference<'s>(sources: &'s [Source], host: &str, path: &str) -> Option<&'s str> {
         let mut matching: Vec<(u8, usize, usize, std::cmp::Reverse<&str>)> = Vec::new();
@@ -647,7 +834,7 @@ mod tests {
             let Trigger::Http(http) = &source.trigger else {
                 continue;
             };
-            let prefix = pattern::normalize_prefix(&http.path);
+            let prefix = http.literal_prefix();
             if !pattern::covers(prefix, path) {
                 continue;
             }
@@ -672,6 +859,37 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn policy_index_finds_every_prefix_that_may_cover_a_path(
+            prefix in "(/\\.?a(a|\\.|;|%2F|%20)?){1,2}",
+            paths in proptest::collection::vec("/(a|A|/a|/|\\.|;|%2F|%20){0,5}", 50),
+        ) {
+            let table = table(&numbered(&["/", &format!("!{prefix}")]));
+            for path in paths {
+                let may_cover = pattern::may_cover(&pattern::fold(&prefix), &pattern::fold(&path));
+                let request = format!("GET {path}");
+                prop_assert_eq!(is_protected(&table, &request), may_cover, "{}", path);
+            }
+        }
+
+        #[test]
+        fn the_most_specific_of_any_templates_is_found(
+            routes in proptest::collection::vec("GET (/(x|xy|y|\\{p\\})){1,3}(/\\{r\\+\\})?", 1..20),
+            paths in proptest::collection::vec("(/[xy]{1,2}){1,5}", 20),
+        ) {
+            let table = table(&numbered(&Vec::from_iter(routes.iter().map(String::as_str))));
+            let http = |route: &str| route_of(&source("s", None, route)).expect("a route").0.clone();
+            for path in paths {
+                let request = http(&format!("GET {path}"));
+                let expected = routes.iter().map(|route| http(route))
+                    .filter(|route| route.overlaps(&request))
+                    .map(|route| route.path)
+                    .max_by(|a, b| Segment::split(a).cmp(Segment::split(b)));
+                let found = table.lookup("GET", "h", &path).and_then(|one| one.template.as_ref());
+                prop_assert_eq!(found.map(|one| one.path.clone()), expected, "{}", path);
+            }
+        }
+
         #[test]
         fn lookup_matches_reference_implementation(
             routes in proptest::collection::vec(

@@ -387,17 +387,33 @@ impl Change<'_> {
         };
         // The route that serves these requests now decides. Without one, the host's owners do.
         let on_host = routes(new.host.as_deref());
-        let serving = on_host
-            .iter()
-            .filter(|(http, _)| is_below(&new.path, &http.path));
-        let serving = serving.max_by_key(|(http, is_own)| {
+        let rank = |http: &Http| {
             (
                 http.host == new.host,
                 http.host.as_ref().map(String::len),
-                http.path.len(),
-                !is_own,
+                http.literal_prefix().len(),
             )
-        });
+        };
+        let same = on_host
+            .iter()
+            .filter(|(http, _)| http.host == new.host && http.has_same_pattern(new));
+        if let Some(is_own) = same.map(|(_, is_own)| *is_own).min() {
+            return is_own;
+        }
+        let serving = on_host
+            .iter()
+            .filter(|(http, _)| http.template_method().is_none() && is_below(&new.path, &http.path))
+            .max_by_key(|(http, is_own)| (rank(http), !is_own));
+        // Templates overlap without being nested. The new route could take another owner's
+        // requests, or impose its access policy on them.
+        if on_host.iter().any(|(http, is_own)| {
+            !is_own
+                && (http.template_method().is_some() || new.template_method().is_some())
+                && serving.is_none_or(|(prefix, _)| rank(http) >= rank(prefix))
+                && http.overlaps(new)
+        }) {
+            return false;
+        }
         if let Some((_, is_own)) = serving {
             return *is_own;
         }

@@ -333,6 +333,7 @@ impl ProxyHarness {
                 port: None,
                 host: None,
                 path: "/".into(),
+                method: None,
                 strip_prefix: false,
             }),
         };
@@ -344,6 +345,7 @@ impl ProxyHarness {
                 port: None,
                 host: Some("cut.example".into()),
                 path: "/cut".into(),
+                method: None,
                 strip_prefix: true,
             }),
             ..source.clone()

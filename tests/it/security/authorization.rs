@@ -49,6 +49,35 @@ fn privileged_component_gets_no_setting_that_a_token_wrote() {
 }
 
 #[test]
+fn token_cannot_overlap_the_routes_of_another_owner_with_a_template() {
+    let node = Daemon::start("process");
+    let shop = token(&node, "shop --only shop*");
+    expect(0, &node, &format!("{shop} comp put shop --command true"));
+    for line in [
+        "comp put bank --command true",
+        "es put shop -c shop --http-host a.test",
+        "es put bank -c bank --http-host a.test --http-path /bank",
+        "es put pay -c bank --http-host a.test --http-path /pay/{id}",
+    ] {
+        expect(0, &node, line);
+    }
+    for (code, route) in [
+        (DENIED, "/{x}/a/login"),
+        (DENIED, "/bank/{x}"),
+        (DENIED, "/pay"),
+        (DENIED, "/pay/7"),
+        (DENIED, "/pay/{key} --method POST"),
+        (0, "/cart/{id} --method GET"),
+    ] {
+        expect(
+            code,
+            &node,
+            &format!("{shop} es put shop-new -c shop --http-host a.test --http-path {route}"),
+        );
+    }
+}
+
+#[test]
 fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
     let node = Daemon::start("process");
     let [shop, bank] = ["shop", "bank"].map(|name| token(&node, &format!("{name} --only {name}*")));

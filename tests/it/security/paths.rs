@@ -126,6 +126,38 @@ fn forward_auth_covers_ambiguous_paths_and_fails_closed() {
 }
 
 #[test]
+fn template_route_inherits_the_forward_auth_of_its_prefix() {
+    let node = &Daemon::start("process");
+    for name in ["app", "auth"] {
+        node.put(
+            "components",
+            name,
+            &json!({"command": [sample::testapp()]}).to_string(),
+        );
+    }
+    let auth = "--forward-auth auth/auth --forward-auth-headers Remote-User";
+    expect(
+        0,
+        node,
+        &format!("es put all -c auth --http-host app {auth}"),
+    );
+    expect(0, node, "es put one -c app --http-host app --method GET");
+    assert_eq!(get(node, "app", "/", "").0, 401);
+    let (_, seen) = get(
+        node,
+        "app",
+        "/",
+        "Cookie: user=ann\r\nRemote-User: forged\r\n",
+    );
+    for part in ["remote-user: ann", "maelstrom-route: get /"] {
+        assert!(
+            seen.to_lowercase().contains(part) && !seen.contains("forged"),
+            "{seen}"
+        );
+    }
+}
+
+#[test]
 fn release_that_reorders_routes_never_exposes_a_protected_path() {
     let (node, laptop) = (&Daemon::start("process"), Workstation::new());
     let mut routes = [

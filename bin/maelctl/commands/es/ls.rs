@@ -61,9 +61,11 @@ fn trigger(source: &SourceView) -> String {
         "http" => {
             let host = text("/http/host");
             let redirect = text("/http/redirect");
+            let method = text("/http/method");
+            let space = if method.is_empty() { "" } else { " " };
             let arrow = if redirect.is_empty() { "" } else { " -> " };
             format!(
-                "{}{}{arrow}{redirect}",
+                "{method}{space}{}{}{arrow}{redirect}",
                 if host.is_empty() { "*" } else { host },
                 text("/http/path")
             )

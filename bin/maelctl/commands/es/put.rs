@@ -16,6 +16,7 @@ const EXAMPLES: &str = "\
 Examples:
   maelctl es put web --component hello --http-host hello.example
   maelctl es put api --component hello --http-host '*.example' --http-path /api --strip-prefix
+  maelctl es put todo --component todos --http-host api.example --method GET --http-path '/todos/{id}'
   maelctl es put wiki --component wiki --http-host wiki.example.com --basic-auth WIKI_USERS
   maelctl es put ssh --component gitea --tcp 2222 --port 22
   maelctl es put nightly --component hello --cron '0 3 * * *' --tz Europe/Berlin --path /clean
@@ -36,6 +37,10 @@ pub(crate) struct Args {
     /// definition]
     #[arg(long)]
     port: Option<u16>,
+    /// HTTP method that a route matches (`ANY` for all), or that a cron schedule sends [default for
+    /// schedules: GET, or POST if there is a body]
+    #[arg(long)]
+    method: Option<String>,
     /// Keep the event source disabled until you run `maelctl es enable`
     #[arg(long)]
     disabled: bool,
@@ -62,11 +67,13 @@ struct HttpFlags {
     #[arg(long, value_name = "HOST")]
     #[serde(rename = "host")]
     http_host: Option<String>,
-    /// Path prefix to match. For example, /api matches /api and /api/v1 but not /apis [default: /]
+    /// Path prefix to match. For example, /api matches /api and /api/v1 but not /apis. With
+    /// --method or parameters, as in `/todos/{id}` or `/{proxy+}`, the whole path must match
+    /// [default: /]
     #[arg(long, value_name = "PATH")]
     #[serde(rename = "path")]
     http_path: Option<String>,
-    /// Strip the path prefix before forwarding the request
+    /// Strip the path prefix, up to its first parameter, before forwarding the request
     #[arg(long)]
     strip_prefix: bool,
     /// IP allowlist, such as `10.0.0.0/8,2001:db8::7`. Other clients receive status 403, or a
@@ -141,9 +148,6 @@ struct CronFlags {
     /// IANA time zone of the schedule, such as Europe/Berlin [default: UTC]
     #[arg(long = "tz", value_name = "ZONE")]
     timezone: Option<String>,
-    /// HTTP method [default: GET, or POST if there is a body]
-    #[arg(long)]
-    method: Option<String>,
     /// HTTP request header (repeatable)
     #[arg(long = "header", value_name = "'NAME: VALUE'", value_parser = cli::header)]
     headers: Vec<(String, String)>,
@@ -312,6 +316,12 @@ fn document(mut args: Args) -> Result<Document, Failure> {
             section.ok_or_else(|| Failure::usage("--port only works with a route or --tcp"))?;
         doc.set(&format!("{section}.port"), port);
     }
+    if let Some(method) = args.method {
+        let section = ["http", "cron"].into_iter().find(|name| doc.has(name));
+        let section =
+            section.ok_or_else(|| Failure::usage("--method only works with a route or --cron"))?;
+        doc.set(&format!("{section}.method"), method);
+    }
     let RequestFlags { path, timeout } = args.request;
     for (flag, field, value) in [("--path", "path", path), ("--timeout", "timeout", timeout)] {
         let Some(value) = value else { continue };
@@ -354,6 +364,7 @@ mod tests {
                     "--http-path",
                     "/a",
                     "--strip-prefix",
+                    "--method=GET",
                     "--port",
                     "9090",
                     "--allow=10.0.0.0/8,::1",

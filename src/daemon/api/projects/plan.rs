@@ -544,7 +544,8 @@ pub(super) fn listens_to(
 ) -> String {
     match &source.trigger {
         Trigger::Http(http) => {
-            let (host, path) = (http.host.as_deref().unwrap_or("*"), &http.path);
+            let host = http.host.as_deref().unwrap_or("*");
+            let path = format!("{}{}", http.path, http.method_label());
             match https_port.filter(|_| definitions.expects_certificate(host)) {
                 Some(443) => format!("https://{host}{path}"),
                 Some(port) => format!("https://{host}:{port}{path}"),

@@ -68,7 +68,13 @@ async fn declined_upgrade_is_an_ordinary_response() {
 async fn an_internal_call_reports_its_timing() {
     let (instance, _) = well_behaved().await;
     let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let target = Arc::clone(harness.table.load().lookup("a", "/").expect("a target"));
+    let target = Arc::clone(
+        harness
+            .table
+            .load()
+            .lookup("GET", "a", "/")
+            .expect("a target"),
+    );
     let request = Request::post("/head")
         .body(Payload::from(Bytes::from_static(b"abc")))
         .expect("a request");

@@ -13,7 +13,7 @@ async fn routed(instance: SocketAddr, routes: &[Value]) -> ProxyHarness {
     let live = harness
         .table
         .load()
-        .lookup("a", "/")
+        .lookup("GET", "a", "/")
         .expect("a route")
         .live
         .clone();
@@ -76,6 +76,41 @@ async fn cors_preflight_precedes_authentication_and_reaches_no_instance() {
     }
     assert_eq!(counters.requests.load(Ordering::SeqCst), 0);
     has(&ask("GET /x", "https://any").await, "allow-origin: *");
+}
+
+#[tokio::test]
+async fn the_method_selects_the_route_its_preflight_and_its_policy() {
+    let (instance, _) = well_behaved().await;
+    let routes = [
+        json!({"method": "GET", "path": "/a/{id}"}),
+        json!({"method": "PUT", "path": "/a/{id}", "cors": ["*"], "bearer_auth": "T"}),
+        json!({"path": "/b"}),
+        json!({"method": "PUT", "path": "/b", "bearer_auth": "T"}),
+    ];
+    let harness = routed(instance, &routes).await;
+    for (line, header, expected) in [
+        ("GET /a/1", "A: b", "nothing at /a/1"),
+        ("GET /a/1/2", "A: b", "no_route"),
+        ("PUT /a/1", "A: b", "HTTP/1.1 401"),
+        ("POST /a/1", "A: b", "allow: GET, HEAD, PUT\r\n"),
+        (
+            "OPTIONS /a/1",
+            "Access-Control-Request-Method: PUT",
+            "HTTP/1.1 204",
+        ),
+        (
+            "OPTIONS /a/1",
+            "Access-Control-Request-Method: GET",
+            "HTTP/1.1 405",
+        ),
+        ("POST /b", "A: b", "nothing at /b"),
+        ("POST /b", "X-HTTP-Method_Override: PUT", "HTTP/1.1 401"),
+        ("put /b", "A: b", "HTTP/1.1 401"),
+    ] {
+        let request =
+            format!("{line} HTTP/1.1\r\nHost: a\r\nOrigin: https://ui\r\n{header}\r\n\r\n");
+        has(&harness.ask(&request).await, expected);
+    }
 }
 
 #[tokio::test]
