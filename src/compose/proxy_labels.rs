@@ -513,6 +513,11 @@ impl Service<'_> {
                 self.set("port", &route.at, port);
             }
         }
+        // It would become a template, whose access policy does not cover the paths below it.
+        if route.path.contains('{') {
+            let text = "patterns in a path prefix are not supported; list the route under `x-maelstrom.http`";
+            self.diagnostics.error(&route.at, text);
+        }
         self.set("max_body", &route.at, "unlimited");
         if let Some((name, users)) = http["basic_auth"].as_str().zip(route.users.clone()) {
             self.secrets

@@ -63,6 +63,31 @@ fn route_options_apply_to_published_ports_and_name_services() {
     assert_eq!(sources["p-web-www"]["http"]["redirect"], "p.localhost");
 }
 
+#[test]
+fn listed_routes_default_to_the_project_host_and_keep_their_names() {
+    let file = |routes: &str| {
+        format!(
+            "services: {{web: {{image: web, ports: ['80:80'], x-maelstrom: {{http: {routes}}}}}}}"
+        )
+    };
+    let sources = |routes: &str| good(&[("compose.yaml", &file(routes))]).spec.sources;
+    let (name, _) = sources("'GET /a/{key}'").pop_first().expect("a route");
+    let all = sources("[/b, {host: c.test, method: POST}, 'GET /a/{id}']");
+    assert_eq!(all.len(), 3);
+    assert_eq!(
+        all[&name]["http"],
+        json!({"host": "p.localhost", "method": "GET", "path": "/a/{id}"})
+    );
+    for (routes, error) in [
+        ("['/{a}', '/{b}']", "another route"),
+        ("[GOT /a]", "http.method"),
+        ("[GET]", "http.path"),
+    ] {
+        let (project, text) = read(&[("compose.yaml", &file(routes))]);
+        assert!(project.is_none() && text.contains(error), "{text}");
+    }
+}
+
 const INTRODUCTION: &str = "# Compose file reference
 
 This page lists how `maelctl apply` handles each key of a Compose file. Keys that are not listed are rejected, except

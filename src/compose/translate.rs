@@ -13,10 +13,11 @@ use super::service::Service;
 use super::yaml::{Node, Value};
 use super::{ComposeFiles, Permission, Project, keys, loader, mounts, ports, snapshots};
 use crate::admin::api::ComponentSpec;
+use crate::base::hash::hash64;
 use crate::deploy::release::find_cycle;
 use crate::model::address::parse_host;
 use crate::model::component::merge;
-use crate::model::source::Trigger;
+use crate::model::source::{Segment, Trigger};
 use crate::model::{Component, Source, ValidationErrors};
 
 /// Keys of `x-maelstrom` whose lists are appended to the translated definition's lists. All other
@@ -114,10 +115,10 @@ impl ComposeFiles {
             }
         };
         let runs = Vec::from_iter(services.iter().zip(&roles).map(runs));
+        let fallback = format!("{}.localhost", self.name.replace('_', "-"));
+        let host = project.spec.host.clone().unwrap_or(fallback);
         if infers {
-            let fallback = format!("{}.localhost", self.name.replace('_', "-"));
-            let host = parse_host(project.spec.host.as_deref().unwrap_or(&fallback));
-            let host = host
+            let host = parse_host(&host)
                 .map_err(|error| diagnostics.fail(format!("the host name {error}")))
                 .ok()?;
             let found = services
@@ -143,7 +144,8 @@ impl ComposeFiles {
         }
         let after = self.order(&services, diagnostics);
         for service in &services {
-            let sources = service.checked_sources(&self.name, &services, &project.spec.sources);
+            let sources =
+                service.checked_sources(&self.name, &host, &services, &project.spec.sources);
             project.spec.sources.extend(sources);
         }
         for (service, runs) in services.into_iter().zip(runs) {
@@ -413,9 +415,21 @@ impl Service<'_> {
         count(&replicas).filter(|_| is_fixed)
     }
 
+    /// The routes of `x-maelstrom.http`, unless it is a single map for a prefix route.
+    fn route_list(&self) -> Option<&[Node]> {
+        let http = self.extension("http")?;
+        let is_template = http.get("method").is_some()
+            || http.get_text("path").is_some_and(|path| path.contains('{'));
+        (is_template || !http.is_map()).then(|| http.items())
+    }
+
     /// The event sources in `x-maelstrom`, keyed either by kind or by name under `sources`.
     pub(super) fn own_sources(&self) -> Vec<(String, Node)> {
-        let direct = Trigger::NAMES.iter().filter_map(|kind| {
+        let routes = self.route_list();
+        let kinds = Trigger::NAMES
+            .iter()
+            .filter(|kind| **kind != "http" || routes.is_none());
+        let direct = kinds.filter_map(|kind| {
             let section = self.extension(kind)?;
             let name = if *kind == "http" { "" } else { kind };
             Some((
@@ -433,6 +447,7 @@ impl Service<'_> {
             .zip(1..)
             .map(|(source, number)| (format!("{number}"), source.clone()));
         direct
+            .chain(routes.unwrap_or_default().iter().map(listed_route))
             .chain(listed)
             .chain(
                 self.extension("sources")
@@ -455,6 +470,7 @@ impl Service<'_> {
     fn checked_sources(
         &self,
         project: &str,
+        host: &str,
         services: &[Self],
         inferred: &BTreeMap<String, Json>,
     ) -> Vec<(String, Json)> {
@@ -463,7 +479,24 @@ impl Service<'_> {
             .filter(|(_, doc)| doc["component"] == *self.component && doc["http"].is_object());
         let routes = Vec::from_iter(routes);
         let mut all = Vec::new();
+        let mut listed = BTreeSet::new();
+        for route in self.route_list().unwrap_or_default() {
+            if !listed.insert(listed_route(route).0) {
+                self.diagnostics.error(
+                    route,
+                    "another route has the same host, path and method; remove one of them",
+                );
+            }
+        }
         for (name, node) in self.own_sources() {
+            if listed.contains(&name) {
+                all.push((
+                    format!("{}-{name}", self.component),
+                    json!({"http": {"host": host}}),
+                    node,
+                ));
+                continue;
+            }
             if name.is_empty() && has_only_route_options(&node) && !routes.is_empty() {
                 all.extend(
                     routes
@@ -567,6 +600,40 @@ impl Service<'_> {
         };
         (self.component, spec)
     }
+}
+
+/// Converts a route, either a map or `[METHOD] PATH`, to a named source. The name depends only on
+/// what the route matches, so that editing the list does not rename its other routes.
+fn listed_route(route: &Node) -> (String, Node) {
+    let field =
+        |name: &str, text: &str| (name.to_owned(), route.with(Value::Text(text.to_owned())));
+    let mut fields = route.entries().to_vec();
+    let text = route.text().unwrap_or_default();
+    match text.split_once(' ') {
+        Some((method, path)) => {
+            fields.extend([field("method", method), field("path", path.trim())])
+        }
+        None if !route.is_map() => fields.push(field("path", text)),
+        None if route.get("path").is_none() => fields.push(field("path", "/")),
+        None => {}
+    }
+    let http = route.with(Value::Map(fields));
+    let [method, host, path] =
+        ["method", "host", "path"].map(|name| http.get_text(name).unwrap_or_default());
+    let mut key = format!("{method} {host}").to_ascii_lowercase();
+    for segment in Segment::split(path) {
+        key.push('/');
+        key.push_str(match segment {
+            Segment::Literal(text) => text,
+            Segment::Parameter => "{}",
+            Segment::Greedy => "{+}",
+        });
+    }
+    let name = format!("{:08x}", hash64(key.as_bytes()) >> 32);
+    (
+        name,
+        route.with(Value::Map(vec![("http".to_owned(), http)])),
+    )
 }
 
 /// Whether the source is an `http` section without a host or path, which configures the routes of
