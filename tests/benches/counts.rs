@@ -41,6 +41,8 @@ const REGRESSION_RATIO_MAX: f64 = 1.05;
 const ROUNDS: usize = 5;
 /// Timeout per step; the daemon runs under callgrind with a slowed clock.
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
+/// The size of the large routing table.
+const ROUTES: usize = 10_000;
 const ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
 
 /// Sends one request and reads its response.
@@ -75,7 +77,14 @@ fn run(arguments: &[String]) -> anyhow::Result<ExitCode> {
         );
         fs::write(BASELINE_PATH, text)?;
     }
-    compare(&counts, &compiler)
+    let code = compare(&counts, &compiler)?;
+    let (one, many) = (with_routes(&daemon, 1)?, with_routes(&daemon, ROUTES)?);
+    println!("instructions with 1 route: {one}, with {ROUTES} routes: {many}");
+    ensure!(
+        many <= one * REGRESSION_RATIO_MAX,
+        "a request costs over 5 % more with {ROUTES} routes than with one"
+    );
+    Ok(code)
 }
 
 /// Prints the measured counts next to the recorded baseline, and fails on a regression.
@@ -170,6 +179,59 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
     let client = http1(remote.http)?;
     counts.extend(count("hop", &mut [&mut local, &mut remote], client, 40)?);
     Ok(counts)
+}
+
+/// Counts the instructions of a request to one of `routes` template routes on the same host. All
+/// have an access policy, so that the search for overlapping policies is counted too.
+fn with_routes(daemon: &Path, routes: usize) -> anyhow::Result<f64> {
+    // Concurrent writes share an fsync and a rebuild of the routing table.
+    const WRITERS: usize = 16;
+    let dir = tempfile::tempdir()?;
+    let (http, api) = (free_address()?.to_string(), free_address()?);
+    // Writing the routes under callgrind would take hours.
+    let mut command = Command::new(daemon);
+    command
+        .args([
+            "serve",
+            "--runtime",
+            "process",
+            "--log",
+            "error",
+            "--name",
+            "home",
+        ])
+        .args(["--http", &http, "--peer", &http, "--api", &api.to_string()])
+        .arg("--data-dir")
+        .arg(dir.path().join("home"));
+    let native = Process::start(command)?;
+    until_ok(api, "/v1/version")?;
+    let component = serde_json::json!({
+        "command": [std::env::current_exe()?, "--backend"], "max": 1, "protocol": "http",
+    });
+    put(api, "/v1/components/bench", &component)?;
+    let put_route = &|n: usize| {
+        let source = serde_json::json!({"component": "bench", "http": {
+            "host": "localhost", "method": "GET", "path": format!("/r{n:04}/{{id}}"), "allow": ["127.0.0.0/8"],
+        }});
+        put(api, &format!("/v1/sources/r{n}"), &source)
+    };
+    std::thread::scope(|scope| {
+        let writers = Vec::from_iter((0..WRITERS).map(|first| {
+            scope.spawn(move || (first..routes).step_by(WRITERS).try_for_each(put_route))
+        }));
+        writers
+            .into_iter()
+            .try_for_each(|writer| writer.join().ok().context("a writer panicked")?)
+    })?;
+    drop(native);
+
+    let mut node = Node::start(daemon, dir.path(), "home", &[])?;
+    let path = format!("/r{:04}/7", routes - 1);
+    until_ok(node.http, &path)?;
+    let (mut stream, head) = (connect(node.http)?, format!("GET {path} HTTP/1.1"));
+    let client = Box::new(move || send_request(&mut stream, &head, "200", "\r\n\r\n0"));
+    let [(_, instructions), _] = count("routes", &mut [&mut node], client, 40)?;
+    Ok(instructions)
 }
 
 /// Measures instructions and allocations per request, summed over `nodes`, from the difference
