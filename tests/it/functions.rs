@@ -4,12 +4,16 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use aws_lambda_events::alb::AlbTargetGroupRequest;
+use aws_lambda_events::apigw::{ApiGatewayProxyRequest, ApiGatewayV2httpRequest};
 use serde_json::{Value, json};
 
 use crate::supervisor::function::sample;
+use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, consistently, free_port};
 use crate::support::image::TestImage;
 use crate::support::successor::SuccessorProcess;
+use crate::support::workstation::Workstation;
 
 /// A daemon that offers the Invoke API at the returned address.
 fn start(runtime: &str) -> (Daemon, SocketAddr) {
@@ -117,6 +121,105 @@ fn rest_api_event_preserves_header_name_case() {
         );
         assert!(
             response.contains(r#""X-Forwarded-For":"127.0.0.1""#),
+            "{response}"
+        );
+    }
+}
+
+/// Sends a request without a body to `name.localhost`, and returns the whole response.
+fn send(daemon: &Daemon, name: &str, line: &str, headers: &str) -> String {
+    let request =
+        format!("{line} HTTP/1.1\r\nHost: {name}.localhost\r\n{headers}Connection: close\r\n\r\n");
+    let mut stream = TcpStream::connect(daemon.http).expect("accepted");
+    std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
+    std::io::read_to_string(stream).expect("a response")
+}
+
+#[test]
+fn events_have_the_route_on_every_node_and_clients_cannot_forge_it() {
+    const PATH: &str = "/todos/{id}/{rest+}";
+    let cluster = Cluster::start("route-events", 2);
+    // Each function has one instance, so one of the nodes must forward.
+    for (name, events) in [("v1", "1.0"), ("v2", "2.0"), ("alb", "alb")] {
+        put(&cluster.nodes[0], name, &json!({"events": events}));
+        let http = json!({"host": format!("{name}.localhost"), "method": "GET", "path": PATH});
+        let source = format!("{name}-todo");
+        cluster.nodes[0].put(
+            "sources",
+            &source,
+            &json!({"component": name, "http": http}).to_string(),
+        );
+        cluster.routed_everywhere(&source);
+    }
+    for node in &cluster.nodes {
+        let event = |name: &str, method: &str| {
+            let forged = "Maelstrom-Route: GET /forged\r\nMaelstrom-Path-Parameters: {\"id\":\"forged\"}\r\n\
+                          Connection: maelstrom-route\r\n";
+            let response = send(
+                node,
+                name,
+                &format!("{method} /todos/a%20b+/c/echo"),
+                forged,
+            );
+            assert!(
+                response.starts_with("HTTP/1.1 200") && !response.contains("forged"),
+                "{response}"
+            );
+            let (_, body) = response.split_once("\r\n\r\n").expect("a body");
+            serde_json::from_str::<Value>(body).expect(body)
+        };
+        let raw = json!({"id": "a%20b+", "rest": "c/echo"});
+        let v1: ApiGatewayProxyRequest = serde_json::from_value(event("v1", "GET")).expect("1.0");
+        assert_eq!(json!(v1.path_parameters), raw);
+        assert_eq!(v1.resource.as_deref(), Some(PATH));
+        assert_eq!(v1.request_context.resource_path, v1.resource);
+
+        let v2: ApiGatewayV2httpRequest = serde_json::from_value(event("v2", "GET")).expect("2.0");
+        assert_eq!(
+            json!(v2.path_parameters),
+            json!({"id": "a b+", "rest": "c/echo"})
+        );
+        assert_eq!(v2.route_key, Some(format!("GET {PATH}")));
+        assert_eq!(v2.request_context.route_key, v2.route_key);
+
+        let alb = event("alb", "GET");
+        assert_eq!(alb["pathParameters"], raw);
+        serde_json::from_value::<AlbTargetGroupRequest>(alb).expect("alb");
+
+        assert_eq!(event("v1", "PUT")["resource"], "/{proxy+}");
+        assert_eq!(event("v2", "PUT")["routeKey"], "$default");
+    }
+}
+
+#[test]
+#[ignore = "requires Chalice"]
+fn a_chalice_application_works_unchanged() {
+    let (daemon, laptop) = (Daemon::start("process"), Workstation::new());
+    let python = crate::support::sample::tools_dir().join("chalice/bin/python");
+    let service = json!({
+        "command": [python, "-B", "-m", "awslambdaric", "chalice_app.app"],
+        "working_dir": concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/functions"),
+        "x-maelstrom": {"kind": "function", "events": "1.0", "http": [
+            "/", "GET /todos/{todo_id}", {"method": "PUT", "path": "/todos/{todo_id}", "cors": ["*"]},
+        ]},
+    });
+    laptop.write(
+        "compose.yaml",
+        &json!({"name": "todos", "services": {"api": service}}).to_string(),
+    );
+    laptop.expect(0, &daemon, "apply");
+    let headers = "Origin: https://ui\r\nAccess-Control-Request-Method: PUT\r\n";
+    for (line, expected, cors_headers) in [
+        ("GET /", r#"{"hello":"world"}"#, 0),
+        ("GET /todos/7", r#"{"get":"7"}"#, 1),
+        ("OPTIONS /todos/7", "allow-methods: put", 1),
+        ("PUT /todos/7", r#"{"put":"7"}"#, 1),
+    ] {
+        let response = send(&daemon, "todos", line, headers).to_lowercase();
+        assert!(response.contains(expected), "{line}: {response}");
+        assert_eq!(
+            response.matches("allow-origin: *").count(),
+            cors_headers,
             "{response}"
         );
     }

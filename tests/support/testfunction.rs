@@ -4,6 +4,7 @@
 //! The event's `do` field, or the last segment of its path, selects the behavior:
 //! - `state`: returns the PID and the invocation count
 //! - `event`: returns the event
+//! - `echo`: returns the event as the body of an HTTP response
 //! - `context`: returns the invocation's headers
 //! - `error`: fails, with a 900 KB stack trace in a header
 //! - `exit`: exits with code 3
@@ -74,6 +75,7 @@ fn work() {
         let path = format!("{RUNTIME}/invocation/{id}/response");
         let action = field(&event, "do")
             .or_else(|| field(&event, "rawPath"))
+            .or_else(|| field(&event, "path"))
             .unwrap_or_default();
         let result = match action.rsplit('/').next().unwrap() {
             "state" => {
@@ -83,6 +85,7 @@ fn work() {
                     CALLS.load(Ordering::Relaxed)
                 )
             }
+            "echo" => format!(r#"{{"statusCode": 200, "body": {event:?}}}"#),
             "context" => format!("{head:?}"),
             "note" => {
                 let mut file = std::fs::OpenOptions::new();

@@ -24,6 +24,8 @@ struct RequestInfo<'a> {
     time: Timestamp,
     domain: String,
     source_ip: String,
+    /// The template route that matched, such as `GET /todos/{id}`.
+    route: Option<String>,
     body: Option<String>,
     is_base64: bool,
 }
@@ -52,6 +54,7 @@ pub(super) fn event(
             .map_or(host.as_str(), |(name, _)| name)
             .to_owned(),
         source_ip: source_ip(headers),
+        route: first(headers, "maelstrom-route"),
         body,
         is_base64,
     };
@@ -66,9 +69,10 @@ pub(super) fn event(
 impl RequestInfo<'_> {
     fn function_url(&self) -> Json {
         let uri = &self.head.uri;
+        let route_key = self.route.as_deref().unwrap_or("$default");
         let mut event = json!({
             "version": "2.0",
-            "routeKey": "$default",
+            "routeKey": route_key,
             "rawPath": uri.path(),
             "rawQueryString": uri.query().unwrap_or_default(),
             "headers": joined(headers(self.head)),
@@ -85,7 +89,7 @@ impl RequestInfo<'_> {
                     "userAgent": self.user_agent(),
                 },
                 "requestId": self.id,
-                "routeKey": "$default",
+                "routeKey": route_key,
                 "stage": "$default",
                 "time": self.time.access_log(),
                 "timeEpoch": self.time.0,
@@ -104,6 +108,12 @@ impl RequestInfo<'_> {
         if uri.query().is_some_and(|query| !query.is_empty()) {
             add("queryStringParameters", joined(query(uri.query(), decode)));
         }
+        // HTTP APIs decode path parameters, unlike REST APIs.
+        let parameters = self
+            .path_parameters(|value| percent_decode_str(value).decode_utf8_lossy().into_owned());
+        if !parameters.is_null() {
+            add("pathParameters", parameters);
+        }
         if let Some(body) = &self.body {
             add("body", body.as_str().into());
         }
@@ -113,17 +123,21 @@ impl RequestInfo<'_> {
     fn rest_api(&self) -> Json {
         let uri = &self.head.uri;
         let path = uri.path();
-        let proxy = path.trim_start_matches('/');
+        let (resource, path_parameters) = match (self.resource(), path.trim_start_matches('/')) {
+            (Some(resource), _) => (resource, self.path_parameters(str::to_owned)),
+            (None, "") => ("/", Json::Null),
+            (None, proxy) => ("/{proxy+}", json!({"proxy": proxy})),
+        };
         let parameters = query(uri.query(), decode);
         json!({
-            "resource": "/{proxy+}",
+            "resource": resource,
             "path": path,
             "httpMethod": self.head.method.as_str(),
             "headers": last(self.headers_as_written()),
             "multiValueHeaders": listed(self.headers_as_written()),
             "queryStringParameters": last(parameters.clone()),
             "multiValueQueryStringParameters": listed(parameters),
-            "pathParameters": (!proxy.is_empty()).then(|| json!({"proxy": proxy})),
+            "pathParameters": path_parameters,
             "stageVariables": null,
             "requestContext": {
                 "accountId": ACCOUNT,
@@ -139,7 +153,7 @@ impl RequestInfo<'_> {
                 "requestTime": self.time.access_log(),
                 "requestTimeEpoch": self.time.0,
                 "resourceId": "proxy",
-                "resourcePath": "/{proxy+}",
+                "resourcePath": resource,
                 "stage": "$default",
             },
             "body": self.body,
@@ -152,7 +166,7 @@ impl RequestInfo<'_> {
         let group =
             format!("arn:aws:elasticloadbalancing:{region}:{ACCOUNT}:targetgroup/maelstrom/0");
         let parameters = last(query(self.head.uri.query(), str::to_owned));
-        json!({
+        let mut event = json!({
             "requestContext": {"elb": {"targetGroupArn": group}},
             "httpMethod": self.head.method.as_str(),
             "path": self.head.uri.path(),
@@ -160,7 +174,27 @@ impl RequestInfo<'_> {
             "headers": last(headers(self.head)),
             "body": self.body.as_deref().unwrap_or_default(),
             "isBase64Encoded": self.is_base64,
-        })
+        });
+        // AWS's load balancers have no path parameters, so these fields follow REST APIs.
+        if let Some(resource) = self.resource() {
+            event["resource"] = resource.into();
+            event["pathParameters"] = self.path_parameters(str::to_owned);
+        }
+        event
+    }
+
+    fn resource(&self) -> Option<&str> {
+        Some(self.route.as_ref()?.split_once(' ')?.1)
+    }
+
+    /// The route's parameters, or null if it has none.
+    fn path_parameters(&self, decode: impl Fn(&str) -> String) -> Json {
+        let header = first(&self.head.headers, "maelstrom-path-parameters").unwrap_or_default();
+        let all: Map<String, Json> = serde_json::from_str(&header).unwrap_or_default();
+        let pairs = all
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, decode(value.as_str()?))));
+        last(pairs.collect())
     }
 
     fn headers_as_written(&self) -> KeyValuePairs {
