@@ -88,6 +88,22 @@ fn listed_routes_default_to_the_project_host_and_keep_their_names() {
     }
 }
 
+#[test]
+fn sqs_endpoint_names_a_service_and_makes_it_a_server() {
+    let file = "services:
+  queue: {image: queue, command: serve}
+  consumer:
+    image: consumer
+    x-maelstrom: {sqs: {queue: jobs, endpoint: 'http://queue:9324'}}
+";
+    let spec = good(&[("compose.yaml", file)]).spec;
+    assert_eq!(
+        spec.sources["p-consumer-sqs"]["sqs"]["endpoint"],
+        "http://p-queue:9324"
+    );
+    assert_eq!(spec.components["p-queue"].definition["kind"], "service");
+}
+
 const INTRODUCTION: &str = "# Compose file reference
 
 This page lists how `maelctl apply` handles each key of a Compose file. Keys that are not listed are rejected, except

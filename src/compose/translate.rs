@@ -86,6 +86,11 @@ impl ComposeFiles {
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
             project.builds.extend(build.map(|build| (image, build)));
             service.read(self);
+            for (_, source) in service.own_sources() {
+                service
+                    .texts
+                    .extend(source.get_text("sqs.endpoint").map(str::to_owned));
+            }
             project.blobs.extend(service.read_packages(self));
         }
         mounts::translate(&mut services, self, &top, &mut project);
@@ -521,6 +526,14 @@ impl Service<'_> {
             {
                 doc["http"]["forward_auth"] =
                     format!("{}{}", service.component, &auth[end..]).into();
+            }
+            if let Some(rest) = node
+                .get_text("sqs.endpoint")
+                .and_then(|url| url.strip_prefix("http://"))
+                && let (host, tail) = rest.split_at(rest.find([':', '/']).unwrap_or(rest.len()))
+                && let Some(service) = services.iter().find(|one| one.name == host)
+            {
+                doc["sqs"]["endpoint"] = format!("http://{}{tail}", service.component).into();
             }
             merge(&mut doc, &json!({"component": self.component}));
             match name.parse().map(|name| Source::parse(&name, &doc)) {

@@ -118,7 +118,7 @@ pub(crate) fn routers(
             .map(|host| host.trim_start_matches("unix://").into()),
         https_port: config.https.map(|address| address.port()),
         backup_file: tokio::sync::Mutex::new(config.data_dir.join("backup.tmp")),
-        queues: SqsClientCache::default(),
+        queues: SqsClientCache::new(services.event_sender.clone()),
         monitor: Arc::clone(monitor),
     });
     Routers {

@@ -129,6 +129,21 @@ impl Source {
         http.guards.forward_auth.as_ref()
     }
 
+    /// Returns the settings of an SQS source.
+    pub fn sqs(&self) -> Option<&Sqs> {
+        let Trigger::Sqs(sqs) = &self.trigger else {
+            return None;
+        };
+        Some(sqs)
+    }
+
+    /// The component that decides which events the source delivers: its forward auth service or
+    /// its queue server.
+    pub fn dependency(&self) -> Option<ComponentName> {
+        let auth = self.forward_auth().map(|auth| auth.component.clone());
+        auth.or_else(|| Some(self.sqs()?.server()?.0))
+    }
+
     /// Returns the canonical document, which omits defaults. Equal sources give equal documents.
     pub fn to_doc(&self) -> Value {
         self.part(FieldSet::Set)

@@ -359,6 +359,14 @@ impl EventSender {
         }
     }
 
+    pub(super) fn components(&self) -> Arc<dyn ComponentLookup> {
+        Arc::clone(&self.components)
+    }
+
+    pub(super) fn forwarder(&self) -> Arc<Forwarder> {
+        Arc::clone(&self.forwarder)
+    }
+
     async fn exchange(&self, event: Event, keep: usize) -> Result<EventResponse, Failure> {
         let component = event.component.clone();
         let definition = self.component(&component);

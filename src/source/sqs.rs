@@ -10,6 +10,8 @@ pub mod advice;
 mod calls;
 #[cfg(feature = "daemon")]
 pub mod client;
+#[cfg(feature = "daemon")]
+mod connector;
 pub mod consumer;
 #[cfg(feature = "daemon")]
 pub mod error;

@@ -277,6 +277,7 @@ impl Simulation {
             refused: RejectionPolicy::Retry,
             region: None,
             endpoint: None,
+            credentials: None,
             timeout: None,
         };
         let poller = Poller {

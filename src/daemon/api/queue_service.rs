@@ -1,4 +1,4 @@
-//! Looks up and inspects the queues of event sources, using this node's credentials.
+//! Looks up and inspects the queues of event sources.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -133,7 +133,7 @@ pub(super) async fn queues_of(
         ..base()
     };
     let lookup = async {
-        let client = &context.queues.clients(&inspect::location(sqs)).await.calls;
+        let client = &context.queues.clients(source, sqs).await.calls;
         let found = inspect::find(client, sqs).await?;
         let lookups = found.into_iter().take(MAX_LISTED).map(|found| async move {
             let result = InspectedQueue::describe(client, found.clone()).await;
@@ -177,11 +177,13 @@ pub(super) async fn find_queue(
              .fifo at its end if it is one"
         )));
     }
-    let sources = queue_sources(catalog).into_iter();
-    let sources = sources.filter(|one| source.as_ref().is_none_or(|name| *name == one.name));
+    let sources = queue_sources(catalog);
+    let sources = sources
+        .iter()
+        .filter(|one| source.as_ref().is_none_or(|name| *name == one.name));
     let (mut matching, mut known) = (Vec::new(), Vec::new());
     for source in sources {
-        let Trigger::Sqs(sqs) = source.trigger else {
+        let Trigger::Sqs(sqs) = &source.trigger else {
             continue;
         };
         let is_match = if sqs.prefix {
@@ -190,12 +192,12 @@ pub(super) async fn find_queue(
             last(&sqs.queue) == name
         };
         if is_match {
-            matching.push(sqs);
+            matching.push((source, sqs));
         } else if !sqs.prefix {
             known.push(last(&sqs.queue).to_owned());
         }
     }
-    let Some(sqs) = matching.first() else {
+    let Some(&(source, sqs)) = matching.first() else {
         let mut error = ApiError::not_found("queue", &name, known.iter().map(String::as_str));
         error.message = format!("no event source reads a queue {name}");
         error.hint.get_or_insert_with(|| {
@@ -206,13 +208,13 @@ pub(super) async fn find_queue(
     let location = inspect::location(sqs);
     if matching
         .iter()
-        .any(|other| inspect::location(other) != location)
+        .any(|(_, other)| inspect::location(other) != location)
     {
         let message = format!("several regions or endpoints have a queue {name}");
         return Err(ApiError::new(ErrorCode::Conflict, message).hint("choose one with --source"));
     }
     let lookup = async {
-        let client = queues.clients(&location).await.calls;
+        let client = queues.clients(source, sqs).await.calls;
         let found = if sqs.queue.contains("://") {
             ResolvedQueue {
                 name,
@@ -230,7 +232,7 @@ pub(super) async fn find_queue(
             ApiError::new(ErrorCode::Timeout, message).hint("try again in a moment")
         })?;
     Ok(InspectedQueue {
-        has_direct_dead_letters: matching.iter().any(dead_letters_directly),
+        has_direct_dead_letters: matching.iter().any(|(_, sqs)| dead_letters_directly(sqs)),
         ..result.map_err(|error| sqs_api_error(&error))?
     })
 }
@@ -245,7 +247,8 @@ pub(super) async fn queue_advice(
         return (Vec::new(), Vec::new());
     };
     let name = &sqs.queue;
-    let problem = match tokio::time::timeout(CHECK_TIMEOUT, read_advice(queues, sqs)).await {
+    let problem = match tokio::time::timeout(CHECK_TIMEOUT, read_advice(queues, source, sqs)).await
+    {
         Ok(Ok(warnings)) => return (warnings, Vec::new()),
         Ok(Err(error)) if error.cause == SqsErrorKind::NoQueue => {
             let warning = format!("queue {name} does not exist, as far as this node can tell");
@@ -258,8 +261,12 @@ pub(super) async fn queue_advice(
     (Vec::new(), vec![note])
 }
 
-async fn read_advice(queues: &SqsClientCache, sqs: &Sqs) -> Result<Vec<String>, SqsError> {
-    let client = &queues.clients(&inspect::location(sqs)).await.calls;
+async fn read_advice(
+    queues: &SqsClientCache,
+    source: &Source,
+    sqs: &Sqs,
+) -> Result<Vec<String>, SqsError> {
+    let client = &queues.clients(source, sqs).await.calls;
     let mut found = inspect::find(client, sqs).await?;
     if found.is_empty() {
         let text = format!("no queue has a name that starts with {}", sqs.queue);

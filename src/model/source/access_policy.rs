@@ -80,7 +80,7 @@ pub(super) fn networks(field: &Field<'_>, e: &mut Errors) -> Vec<IpNet> {
         .collect()
 }
 
-fn setting(text: &str) -> Result<CfgName, ValueError> {
+pub(super) fn setting(text: &str) -> Result<CfgName, ValueError> {
     let allowed = "the name of a setting, as in `maelctl cfg put NAME --secret`";
     text.parse()
         .map_err(|_| ValueError::new("is not a name", allowed))

@@ -1,5 +1,6 @@
 //! Parses SQS queue names, URLs and ARNs, and extracts their region.
 
+use crate::base::id::ComponentName;
 use crate::model::address;
 use crate::model::validation::ValueError;
 
@@ -21,6 +22,18 @@ pub(super) fn region_of(url: &str) -> Option<&str> {
     host.split('.')
         .any(|label| SQS_HOST_LABELS.contains(&label))
         .then(|| host.split('.').find(|label| is_region(label)))?
+}
+
+/// The component and port in an `http` URL whose host is a single label other than `localhost`.
+/// Only the URL decides, so creating or removing a component never redirects an endpoint.
+pub(super) fn component_of(url: &str) -> Option<(ComponentName, Option<u16>)> {
+    let authority = url.strip_prefix("http://")?.split('/').next()?;
+    let (host, port) = authority.split_once(':').unwrap_or((authority, ""));
+    let host = host.to_ascii_lowercase();
+    if host == "localhost" || host.contains('.') {
+        return None;
+    }
+    Some((host.parse().ok()?, port.parse().ok()))
 }
 
 /// Whether a label looks like an AWS region, such as `eu-west-1` or `us-gov-west-1`.
@@ -106,7 +119,7 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
     }
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     if host.contains('@') {
-        return reject("has a login in it, but credentials come from the environment of the node");
+        return reject("has a login in it, but credentials belong in sqs.credentials");
     }
     let (name, port) = match host.rsplit_once(':') {
         Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
@@ -115,7 +128,8 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
     let wrong_port = |port: &str| {
         !port.bytes().all(|b| b.is_ascii_digit()) || !port.parse::<u16>().is_ok_and(|p| p > 0)
     };
-    if port.is_some_and(wrong_port) || name.starts_with('*') || address::parse_host(name).is_err() {
+    let is_host = address::parse_host(name).is_ok() || name.parse::<ComponentName>().is_ok();
+    if port.is_some_and(wrong_port) || name.starts_with('*') || !is_host {
         return reject("has no valid host and port");
     }
     if !path.is_empty() && (address::target(path).is_err() || path.contains('?')) {
@@ -127,6 +141,26 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_single_label_http_host_is_a_component() {
+        for (url, port) in [
+            ("http://my_queue:9324/a", Some(9324)),
+            ("http://my_queue", None),
+        ] {
+            assert!(parse_url(url).is_ok());
+            assert_eq!(component_of(url), Some(("my_queue".parse().unwrap(), port)));
+        }
+        for url in [
+            "http://LOCALHOST:1",
+            "http://10.0.0.1",
+            "http://[::1]:1",
+            "http://queue.lan",
+            "https://queue",
+        ] {
+            assert_eq!(component_of(url), None, "{url}");
+        }
+    }
 
     #[test]
     fn the_region_is_read_from_every_form_of_a_queues_url() {

@@ -3,14 +3,18 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use serde_json::json;
 use strum::{IntoStaticStr, VariantArray};
 
+use crate::base::id::ComponentName;
 use crate::model::address;
+use crate::model::cfg::CfgName;
 use crate::model::component::REQUEST_TIMEOUTS;
 use crate::model::fields::{NamedEnum, fields};
 use crate::model::reader::{Errors, Object};
 use crate::model::source::TriggerSection;
-use crate::model::source::queue::{parse_queue, parse_url, region_of};
+use crate::model::source::access_policy::setting;
+use crate::model::source::queue::{component_of, parse_queue, parse_url, region_of};
 use crate::model::validation::ValueError;
 
 /// A queue, and how its messages are delivered.
@@ -41,9 +45,23 @@ pub struct Sqs {
     pub region: Option<String>,
     /// An endpoint URL to use instead of the provider's.
     pub endpoint: Option<String>,
+    /// The secret that holds `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
+    pub credentials: Option<CfgName>,
     /// Time from the request to the end of its response; `None` for the component's
     /// `request_timeout`.
     pub timeout: Option<Duration>,
+}
+
+impl Sqs {
+    /// The component and port that `endpoint` names, if the queue server runs in the cluster.
+    pub fn server(&self) -> Option<(ComponentName, Option<u16>)> {
+        component_of(self.endpoint.as_deref()?)
+    }
+
+    /// Whether calls use the AWS credentials and configuration of the node.
+    pub fn uses_node_credentials(&self) -> bool {
+        self.credentials.is_none() && self.server().is_none()
+    }
 }
 
 /// Policy for messages that the component rejects with a 4xx other than 408, 425 and 429.
@@ -62,6 +80,10 @@ impl NamedEnum for RejectionPolicy {}
 /// minute.
 pub const WAIT: Duration = Duration::from_secs(20);
 
+/// Default wait time for a server in the cluster. Calls are free, and open polls delay its
+/// replacement, during which it is unavailable.
+const COMPONENT_WAIT: Duration = Duration::from_secs(2);
+
 fields! { Sqs {
     prefix: "prefix" flag() = false,
     queue: "queue" required("the name or URL of a queue", |text| parse_queue(text, prefix))
@@ -75,9 +97,11 @@ fields! { Sqs {
     batch: "batch" whole(1..=10) = 1,
     // The default batch of one needs no window. Lambda's maximum is five minutes.
     window: "window" duration(Duration::ZERO..=Duration::from_secs(300)) = Duration::ZERO,
+    endpoint: "endpoint" parsed(parse_url),
     // The minimum of 1 s rules out short polling, which samples only some SQS servers and may miss
     // messages.
-    wait: "wait" duration(Duration::from_secs(1)..=WAIT) = WAIT,
+    wait: "wait" duration(Duration::from_secs(1)..=WAIT)
+        = endpoint.as_deref().and_then(component_of).map_or(WAIT, |_| COMPONENT_WAIT),
     // The visibility timeout is how long a dead node's messages wait for redelivery. A shorter
     // default would cost more in extension calls than it saves, and the timeout must leave time for
     // one extension call and its retry. SQS allows up to 12 hours.
@@ -88,7 +112,7 @@ fields! { Sqs {
     backoff: "backoff" duration(Duration::ZERO..=Duration::from_secs(900))
         = Duration::from_secs(10),
     refused: "refused" choice() = RejectionPolicy::Retry,
-    endpoint: "endpoint" parsed(parse_url),
+    credentials: "credentials" parsed(setting) => json!(credentials.as_ref().map(CfgName::as_str)),
     region: "region" parsed(|text| parse_region(text).map(Some))
         = region_of(&queue).or_else(|| region_of(endpoint.as_deref()?)).map(str::to_owned),
     timeout: "timeout" duration(REQUEST_TIMEOUTS),
@@ -108,6 +132,10 @@ impl TriggerSection for Sqs {
         if self.queue.ends_with(".fifo") && !self.window.is_zero() {
             let window = object.get("window");
             window.reject(e, "does not apply to a FIFO queue", "leave it out");
+        }
+        if self.credentials.is_some() && self.endpoint.is_none() && self.region.is_none() {
+            let problem = "is missing, but sqs.credentials is set";
+            (object.get("region")).reject(e, problem, "a region such as eu-central-1");
         }
         let differs = |region: &&str| self.region.as_deref() != Some(*region);
         if let Some(region) = region_of(&self.queue).filter(differs) {

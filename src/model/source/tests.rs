@@ -83,7 +83,7 @@ fn each_kind_gets_its_defaults() {
             .with_defaults(),
         json!({"component": "api", "enabled": true, "sqs": {"queue": "jobs.fifo", "prefix": false, "path": "/job",
             "concurrency": 10, "batch": 1, "window": "0s", "wait": "20s", "visibility": "30s", "backoff": "10s", "refused": "retry",
-            "region": null, "endpoint": null, "timeout": null}})
+            "region": null, "endpoint": null, "credentials": null, "timeout": null}})
     );
 }
 
@@ -640,4 +640,12 @@ proptest! {
         prop_assert_eq!(parse(&source.to_doc()), Ok(source.clone()));
         prop_assert_eq!(parse(&source.with_defaults()), Ok(source));
     }
+}
+
+#[test]
+fn queue_server_in_the_cluster_gets_short_polls_by_default() {
+    let doc = json!({"component": "api", "sqs": {"queue": "q", "endpoint": "http://queue"}});
+    let source = Source::parse(&"q".parse().unwrap(), &doc).unwrap();
+    assert_eq!(source.with_defaults()["sqs"]["wait"], "2s");
+    assert_eq!(source.to_doc(), doc);
 }

@@ -284,12 +284,12 @@ pub(super) fn callees(component: &Component) -> impl Iterator<Item = &ComponentN
     used.chain(&component.before).chain(&component.dead_letter)
 }
 
-/// The components that receive the events of a source.
-pub(super) fn receivers(source: &Source) -> Vec<&ComponentName> {
-    let mut all = vec![&source.component];
-    all.extend(source.forward_auth().map(|auth| &auth.component));
+/// The components that receive requests from a source.
+pub(super) fn receivers(source: &Source) -> Vec<ComponentName> {
+    let mut all = vec![source.component.clone()];
+    all.extend(source.dependency());
     if let Trigger::Once(once) = &source.trigger {
-        all.extend(&once.dead_letter);
+        all.extend(once.dead_letter.clone());
     }
     all
 }
@@ -297,7 +297,7 @@ pub(super) fn receivers(source: &Source) -> Vec<&ComponentName> {
 /// The settings that hold the credentials of a source.
 pub(super) fn credentials(source: &Source) -> Vec<&CfgName> {
     let Trigger::Http(http) = &source.trigger else {
-        return Vec::new();
+        return Vec::from_iter(source.sqs().and_then(|sqs| sqs.credentials.as_ref()));
     };
     http.guards
         .basic_auth

@@ -48,11 +48,11 @@ pub(crate) fn check_all_inputs(
 
 /// Whether a source may deliver events, which also reach instances that started before a merge.
 pub(crate) fn may_deliver(definitions: &Definitions, source: &Source) -> bool {
-    if let Some(auth) = source.forward_auth()
+    if let Some(dependency) = source.dependency()
         && let Some(guarded) = definitions.component(&source.component)
         && guarded.value.privilege(false).is_some()
     {
-        let inputs = Change::new(definitions, &Principal::System).auth_inputs(&auth.component);
+        let inputs = Change::new(definitions, &Principal::System).dependency_inputs(&dependency);
         if inputs
             .iter()
             .any(|input| check_input(definitions, &guarded.value, input).is_err())
@@ -64,7 +64,7 @@ pub(crate) fn may_deliver(definitions: &Definitions, source: &Source) -> bool {
     author.is_none_or(|author| {
         receivers(source)
             .into_iter()
-            .filter_map(|name| definitions.component(name))
+            .filter_map(|name| definitions.component(&name))
             .all(|entry| entry.value.privilege(author.has_users).is_none())
     })
 }
@@ -237,11 +237,11 @@ impl<'a> Change<'a> {
             .collect()
     }
 
-    /// The inputs of a forward auth component, which decide who can log in to what it protects.
-    fn auth_inputs(&self, name: &ComponentName) -> BTreeSet<Input> {
+    /// The inputs of a [`Source::dependency`], which control the events that the source delivers.
+    fn dependency_inputs(&self, name: &ComponentName) -> BTreeSet<Input> {
         let mut inputs = BTreeSet::from([Input::Definition(name.clone())]);
-        if let Some(auth) = self.all_components().find(|one| one.name == *name) {
-            inputs.extend(self.own_inputs(auth));
+        if let Some(dependency) = self.all_components().find(|one| one.name == *name) {
+            inputs.extend(self.own_inputs(dependency));
         }
         inputs
     }
@@ -249,11 +249,11 @@ impl<'a> Change<'a> {
     /// All inputs of a component after the change.
     fn inputs(&self, component: &Component) -> BTreeSet<Input> {
         let mut inputs = self.own_inputs(component);
-        let routes = self
+        let sources = self
             .all_sources()
             .filter(|source| source.component == component.name);
-        for auth in routes.filter_map(Source::forward_auth) {
-            inputs.extend(self.auth_inputs(&auth.component));
+        for dependency in sources.filter_map(Source::dependency) {
+            inputs.extend(self.dependency_inputs(&dependency));
         }
         inputs
     }
@@ -264,7 +264,7 @@ impl<'a> Change<'a> {
         inputs.insert(Input::Definition(name.clone()));
         let sources = self
             .all_sources()
-            .filter(|source| receivers(source).contains(&name));
+            .filter(|source| receivers(source).contains(name));
         inputs.extend(sources.map(|source| Input::Source(source.name.clone())));
         for volume in self.volumes(component) {
             // Whoever controls a writer of the volume controls its data.

@@ -96,13 +96,11 @@ impl Token {
     ) -> Result<(), Denied> {
         self.require("component", name.as_str())?;
         for source in definitions.sources.values().map(|entry| &entry.value) {
-            if source
-                .forward_auth()
-                .is_some_and(|auth| auth.component == *name)
+            if source.dependency().as_ref() == Some(name)
                 && let Some(guarded) = definitions.component(&source.component)
             {
                 self.require_unprivileged(
-                    &format!("control {name}, the forward auth of"),
+                    &format!("control {name}, which controls the events of"),
                     &guarded.value,
                 )?;
             }
@@ -134,7 +132,7 @@ impl Change<'_> {
         for (name, new) in &self.sources {
             let both = self.old_source(name).into_iter().chain(new);
             both.flat_map(receivers)
-                .try_for_each(|name| token.may_use(self.before, name))?;
+                .try_for_each(|name| token.may_use(self.before, &name))?;
             new.iter()
                 .try_for_each(|new| self.check_source(token, new))?;
         }
@@ -338,7 +336,10 @@ impl Change<'_> {
         for name in credentials(new) {
             let key = self.resolve(&new.component, name);
             if !ours().any(|one| {
-                credentials(one).contains(&name) && unchanged.resolve(&one.component, name) == key
+                // A secret that an admin assigned for one queue or a login unlocks no other queue.
+                queue_access(one) == queue_access(new)
+                    && credentials(one).contains(&name)
+                    && unchanged.resolve(&one.component, name) == key
             }) {
                 self.check_reference(token, &new.component, name, false)?;
             }
@@ -354,24 +355,21 @@ impl Change<'_> {
             Trigger::Tcp(tcp) => tcp
                 .listen
                 .map_or(Ok(()), |port| self.check_port(token, port.get())),
-            Trigger::Sqs(new) => {
-                let queue = (&new.queue, new.prefix, &new.endpoint, &new.region);
-                let is_same = |one: &Source| {
-                    matches!(&one.trigger, Trigger::Sqs(one)
-                    if (&one.queue, one.prefix, &one.endpoint, &one.region) == queue)
-                };
-                if ours().any(is_same) {
-                    return Ok(());
-                }
-                Err(token.deny(
-                    &format!(
-                        "read the queue {} with the credentials of the nodes",
-                        new.queue
-                    ),
+            Trigger::Sqs(_) if ours().any(|one| queue_access(one) == queue_access(new)) => Ok(()),
+            Trigger::Sqs(sqs) if sqs.uses_node_credentials() => Err(token.deny(
+                &format!(
+                    "read the queue {} with the credentials of the nodes",
+                    sqs.queue
+                ),
+                ASK_ADMIN,
+            )),
+            // The requests come from the node, which reaches more than the token's containers do.
+            Trigger::Sqs(sqs) if sqs.endpoint.is_some() && sqs.server().is_none() => Err(token
+                .deny(
+                    "set sqs.endpoint to a server outside the cluster",
                     ASK_ADMIN,
-                ))
-            }
-            Trigger::Http(_) | Trigger::Cron(_) | Trigger::Once(_) => Ok(()),
+                )),
+            Trigger::Sqs(_) | Trigger::Http(_) | Trigger::Cron(_) | Trigger::Once(_) => Ok(()),
         }
     }
 
@@ -505,6 +503,18 @@ impl Change<'_> {
         }
         rows
     }
+}
+
+/// What an admin grants by writing an SQS source: its queues, with or without the node's credentials.
+fn queue_access(source: &Source) -> Option<impl PartialEq> {
+    let sqs = source.sqs()?;
+    Some((
+        &sqs.queue,
+        sqs.prefix,
+        &sqs.endpoint,
+        &sqs.region,
+        sqs.uses_node_credentials(),
+    ))
 }
 
 /// The fixed ports that a component opens on its node.

@@ -752,6 +752,57 @@ fn token_cannot_control_the_forward_auth_of_a_privileged_component() {
     assert!(!super::may_deliver(&ours.definitions, &route));
 }
 
+fn put_queue(mut sqs: serde_json::Value, queue: &str) -> Edit {
+    (sqs["queue"], sqs["region"]) = (json!(queue), json!("us-east-1"));
+    let doc = json!({"component": "shop", "sqs": sqs});
+    sources::put(Source::parse(&"shop".parse().unwrap(), &doc).unwrap(), Any)
+}
+
+#[tokio::test]
+async fn queue_servers_are_within_the_scope_and_trusted_by_privileged_consumers() {
+    let (node, read) = (Node::start(), |url| {
+        put_queue(json!({"endpoint": url}), "jobs")
+    });
+    for name in ["shop", "shop-queue", "bank"] {
+        node.allows("admin", put(name, json!({}))).await;
+    }
+    node.allows("admin", put("shop-host", json!({"network": "host"})))
+        .await;
+    node.denies("shop", read("http://bank"), "component bank")
+        .await;
+    node.denies("shop", read("http://shop-host"), "component shop-host")
+        .await;
+    node.allows("shop", read("http://shop-queue")).await;
+    node.allows("admin", read("http://shop-queue")).await;
+    node.allows("admin", put("shop", json!({"network": "host"})))
+        .await;
+    let replace = put("shop-queue", json!({"env": {"A": "b"}}));
+    node.denies("shop", replace, "component shop with").await;
+}
+
+#[tokio::test]
+async fn token_reads_new_queues_only_with_its_own_credentials() {
+    let (node, read) = (Node::start(), |secret, queue| {
+        put_queue(json!({"credentials": secret}), queue)
+    });
+    node.allows("admin", put("shop", json!({}))).await;
+    node.allows("admin", put_setting("SHARED", "a:b")).await;
+    node.allows("admin", read("SHARED", "jobs")).await;
+    node.denies("shop", read("SHARED", "payroll"), "setting SHARED")
+        .await;
+    node.allows("shop", put_setting("shop/KEY", "a:b")).await;
+    node.allows("shop", read("KEY", "payroll")).await;
+    node.denies(
+        "shop",
+        put_queue(json!({}), "payroll"),
+        "credentials of the nodes",
+    )
+    .await;
+    let local = json!({"credentials": "KEY", "endpoint": "http://127.0.0.1:8374"});
+    node.denies("shop", put_queue(local, "payroll"), "sqs.endpoint")
+        .await;
+}
+
 #[test]
 fn networks_share_names_across_scopes_only_if_an_admin_joined_them() {
     let mut model = Model::new(1);

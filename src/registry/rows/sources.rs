@@ -14,7 +14,7 @@ use crate::model::Source;
 use crate::model::cfg::CfgKey;
 use crate::model::component::Kind as ComponentKind;
 use crate::model::event_kind::EventKind;
-use crate::model::source::{Http, Tcp, Trigger};
+use crate::model::source::{Http, Sqs, Tcp, Trigger};
 use crate::observe::events::Subject;
 use crate::proxy::router::table::conflict;
 use crate::registry::audit::{AuditEntry, changed_fields, verb};
@@ -259,6 +259,7 @@ fn replaced(
         workers::check_accepts_events(definitions.require_component(&auth.component)?)?;
         check_port(definitions, &auth.component, auth.port)?;
     }
+    check_queue_server(definitions, source)?;
     check_tcp(definitions, source, all)?;
     check_logins(definitions, source)?;
     let history_reset = runs::reset_catch_up(definitions, source, now)?;
@@ -284,15 +285,35 @@ fn check_port(
     )))
 }
 
-/// Rejects authentication that references a missing setting, which would lock everyone out.
-fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
-    let Trigger::Http(Http { guards, .. }) = &source.trigger else {
+fn check_queue_server(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
+    let Some((name, _)) = source
+        .sqs()
+        .and_then(Sqs::server)
+        .filter(|_| source.enabled)
+    else {
         return Ok(());
     };
-    for (name, form) in [
-        (&guards.basic_auth, "USER:PASSWORD"),
-        (&guards.bearer_auth, "TOKEN"),
-    ] {
+    let server = definitions.component(&name);
+    if server.is_some_and(|entry| entry.value.kind == ComponentKind::Service) {
+        return Ok(());
+    }
+    Err(EditError::Rejected(format!(
+        "sqs.endpoint: there is no service {name}; deploy it first, or use the full domain name or \
+         IP address of a server outside the cluster"
+    )))
+}
+
+/// Rejects authentication that references a missing setting, which would lock everyone out.
+fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditError> {
+    let secrets = match &source.trigger {
+        Trigger::Http(Http { guards, .. }) => vec![
+            (&guards.basic_auth, "USER:PASSWORD"),
+            (&guards.bearer_auth, "TOKEN"),
+        ],
+        Trigger::Sqs(sqs) => vec![(&sqs.credentials, "ACCESS_KEY_ID:SECRET_ACCESS_KEY")],
+        Trigger::Tcp(_) | Trigger::Cron(_) | Trigger::Once(_) => Vec::new(),
+    };
+    for (name, form) in secrets {
         let Some(name) = name else { continue };
         let keys = [Some(source.component.clone()), None];
         let keys = keys.map(|component| CfgKey {

@@ -16,6 +16,10 @@ use super::inspect::{self, Redrive, ResolvedQueue};
 use crate::base::time::Wall;
 use crate::source::sqs::consumer::{Attribute, EntryResult, Message, ReceiveError};
 
+/// Minimum duration of an empty receive. A server that ignores the wait time would otherwise be
+/// polled in a busy loop.
+const EMPTY_RECEIVE_MIN: Duration = Duration::from_millis(250);
+
 /// The parameters of a `ReceiveMessage` call.
 pub(super) struct ReceiveParams {
     pub(super) max: usize,
@@ -39,10 +43,18 @@ pub(super) async fn receive(
         .set_receive_request_attempt_id(receive.attempt)
         .message_system_attribute_names(MessageSystemAttributeName::All)
         .message_attribute_names("All");
+    let pace = tokio::time::sleep(EMPTY_RECEIVE_MIN);
     match call.send().await {
         Ok(answer) => {
             let messages = answer.messages.unwrap_or_default();
-            Ok(messages.into_iter().filter_map(message).collect())
+            if messages.is_empty() {
+                pace.await;
+            }
+            Ok(messages
+                .into_iter()
+                .take(receive.max)
+                .filter_map(message)
+                .collect())
         }
         Err(error) => {
             // Only these two errors are definite rejections. All others mean a missing, partial or

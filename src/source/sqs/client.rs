@@ -2,20 +2,35 @@
 //!
 //! SDK retries are disabled; callers retry.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use aws_config::BehaviorVersion;
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::provider_config::ProviderConfig;
+use aws_credential_types::provider::error::CredentialsError;
 use aws_credential_types::provider::{ProvideCredentials, future};
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::retry::RetryConfig;
 use aws_sdk_sqs::config::timeout::TimeoutConfig;
-use aws_sdk_sqs::config::{Region, SharedHttpClient, StalledStreamProtectionConfig};
+use aws_sdk_sqs::config::{
+    Builder, Credentials, IdentityCache, Region, SharedHttpClient, StalledStreamProtectionConfig,
+};
 use aws_smithy_http_client::tls::Provider;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
+use aws_smithy_runtime_api::client::http::{SharedHttpConnector, http_client_fn};
 
-use crate::model::source::WAIT;
+use super::connector::ComponentConnector;
+use super::error::InvalidSecret;
+use crate::base::id::ComponentName;
+use crate::model::Source;
+use crate::model::cfg::CfgName;
+use crate::model::source::{Sqs, WAIT};
+use crate::proxy::components::ComponentLookup;
+use crate::source::event_sender::EventSender;
+
+/// The default region of SQS-compatible servers.
+const DEFAULT_REGION: &str = "us-east-1";
 
 /// Connect timeout, including TLS: three worst-case round trips and two retransmissions (1 s and 2
 /// s).
@@ -27,7 +42,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Long-poll timeout: the wait time plus the normal call timeout. Timing out early would strand
 /// messages until their visibility timeout expires.
-const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(WAIT.as_secs() + CALL_TIMEOUT.as_secs());
+pub(super) const LONG_POLL_TIMEOUT: Duration =
+    Duration::from_secs(WAIT.as_secs() + CALL_TIMEOUT.as_secs());
 
 /// Idle connections kept per host; also applies to the credential chain's requests for instance
 /// metadata. A source with all its partitions on this node has several long polls open at once.
@@ -75,6 +91,35 @@ impl ProvideCredentials for CredentialChain {
     }
 }
 
+/// The credentials of one source. They are read for each call, so a rotation applies at once.
+#[derive(Debug)]
+struct SourceCredentials {
+    components: Arc<dyn ComponentLookup>,
+    component: ComponentName,
+    secret: CfgName,
+}
+
+impl SourceCredentials {
+    fn read(&self) -> Option<Credentials> {
+        let value = self.components.setting(&self.component, &self.secret)?;
+        let (id, key) = std::str::from_utf8(&value).ok()?.trim().split_once(':')?;
+        // The SDK panics if the ID is not a valid header value.
+        let is_valid = id.bytes().all(|byte| byte.is_ascii_graphic());
+        is_valid.then(|| Credentials::new(id, key, None, None, "secret"))
+    }
+}
+
+impl ProvideCredentials for SourceCredentials {
+    fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
+    where
+        Self: 'a,
+    {
+        let invalid =
+            || CredentialsError::invalid_configuration(InvalidSecret(self.secret.clone()));
+        future::ProvideCredentials::ready(self.read().ok_or_else(invalid))
+    }
+}
+
 /// The location of a queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
@@ -104,33 +149,69 @@ impl Clients {
             .http_client(http())
             .credentials_provider(CredentialChain {
                 region: location.region.clone().map(Region::new),
-            })
-            .retry_config(RetryConfig::disabled())
-            .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
-            .timeout_config(
-                TimeoutConfig::builder()
-                    .connect_timeout(CONNECT_TIMEOUT)
-                    .operation_timeout(CALL_TIMEOUT)
-                    .build(),
-            );
+            });
         if let Some(region) = &location.region {
             loader = loader.region(Region::new(region.clone()));
         }
         if let Some(endpoint) = &location.endpoint {
             loader = loader.endpoint_url(endpoint);
         }
-        let shared = loader.load().await;
-        let polls = aws_sdk_sqs::config::Builder::from(&shared)
-            .http_client(http())
-            .timeout_config(
-                TimeoutConfig::builder()
-                    .connect_timeout(CONNECT_TIMEOUT)
-                    .operation_timeout(LONG_POLL_TIMEOUT)
-                    .build(),
-            );
+        Self::from_config(&Builder::from(&loader.load().await), http)
+    }
+
+    /// For a source with its own credentials or queue server. Ignores the node's AWS configuration.
+    pub(super) fn for_source(source: &Source, sqs: &Sqs, sender: &EventSender) -> Self {
+        let region = sqs.region.as_deref().unwrap_or(DEFAULT_REGION);
+        let mut config = Builder::new()
+            .behavior_version(BehaviorVersion::latest())
+            .identity_cache(IdentityCache::no_cache())
+            .region(Region::new(region.to_owned()));
+        config.set_endpoint_url(sqs.endpoint.clone());
+        let config = match sqs.credentials.clone() {
+            Some(secret) => config.credentials_provider(SourceCredentials {
+                components: sender.components(),
+                component: source.component.clone(),
+                secret,
+            }),
+            // Servers that check no keys still read the region from the signature.
+            None => config.credentials_provider(Credentials::new(
+                "anonymous",
+                "anonymous",
+                None,
+                None,
+                "placeholder",
+            )),
+        };
+        let Some((server, port)) = sqs.server() else {
+            return Self::from_config(&config, http);
+        };
+        let connector = SharedHttpConnector::new(ComponentConnector {
+            forwarder: sender.forwarder(),
+            components: sender.components(),
+            source: source.name.clone(),
+            server,
+            port,
+        });
+        let client = http_client_fn(move |_, _| connector.clone());
+        Self::from_config(&config, || client.clone())
+    }
+
+    fn from_config(config: &Builder, http: impl Fn() -> SharedHttpClient) -> Self {
+        let client = |timeout| {
+            let timeouts = TimeoutConfig::builder()
+                .connect_timeout(CONNECT_TIMEOUT)
+                .operation_timeout(timeout);
+            let config = config
+                .clone()
+                .http_client(http())
+                .retry_config(RetryConfig::disabled())
+                .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
+                .timeout_config(timeouts.build());
+            Client::from_conf(config.build())
+        };
         Self {
-            polls: Client::from_conf(polls.build()),
-            calls: Client::new(&shared),
+            polls: client(LONG_POLL_TIMEOUT),
+            calls: client(CALL_TIMEOUT),
         }
     }
 }

@@ -5,6 +5,13 @@ use std::fmt;
 
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
 
+use crate::model::cfg::CfgName;
+use crate::model::failure::Failure;
+
+#[derive(Debug, thiserror::Error)]
+#[error("secret {0} is missing, or is not of the form ACCESS_KEY_ID:SECRET_ACCESS_KEY")]
+pub(super) struct InvalidSecret(pub(super) CfgName);
+
 /// Classification of a failed SQS call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SqsErrorKind {
@@ -84,6 +91,13 @@ impl SqsError {
                 SqsErrorKind::InvalidResponse,
                 format!("the answer to {action} is not from SQS: {chain}"),
             ),
+            _ if let Some(secret) = find_cause::<InvalidSecret>(error) => {
+                (SqsErrorKind::BadCredentials, secret.to_string())
+            }
+            _ if let Some(failure) = find_cause::<Failure>(error) => (
+                SqsErrorKind::Unreachable,
+                format!("the queue service cannot be reached: {failure}"),
+            ),
             _ if chain.contains("redential") || chain.contains("dentity") => (
                 SqsErrorKind::NoCredentials,
                 "this node has no AWS credentials".to_owned(),
@@ -116,17 +130,19 @@ impl SqsError {
         match self.cause {
             SqsErrorKind::NoCredentials => {
                 "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE \
-                                     or a role in the environment of its maelstromd, or use \
-                                     another node with --node"
+                                     or a role in the environment of its maelstromd, or set \
+                                     --credentials on the event source"
                     .to_owned()
             }
             SqsErrorKind::BadCredentials => {
-                "renew the credentials in the environment of its maelstromd, or use another node \
-                 with --node"
+                "renew the credentials in the event source's secret or, if it has none, in the \
+                 environment of maelstromd"
                     .to_owned()
             }
             SqsErrorKind::Denied => {
-                format!("allow sqs:{action} on this queue to the user or role of the node")
+                format!(
+                    "allow sqs:{action} on this queue to the user or role of the node or event source"
+                )
             }
             SqsErrorKind::NoRegion => {
                 "set --region on the event source, or AWS_REGION in the environment of \
@@ -186,6 +202,11 @@ fn by_code(code: &str) -> SqsErrorKind {
         }
         _ => SqsErrorKind::Refused,
     }
+}
+
+fn find_cause<T: Error + 'static>(error: &dyn Error) -> Option<&T> {
+    std::iter::successors(error.source(), |&cause| cause.source())
+        .find_map(|cause| cause.downcast_ref())
 }
 
 /// Formats the error's source chain on one line.

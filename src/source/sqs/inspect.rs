@@ -1,6 +1,4 @@
 //! Queue inspection for the admin API: discovery, depth and message peeking.
-//!
-//! Uses the credentials of the node that serves the request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +12,9 @@ use serde::Deserialize;
 use super::calls;
 use super::client::{Clients, Location};
 use super::error::SqsError;
+use crate::model::Source;
 use crate::model::source::Sqs;
+use crate::source::event_sender::EventSender;
 pub use crate::source::sqs::consumer::{QueueAttributes, Redrive, ResolvedQueue};
 
 /// Client cache capacity. Clusters use only a handful of regions.
@@ -35,9 +35,13 @@ pub(super) const RECEIVE_WAIT: i32 = 1;
 /// Maximum messages per receive call.
 const RECEIVE_MAX: usize = 10;
 
-/// Cache of SQS clients by location.
-#[derive(Debug, Default)]
+/// The SQS limit on the queues in one listing, which other servers may exceed.
+const LISTED_MAX: usize = 1000;
+
+/// Creates SQS clients, and caches those with the node's credentials by location.
+#[derive(Debug)]
 pub struct SqsClientCache {
+    sender: EventSender,
     clients: Mutex<BTreeMap<Location, Clients>>,
 }
 
@@ -65,8 +69,19 @@ impl Redrive {
 }
 
 impl SqsClientCache {
-    /// Returns the cached SQS clients for a region and endpoint, creating them if needed.
-    pub async fn clients(&self, location: &Location) -> Clients {
+    pub fn new(sender: EventSender) -> Self {
+        Self {
+            sender,
+            clients: Mutex::default(),
+        }
+    }
+
+    /// Returns the clients for a source, whose trigger is `sqs`.
+    pub async fn clients(&self, source: &Source, sqs: &Sqs) -> Clients {
+        if !sqs.uses_node_credentials() {
+            return Clients::for_source(source, sqs, &self.sender);
+        }
+        let location = &location(sqs);
         let known = |cache: &BTreeMap<Location, Clients>| cache.get(location).cloned();
         if let Some(clients) = known(&self.clients.lock()) {
             return clients;
@@ -76,7 +91,7 @@ impl SqsClientCache {
 
     /// Replaces the clients for a location, to load credentials again after the old ones were
     /// rejected.
-    pub async fn renew(&self, location: &Location) -> Clients {
+    pub(super) async fn renew(&self, location: &Location) -> Clients {
         // Concurrent callers may both create clients; that is harmless.
         let created = Clients::new(location).await;
         let mut cache = self.clients.lock();
@@ -109,8 +124,12 @@ pub async fn find(client: &Client, source: &Sqs) -> Result<Vec<ResolvedQueue>, S
             .send()
             .await;
         let list = list.map_err(|error| SqsError::of("ListQueues", &source.queue, &error))?;
-        let mut found: Vec<ResolvedQueue> =
-            list.queue_urls().iter().map(|url| named(url)).collect();
+        let mut found: Vec<ResolvedQueue> = list
+            .queue_urls()
+            .iter()
+            .take(LISTED_MAX)
+            .map(|url| named(url))
+            .collect();
         found.sort_by(|a, b| a.name.cmp(&b.name));
         return Ok(found);
     }

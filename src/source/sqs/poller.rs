@@ -80,7 +80,7 @@ pub(super) async fn run(
     let Trigger::Sqs(settings) = &source.trigger else {
         return;
     };
-    let clients = me.queues.clients(&inspect::location(settings)).await;
+    let clients = me.queues.clients(&source, settings).await;
     let (now, partitions) = (me.event_sender.now(), *partition.partitions.borrow());
     let mut rng = Rng::from_seed(me.event_sender.random());
     let mut task = PollerTask {
@@ -184,7 +184,9 @@ impl PollerTask {
         let Trigger::Sqs(new) = &source.trigger else {
             return self.begin_stop("the event source is no longer a queue");
         };
-        if !self.poller.handle_settings(new) {
+        // The name of a secret is resolved for the component.
+        let is_other_secret = new.credentials.is_some() && source.component != self.component;
+        if is_other_secret || !self.poller.handle_settings(new) {
             return self.begin_stop("the event source has changed");
         }
         self.component = source.component.clone();
@@ -440,6 +442,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
     /// Loads the credentials again after `pause`, if they are the cause of the error.
     fn renew_credentials(&mut self, error: &SqsError, pause: Duration) {
         if error.cause == SqsErrorKind::BadCredentials
+            && self.poller.settings().uses_node_credentials()
             && !std::mem::replace(&mut self.is_renewing, true)
         {
             let (me, location) = (

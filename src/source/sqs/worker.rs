@@ -47,9 +47,9 @@ impl SqsSourceWorker {
         grace: Duration,
     ) -> Self {
         Self {
+            queues: Arc::new(SqsClientCache::new(event_sender.clone())),
             event_sender,
             wall,
-            queues: Arc::default(),
             statuses,
             stop,
             grace: grace.saturating_sub(RELEASE_MARGIN),

@@ -208,7 +208,7 @@ struct SqsFlags {
     #[arg(long, value_name = "DURATION")]
     window: Option<String>,
     /// Long polling wait time. A shorter wait speeds up node shutdown but uses more SQS API calls
-    /// [default: 20s]
+    /// [default: 20s, or 2s if the endpoint is a component]
     #[arg(long = "poll-wait", value_name = "DURATION")]
     wait: Option<String>,
     /// Visibility timeout, which is extended automatically while a message is being processed
@@ -226,9 +226,14 @@ struct SqsFlags {
     /// AWS region [default: taken from the queue URL, otherwise from the node's environment]
     #[arg(long)]
     region: Option<String>,
-    /// Custom endpoint URL for an SQS-compatible service
+    /// URL of an SQS-compatible server. `http://COMPONENT:PORT` reaches a component and needs no
+    /// credentials
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
+    /// Name of a secret that contains ACCESS_KEY_ID:SECRET_ACCESS_KEY [default: the node's AWS
+    /// credentials, or none for a component]
+    #[arg(long, value_name = "SECRET")]
+    credentials: Option<String>,
 }
 
 /// The flags for schedules and queues, which send requests.
@@ -453,6 +458,8 @@ mod tests {
                     "eu-central-1",
                     "--endpoint",
                     "http://localhost:9324",
+                    "--credentials",
+                    "KEYS",
                     "--path",
                     "/",
                     "--timeout",

@@ -29,6 +29,10 @@ const BACKLOG_INTERVAL_WATCHED: Duration = Duration::from_millis(500);
 /// Backoff for failed queue discovery.
 const DISCOVERY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
+/// Calls to a server in the cluster are free, so its queue is found soon after its creation.
+const LOCAL_DISCOVERY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(1), Duration::from_secs(2));
+
 /// Shortened long-poll wait when there are more queues than concurrency, to avoid starvation.
 const SHARED_WAIT: Duration = Duration::from_secs(2);
 
@@ -182,7 +186,11 @@ impl Poller {
     /// poller cannot start.
     pub fn handle_list_failed(&mut self, now: Mono) -> bool {
         self.find_failures = self.find_failures.map(|count| count.saturating_add(1));
-        let pause = |failures| DISCOVERY_BACKOFF.pause(failures, self.rng.next_u64());
+        let backoff = self
+            .settings
+            .server()
+            .map_or(DISCOVERY_BACKOFF, |_| LOCAL_DISCOVERY_BACKOFF);
+        let pause = |failures| backoff.pause(failures, self.rng.next_u64());
         self.list_at = Some(now.after(self.find_failures.map_or(LIST_INTERVAL, pause)));
         self.find_failures.is_some()
     }
