@@ -80,7 +80,7 @@ pub(crate) enum Command {
     /// Manage secrets (encrypted configuration values)
     #[command(subcommand, alias = "secrets")]
     Secret(cfg::SecretCommand),
-    /// Inspect, redrive and purge SQS queues
+    /// Manage queues and their messages
     #[command(subcommand, alias = "queues")]
     Queue(queue::QueueCommand),
     /// Manage cluster nodes

@@ -324,6 +324,27 @@ impl Client {
         self.get(&["queues"], &()).await
     }
 
+    /// Creates a queue that an event source consumes, unless it exists.
+    pub async fn create_queue(
+        &self,
+        name: &str,
+        query: &api::CreateQueueQuery,
+    ) -> Result<api::CreateQueueResponse, ClientError> {
+        self.post(&["queues", name, "create"], query).await
+    }
+
+    /// Sends a message to a queue.
+    pub async fn send_message(
+        &self,
+        name: &str,
+        query: &api::SendMessageQuery,
+        body: Vec<u8>,
+    ) -> Result<api::SendMessageResponse, ClientError> {
+        let path = ["queues", name, "send"];
+        self.edit(Method::POST, &path, query, body, &VersionPrecondition::Any)
+            .await
+    }
+
     /// Peeks at a queue's messages.
     pub async fn peek_queue(
         &self,

@@ -196,6 +196,8 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(queues::peek_queue))
         .routes(routes!(queues::redrive_queue))
         .routes(routes!(queues::purge_queue))
+        .routes(routes!(queues::create_queue))
+        .routes(routes!(queues::send_message))
         .routes(routes!(components::forget_files))
         .routes(routes!(
             components::stop_component,

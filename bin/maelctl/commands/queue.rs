@@ -8,14 +8,16 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
 
+mod create;
 mod ls;
 mod peek;
 mod purge;
 mod redrive;
+mod send;
 
 const AFTER_HELP: &str = "\
     Queue commands work only on queues that an event source consumes. The node calls SQS with the \
-    AWS credentials from the environment of maelstromd.";
+    endpoint and credentials that the event source uses.";
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -30,6 +32,10 @@ pub(crate) enum QueueCommand {
         before_help = "Examples:\n  maelctl queue ls\n  maelctl queue ls -o wide\n"
     )]
     Ls,
+    /// Create the queue of an event source, with a dead-letter queue
+    Create(create::Args),
+    /// Send a message to a queue
+    Send(send::Args),
     /// Show messages without removing them
     Peek(peek::Args),
     /// Move messages from a dead-letter queue back to the source queue
@@ -41,6 +47,8 @@ pub(crate) enum QueueCommand {
 pub(crate) async fn run(command: QueueCommand, context: &Context) -> Result<(), Failure> {
     match command {
         QueueCommand::Ls => ls::run(context).await,
+        QueueCommand::Create(args) => create::run(args, context).await,
+        QueueCommand::Send(args) => send::run(args, context).await,
         QueueCommand::Peek(args) => peek::run(&args, context).await,
         QueueCommand::Redrive(args) => redrive::run(&args, context).await,
         QueueCommand::Purge(args) => purge::run(&args, context).await,

@@ -155,6 +155,30 @@ pub struct RedriveQuery {
     pub max: Option<u64>,
 }
 
+/// Query parameters for creating a queue.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+pub struct CreateQueueQuery {
+    /// The event source that reads the queue, if several regions have a queue of this name.
+    #[param(value_type = Option<String>)]
+    pub source: Option<SourceName>,
+    /// Receives before a message moves to the dead-letter queue. With 0, none is created.
+    pub max_receives: u32,
+}
+
+/// Query parameters for sending a message.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+pub struct SendMessageQuery {
+    /// The event source that reads the queue, if several regions have a queue of this name.
+    #[param(value_type = Option<String>)]
+    pub source: Option<SourceName>,
+    /// The message group ID, which a FIFO queue requires.
+    pub group: Option<String>,
+}
+
 /// Query parameters for purging a queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

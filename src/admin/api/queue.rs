@@ -8,6 +8,9 @@ use utoipa::ToSchema;
 /// Message bodies are truncated to this many bytes, so 100 messages total about 6 MiB.
 pub const PEEK_BODY_MAX: usize = 64 * 1024;
 
+/// The SQS limit on the size of a message.
+pub const MESSAGE_MAX: usize = 1 << 20;
+
 /// A queue consumed by an event source. Counts are the queue service's approximations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueView {
@@ -43,6 +46,23 @@ pub struct QueueView {
     /// The reason that some of the queue's details could not be fetched, with a suggested fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+}
+
+/// The result of creating a queue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CreateQueueResponse {
+    /// False if the queue already existed, in which case it is unchanged.
+    pub created: bool,
+    /// The name of the new dead-letter queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dlq: Option<String>,
+}
+
+/// The result of sending a message.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SendMessageResponse {
+    /// The ID assigned by the queue service.
+    pub id: String,
 }
 
 /// The result of peeking at a queue.

@@ -163,13 +163,13 @@ pub(super) async fn queues_of(
     (views, missing)
 }
 
-/// Finds a queue by name among those consumed by event sources.
-pub(super) async fn find_queue(
+/// Returns a client for the named queue, and the settings of the event sources that consume it.
+pub(super) async fn queue_client(
     catalog: &Catalog,
     queues: &SqsClientCache,
-    name: String,
+    name: &str,
     source: Option<SourceName>,
-) -> Result<InspectedQueue, ApiError> {
+) -> Result<(Client, Vec<Sqs>), ApiError> {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"_-.".contains(&b);
     if name.is_empty() || name.len() > NAME_MAX || !name.bytes().all(is_allowed) {
         return Err(ApiError::invalid(format!(
@@ -198,7 +198,7 @@ pub(super) async fn find_queue(
         }
     }
     let Some(&(source, sqs)) = matching.first() else {
-        let mut error = ApiError::not_found("queue", &name, known.iter().map(String::as_str));
+        let mut error = ApiError::not_found("queue", name, known.iter().map(String::as_str));
         error.message = format!("no event source reads a queue {name}");
         error.hint.get_or_insert_with(|| {
             "`maelctl queue ls` lists the queues that event sources read".to_owned()
@@ -213,9 +213,23 @@ pub(super) async fn find_queue(
         let message = format!("several regions or endpoints have a queue {name}");
         return Err(ApiError::new(ErrorCode::Conflict, message).hint("choose one with --source"));
     }
+    let client = queues.clients(source, sqs).await.calls;
+    Ok((
+        client,
+        matching.into_iter().map(|(_, sqs)| sqs.clone()).collect(),
+    ))
+}
+
+/// Finds a queue by name among those consumed by event sources.
+pub(super) async fn find_queue(
+    catalog: &Catalog,
+    queues: &SqsClientCache,
+    name: String,
+    source: Option<SourceName>,
+) -> Result<InspectedQueue, ApiError> {
+    let (client, matching) = queue_client(catalog, queues, &name, source).await?;
     let lookup = async {
-        let client = queues.clients(source, sqs).await.calls;
-        let found = if sqs.queue.contains("://") {
+        let found = if let Some(sqs) = matching.first().filter(|sqs| sqs.queue.contains("://")) {
             ResolvedQueue {
                 name,
                 url: sqs.queue.clone(),
@@ -232,7 +246,7 @@ pub(super) async fn find_queue(
             ApiError::new(ErrorCode::Timeout, message).hint("try again in a moment")
         })?;
     Ok(InspectedQueue {
-        has_direct_dead_letters: matching.iter().any(|(_, sqs)| dead_letters_directly(sqs)),
+        has_direct_dead_letters: matching.iter().any(dead_letters_directly),
         ..result.map_err(|error| sqs_api_error(&error))?
     })
 }
@@ -251,7 +265,9 @@ pub(super) async fn queue_advice(
     {
         Ok(Ok(warnings)) => return (warnings, Vec::new()),
         Ok(Err(error)) if error.cause == SqsErrorKind::NoQueue => {
-            let warning = format!("queue {name} does not exist, as far as this node can tell");
+            let warning = format!(
+                "queue {name} does not exist, as far as this node can tell; `maelctl queue create {name}` creates it"
+            );
             return (vec![warning], Vec::new());
         }
         Ok(Err(error)) => error.with_hint(),

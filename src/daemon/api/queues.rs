@@ -1,4 +1,4 @@
-//! Handlers to list, peek, redrive and purge queues.
+//! Handlers to manage queues and their messages.
 
 use std::time::Duration;
 
@@ -6,15 +6,16 @@ use aws_sdk_sqs::types::{Message, MessageSystemAttributeName as Attribute};
 use axum::extract::State;
 
 use super::queue_service::sqs_api_error;
-use super::queue_service::{find_queue, queue_sources, queues_of};
+use super::queue_service::{find_queue, queue_client, queue_sources, queues_of};
 use super::{ApiResult, Context};
 use crate::admin::api::{
-    List, MessageView, PEEK_BODY_MAX, PeekQuery, PeekResponse, PurgeQuery, PurgeResponse,
-    QueueView, RedriveQuery, RedriveResponse, rfc3339,
+    ApiError, CreateQueueQuery, CreateQueueResponse, List, MESSAGE_MAX, MessageView, PEEK_BODY_MAX,
+    PeekQuery, PeekResponse, PurgeQuery, PurgeResponse, QueueView, RedriveQuery, RedriveResponse,
+    SendMessageQuery, SendMessageResponse, rfc3339,
 };
-use crate::admin::server::{Json, Name, Query};
+use crate::admin::server::{Json, LimitedBody, Name, Query};
 use crate::base::time::Wall;
-use crate::source::sqs::error::SqsError;
+use crate::source::sqs::error::{SqsError, SqsErrorKind};
 use crate::source::sqs::inspect::{self, attribute};
 use crate::source::sqs::maintenance;
 
@@ -37,6 +38,72 @@ pub(super) async fn list_queues(
     let mut views: Vec<QueueView> = views.into_iter().flatten().collect();
     views.sort_by(|a, b| (&a.name, &a.source).cmp(&(&b.name, &b.source)));
     Ok(context.partial_list(views, &missing.into_iter().flatten().collect()))
+}
+
+/// Creates a queue that an event source consumes, unless it exists.
+#[utoipa::path(
+    post,
+    path = "/v1/queues/{name}/create",
+    params(CreateQueueQuery),
+    responses((status = 200, body = CreateQueueResponse))
+)]
+pub(super) async fn create_queue(
+    State(context): Context,
+    Name(name): Name<String>,
+    Query(query): Query<CreateQueueQuery>,
+) -> ApiResult<CreateQueueResponse> {
+    let (client, sources) =
+        queue_client(&context.catalog, &context.queues, &name, query.source).await?;
+    if sources.iter().all(|sqs| sqs.queue.contains("://")) {
+        let message = format!("queue {name} is given by URL, so it may belong to another account");
+        return Err(ApiError::invalid(message).hint("set sqs.queue to its name"));
+    }
+    let result = match inspect::by_name(&client, &name, None).await {
+        Err(error) if error.cause == SqsErrorKind::NoQueue => {
+            let created = maintenance::create(&client, &name, query.max_receives).await;
+            created.map(|dlq| (true, dlq))
+        }
+        found => found.map(|_| (false, None)),
+    };
+    let (created, dlq) = result.map_err(|error| sqs_api_error(&error))?;
+    Ok(Json(CreateQueueResponse { created, dlq }))
+}
+
+/// Sends a message to a queue.
+#[utoipa::path(
+    post,
+    path = "/v1/queues/{name}/send",
+    params(SendMessageQuery),
+    request_body(content = String, description = "The message"),
+    responses((status = 200, body = SendMessageResponse))
+)]
+pub(super) async fn send_message(
+    State(context): Context,
+    Name(name): Name<String>,
+    Query(SendMessageQuery { source, group }): Query<SendMessageQuery>,
+    LimitedBody(body): LimitedBody<MESSAGE_MAX>,
+) -> ApiResult<SendMessageResponse> {
+    let body = std::str::from_utf8(&body).map_err(|_| {
+        ApiError::invalid("an SQS message must be UTF-8 text").hint("encode it with base64")
+    })?;
+    let is_fifo = name.ends_with(".fifo");
+    if is_fifo && group.is_none() {
+        return Err(ApiError::invalid("a FIFO queue needs a message group").hint("add --group ID"));
+    }
+    let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
+    let call = queue
+        .client
+        .send_message()
+        .queue_url(&queue.found.url)
+        .message_body(body)
+        .set_message_group_id(group)
+        .set_message_deduplication_id(is_fifo.then(|| context.event_sender.random().to_string()));
+    let sent = call
+        .send()
+        .await
+        .map_err(|error| sqs_api_error(&SqsError::of("SendMessage", &queue.found.name, &error)))?;
+    let id = sent.message_id.unwrap_or_default();
+    Ok(Json(SendMessageResponse { id }))
 }
 
 /// Returns messages from a queue without deleting them, which increments their receive count.

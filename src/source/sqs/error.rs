@@ -150,9 +150,11 @@ impl SqsError {
                     .to_owned()
             }
             SqsErrorKind::NoQueue => {
-                "create it, or check the name, region and endpoint of the queue in \
-                               the event source"
-                    .to_owned()
+                format!(
+                    "create it with `maelctl queue create {}`, or check the name, region and endpoint \
+                 of the queue in the event source",
+                    self.what
+                )
             }
             SqsErrorKind::Unreachable => {
                 "check the endpoint and region of the event source, and the network of this \

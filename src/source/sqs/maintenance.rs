@@ -1,4 +1,4 @@
-//! Queue maintenance for users: moves dead letters back to their queue, and purges a queue.
+//! Queue maintenance for users: creates and purges queues, and moves dead letters back.
 //!
 //! A message is only deleted after its copy was accepted.
 
@@ -8,12 +8,12 @@ use std::time::Duration;
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::{
     Message, MessageSystemAttributeName, MessageSystemAttributeNameForSends,
-    MessageSystemAttributeValue,
+    MessageSystemAttributeValue, QueueAttributeName,
 };
 use futures_util::FutureExt as _;
 
 use super::error::{SqsError, SqsErrorKind};
-use super::inspect::{ResolvedQueue, attribute, receive, release};
+use super::inspect::{ResolvedQueue, attribute, attributes, receive, release};
 
 /// Time budget of one redrive request; the caller gets the count moved and repeats the request. A
 /// third of the API request timeout, leaving time for setup and the message in progress.
@@ -26,6 +26,49 @@ const VISIBILITY_TIMEOUT_SECS: i32 = 120;
 /// Maximum number of skipped messages from other source queues. They are held until the end to
 /// avoid receiving them repeatedly.
 const SKIPPED_MAX: usize = 100;
+
+/// Creates a queue and, unless `max_receives` is 0, its dead-letter queue, whose name is returned.
+///
+/// # Errors
+/// The service did not respond, or rejected a call. It is safe to try again.
+pub async fn create(
+    client: &Client,
+    name: &str,
+    max_receives: u32,
+) -> Result<Option<String>, SqsError> {
+    if max_receives == 0 {
+        return create_one(client, name, None).await.map(|_| None);
+    }
+    let dlq = match name.strip_suffix(".fifo") {
+        Some(stem) => format!("{stem}-dlq.fifo"),
+        None => format!("{name}-dlq"),
+    };
+    let target = create_one(client, &dlq, None).await?;
+    let arn = attributes(client, &target).await?.arn;
+    let policy = serde_json::json!({"deadLetterTargetArn": arn, "maxReceiveCount": max_receives});
+    create_one(client, name, Some(policy.to_string())).await?;
+    Ok(Some(dlq))
+}
+
+async fn create_one(
+    client: &Client,
+    name: &str,
+    redrive_policy: Option<String>,
+) -> Result<ResolvedQueue, SqsError> {
+    let mut call = client.create_queue().queue_name(name);
+    if name.ends_with(".fifo") {
+        call = call.attributes(QueueAttributeName::FifoQueue, "true");
+    }
+    if let Some(policy) = redrive_policy {
+        call = call.attributes(QueueAttributeName::RedrivePolicy, policy);
+    }
+    let created = call.send().await;
+    let created = created.map_err(|error| SqsError::of("CreateQueue", name, &error))?;
+    Ok(ResolvedQueue {
+        name: name.to_owned(),
+        url: created.queue_url.unwrap_or_default(),
+    })
+}
 
 /// Starts a server-side redrive of a dead-letter queue to the source queues. Returns false if the
 /// service does not support it.

@@ -98,8 +98,9 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
 ("GET", "projects/{name}/spec", View, Project),
     ("POST", "projects/{name}/undo", Deploy, Project),
     ("GET", "queues", View, Cluster),
-    // Peek, purge and redrive require `admin`, because they use the node's queue service
-    // credentials.
+    // These require `admin`, because they can use the node's queue service credentials.
+    ("POST", "queues/{name}/create", Admin, Cluster),
+    ("POST", "queues/{name}/send", Admin, Cluster),
     ("POST", "queues/{name}/peek", Admin, Cluster),
     ("POST", "queues/{name}/purge", Admin, Cluster),
     ("POST", "queues/{name}/redrive", Admin, Cluster),
@@ -240,6 +241,8 @@ pub(super) fn authorize(
         "instances/{name}/stop" => (Subject::Instance(name), "it was told to stop"),
         "nodes/{name}/unfence" => (Subject::Node(name), "unfenced"),
         "offsite/run" => (Subject::Offsite, "a backup was started"),
+        "queues/{name}/create" => (Subject::Queue(name), "its creation was requested"),
+        "queues/{name}/send" => (Subject::Queue(name), "a message was sent"),
         "queues/{name}/purge" => (Subject::Queue(name), "purged"),
         "queues/{name}/redrive" => (Subject::Queue(name), "its dead letters were moved back"),
         "sources/{name}/run" => (Subject::Source(name), "a run was started"),
