@@ -22,6 +22,7 @@ macro_rules! test_both_servers {
     };
 }
 
+mod component;
 mod ctl;
 mod faults;
 mod servers;

@@ -353,6 +353,7 @@ pub(super) async fn remove(
 /// Prints the result for an empty plan.
 pub(super) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(), Failure> {
     let view = context.client.project(&plan.name).await?;
+    warn_about_queues(&view, context).await;
     context.show(
         &view,
         &plan.name,
@@ -483,6 +484,40 @@ async fn follow(
     interrupt::detach_on_interrupt(view, &hint).await
 }
 
+/// Warns about the project's queues that cannot be polled. They do not fail the release, because a
+/// queue can be created only after its server and its event source are deployed.
+async fn warn_about_queues(view: &ProjectView, context: &Context) {
+    if !view.sources.values().any(|one| one == "a queue") {
+        return;
+    }
+    // Listing calls the queue service. Pollers may not have started, or have the old definition.
+    let (queues, sources) =
+        match tokio::try_join!(context.client.queues(), context.client.sources()) {
+            Ok(lists) => lists,
+            Err(error) => {
+                return context.print_status(&format!("warning: cannot check the queues: {error}"));
+            }
+        };
+    for source in sources.items {
+        let name = &source.name;
+        if source.kind != "sqs" || !source.enabled || !view.sources.contains_key(name) {
+            continue;
+        }
+        let failed = queues
+            .items
+            .iter()
+            .find(|one| one.source == *name && one.url.is_none());
+        let text = match (failed.and_then(|one| one.problem.as_ref()), &source.problem) {
+            (Some(problem), _) => format!("event source {name} cannot poll {problem}"),
+            (None, Some(problem)) => {
+                format!("the last poll of event source {name} failed: {problem}")
+            }
+            (None, None) => continue,
+        };
+        context.print_status(&format!("warning: {text}"));
+    }
+}
+
 /// The project's addresses, each on a new line.
 async fn url_lines(view: &ProjectView, context: &Context) -> String {
     let urls = view
@@ -510,6 +545,7 @@ async fn url_lines(view: &ProjectView, context: &Context) -> String {
 async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let ProjectView { name, number, .. } = view;
     if view.state == ReleaseState::Done {
+        warn_about_queues(view, context).await;
         return context.show(
             view,
             name,

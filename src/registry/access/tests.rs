@@ -752,7 +752,7 @@ fn token_cannot_control_the_forward_auth_of_a_privileged_component() {
     assert!(!super::may_deliver(&ours.definitions, &route));
 }
 
-fn put_queue(mut sqs: serde_json::Value, queue: &str) -> Edit {
+fn put_queue(mut sqs: Value, queue: &str) -> Edit {
     (sqs["queue"], sqs["region"]) = (json!(queue), json!("us-east-1"));
     let doc = json!({"component": "shop", "sqs": sqs});
     sources::put(Source::parse(&"shop".parse().unwrap(), &doc).unwrap(), Any)
