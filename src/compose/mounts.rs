@@ -45,7 +45,8 @@ fn is_mode(word: &str) -> bool {
 impl<'a> Mount<'a> {
     fn is_nocopy(&self) -> bool {
         let modes = self.node.text().and_then(|text| text.split(':').nth(2));
-        self.node.is_on("volume.nocopy") || modes.is_some_and(|modes| modes.contains(NOCOPY))
+        self.node.is_on("volume.nocopy")
+            || modes.is_some_and(|modes| modes.split(',').any(|one| one == NOCOPY))
     }
 
     /// Parses a mount in short or long syntax. Returns `None` for a tmpfs or an invalid mount.
@@ -58,7 +59,7 @@ impl<'a> Mount<'a> {
             Some([target]) => (None, *target, false),
             Some([target, "ro" | "rw"]) => (None, *target, false),
             Some([source, target]) => (Some(*source), *target, false),
-            Some([source, target, mode]) if mode.split(',').all(is_mode) => (
+            Some([source, target, mode]) if !mode.contains('/') => (
                 Some(*source),
                 *target,
                 mode.split(',').any(|one| one == "ro"),
@@ -83,6 +84,22 @@ impl<'a> Mount<'a> {
         })
     }
 
+    /// Replaces a named volume that binds a relative path with that path.
+    fn resolve_device(&mut self, top: &'a Node) {
+        let declared = self
+            .source
+            .filter(|_| !self.is_path)
+            .and_then(|name| top.get("volumes")?.child(name));
+        if let Some(declared) = declared
+            && let Some(device) = bind_device(declared).filter(|path| !path.starts_with('/'))
+        {
+            let options = declared.get_text("driver_opts.o").unwrap_or_default();
+            self.read_only |= options.split(',').any(|one| one == "ro");
+            self.source = Some(device);
+            self.is_path = true;
+        }
+    }
+
     /// The local path. `None` for volumes and for host paths on the nodes.
     fn local_path(&self, files: &ComposeFiles) -> Option<PathBuf> {
         let source = self.source.filter(|_| self.is_path)?;
@@ -93,6 +110,14 @@ impl<'a> Mount<'a> {
         let is_beside = path.starts_with(&files.dir) && files.dir.parent().is_some();
         (!source.starts_with('/') || is_beside).then_some(path)
     }
+}
+
+/// The path that a top-level volume binds through its driver options.
+fn bind_device(volume: &Node) -> Option<&str> {
+    let is_bind = volume.get_text("driver_opts.o")?.contains("bind");
+    volume
+        .get_text("driver_opts.device")
+        .filter(|path| is_bind && !path.is_empty())
 }
 
 /// Lexically normalizes `.` and `..`, without following symlinks.
@@ -154,11 +179,14 @@ pub(super) fn translate(
     project: &mut Project,
 ) {
     let nodes = BTreeMap::from_iter(services.iter().map(|one| (one.name, one.node.clone())));
-    let mounts = Vec::from_iter(
+    let mut mounts = Vec::from_iter(
         services
             .iter()
             .map(|one| mounts_of(one.name, &nodes, &mut BTreeSet::new())),
     );
+    for (_, mount) in mounts.iter_mut().flatten() {
+        mount.resolve_device(top);
+    }
     let local = mounts
         .iter()
         .flatten()
@@ -299,6 +327,22 @@ impl MountTranslator<'_> {
             }
         }
         for (owner, mount) in mounts {
+            let modes = mount.node.text().and_then(|text| text.split(':').nth(2));
+            if let Some(unknown) = modes
+                .unwrap_or_default()
+                .split(',')
+                .find(|one| !one.is_empty() && !is_mode(one))
+            {
+                let access = if mount.read_only {
+                    "read-only"
+                } else {
+                    "writable"
+                };
+                let text = format!(
+                    "the unknown mount option {unknown} is ignored, as in Docker Compose; the mount is {access}"
+                );
+                service.diagnostics.warn(mount.node, text);
+            }
             match (mount.source, mount.local_path(self.files)) {
                 (None, _) => {
                     let name = format!("{}_{owner}_{}", self.files.name, plain(&mount.target));
@@ -329,28 +373,15 @@ impl MountTranslator<'_> {
             );
             return service.diagnostics.error(mount.node, text);
         };
-        let is_bind = declared
-            .get_text("driver_opts.o")
-            .is_some_and(|options| options.contains("bind"));
-        match declared.get_text("driver_opts.device") {
-            Some(device) if is_bind && device.starts_with('/') => node_path(service, mount, device),
-            Some(device) if is_bind => {
-                let text = format!(
-                    "the device of volume {source} is a relative path; mount it directly, as ./{}:{}",
-                    device.trim_start_matches("./"),
-                    mount.target
-                );
-                service.diagnostics.error(mount.node, text);
-            }
-            _ => {
-                let name = volume_name(&self.files.name, source, declared);
-                volume(service, mount, &name);
-                if is_external(declared) {
-                    self.project.spec.external_volumes.insert(name);
-                } else {
-                    service.read_volume_driver(&name, declared);
-                }
-            }
+        if let Some(device) = bind_device(declared) {
+            return node_path(service, mount, device);
+        }
+        let name = volume_name(&self.files.name, source, declared);
+        volume(service, mount, &name);
+        if is_external(declared) {
+            self.project.spec.external_volumes.insert(name);
+        } else {
+            service.read_volume_driver(&name, declared);
         }
     }
 

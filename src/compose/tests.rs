@@ -282,7 +282,7 @@ fn errors_include_line_numbers() {
             "note: compose.yaml:4: Docker publishes 10.0.0.1:25:25 on",
         ),
         (
-            service("volumes: [./x:/x:readonly]"),
+            service("volumes: [./x:/x:/y]"),
             "error: compose.yaml:4: this is not a mount",
         ),
         (
@@ -776,5 +776,28 @@ fn expansion_is_bounded_in_total() {
         let text = json!({"services": services}).to_string();
         let (project, errors) = read(&[("compose.yaml", &text), (".env", &format!("A={large}"))]);
         assert!(project.is_none() && errors.contains("the project expands"));
+    }
+}
+
+#[test]
+fn unknown_mount_options_and_relative_devices_are_local_paths() {
+    let file = "services:
+  plain: {image: x, volumes: ['./data:/d']}
+  typo: {image: x, volumes: ['./data:/d:roz']}
+  device: {image: x, volumes: ['bound:/d']}
+volumes:
+  bound: {driver_opts: {type: none, o: bind, device: data}}
+";
+    let (project, text) = read(&[("compose.yaml", file), ("data/a", "")]);
+    let project = project.expect(&text);
+    assert!(
+        text.contains("warning: compose.yaml:3: the unknown mount option roz"),
+        "{text}"
+    );
+    for service in ["typo", "device"] {
+        assert_eq!(
+            doc(&project, service)["volumes"],
+            doc(&project, "plain")["volumes"]
+        );
     }
 }
