@@ -131,6 +131,23 @@ impl Service<'_> {
             .or_else(|| self.node.get_text("deploy.restart_policy.condition"))
     }
 
+    /// Reports an explicit limit on restarts, because failed instances are always replaced.
+    pub(super) fn warn_about_restart_limit(&self) {
+        let is_limit = |at: &&Node| {
+            at.text().is_some_and(|text| {
+                matches!(text, "no" | "false" | "none") || text.starts_with("on-failure:")
+            })
+        };
+        let policy = ["restart", "deploy.restart_policy.condition"]
+            .iter()
+            .filter_map(|key| self.node.get(key))
+            .find(is_limit);
+        if let Some(at) = policy.or_else(|| self.node.get("deploy.restart_policy.max_attempts")) {
+            let text = "a service that fails is restarted with backoff and without limit; to run it once, add `x-maelstrom: {kind: job}`";
+            self.diagnostics.warn(at, text);
+        }
+    }
+
     pub(super) fn is_always_restarted(&self) -> bool {
         matches!(self.restart(), Some("always" | "unless-stopped" | "any"))
     }

@@ -559,6 +559,15 @@ impl MountTranslator<'_> {
         let file = declared
             .get_text("file")
             .map(|file| self.files.local_path(file));
+        // Docker Compose also ignores these for a file, which it bind-mounts.
+        if file.is_none()
+            && let Some(at) = ["uid", "gid", "mode"].iter().find_map(|key| item.get(key))
+        {
+            let text = format!(
+                "uid, gid and mode of {source} are ignored; if the program checks them, copy the file in its entrypoint"
+            );
+            service.diagnostics.warn(at, text);
+        }
         let variable = declared.get_text("environment");
         let value = match (file, variable, declared.get("content").and_then(Node::text)) {
             (Some(path), ..) if !service.may_read(&path, &self.files.dir) => return,

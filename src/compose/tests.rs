@@ -801,3 +801,20 @@ volumes:
         );
     }
 }
+
+#[test]
+fn ignored_restart_limits_and_file_modes_are_reported() {
+    for (keys, is_reported) in [
+        ("restart: 'no'", true),
+        ("restart: 'on-failure:3'", true),
+        ("deploy: {restart_policy: {max_attempts: 3}}", true),
+        ("configs: [{source: c, uid: '7'}]", true),
+        ("restart: on-failure", false),
+        ("restart: 'no', x-maelstrom: {kind: job}", false),
+    ] {
+        let file = format!("services: {{a: {{image: x, {keys}}}}}\nconfigs: {{c: {{content: x}}}}");
+        let (project, text) = read(&[("compose.yaml", &file)]);
+        assert!(project.is_some(), "{text}");
+        assert_eq!(text.contains("warning: "), is_reported, "{keys}: {text}");
+    }
+}

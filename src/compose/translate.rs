@@ -372,6 +372,9 @@ impl Service<'_> {
         if is_container && is_static && !self.is_always_restarted() {
             self.set("restart_policy", &node, "on-failure");
         }
+        if role != ServiceRole::Job {
+            self.warn_about_restart_limit();
+        }
         // Use the service name as host name, which Docker resolves to the container's own address.
         if is_container
             && replicas == Some(1)
