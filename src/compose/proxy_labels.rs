@@ -14,6 +14,7 @@ use super::service::{Service, image_name};
 use super::yaml::{Node, read_text};
 use crate::base::hash::hash64;
 use crate::model::Source;
+use crate::model::source::Http;
 
 mod middleware;
 mod rule;
@@ -157,8 +158,20 @@ impl Route {
         }
     }
 
+    /// Set if the route matches only its whole path.
+    fn method(&self) -> Option<&str> {
+        self.http["method"].as_str()
+    }
+
     /// Whether this route matches all requests of `other`.
     fn covers(&self, other: &Self) -> bool {
+        if let Some(method) = self.method() {
+            return self.host == other.host
+                && self.path == other.path
+                && other
+                    .method()
+                    .is_some_and(|one| method == one || method == Http::ANY_METHOD);
+        }
         let rest = other.path.strip_prefix(self.path.trim_end_matches('/'));
         self.host == other.host && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
@@ -328,7 +341,19 @@ impl Proxies {
                     .filter(|one| one.component == service.component),
             );
             for route in &own {
-                if !route.path.ends_with('/')
+                if route.method().is_some()
+                    && let Some(outer) = routes.iter().find(|one| {
+                        one.method().is_none() && one.covers(route) && one.is_stricter_than(route)
+                    })
+                {
+                    let text = format!(
+                        "the access policy of {} also applies to this Path; use PathPrefix to exempt it and the paths below it",
+                        outer.path
+                    );
+                    service.diagnostics.warn(&route.at, text);
+                }
+                if route.method().is_none()
+                    && !route.path.ends_with('/')
                     && own
                         .iter()
                         .any(|other| other.covers(route) && route.is_stricter_than(other))
@@ -515,7 +540,8 @@ impl Service<'_> {
         }
         // It would become a template, whose access policy does not cover the paths below it.
         if route.path.contains('{') {
-            let text = "patterns in a path prefix are not supported; list the route under `x-maelstrom.http`";
+            let text =
+                "patterns in a path are not supported; list the route under `x-maelstrom.http`";
             self.diagnostics.error(&route.at, text);
         }
         self.set("max_body", &route.at, "unlimited");
@@ -523,7 +549,9 @@ impl Service<'_> {
             self.secrets
                 .insert(name.to_owned(), Some(users.into_bytes()));
         }
-        let hash = hash64(format!("{} {}{}", self.component, http["host"], route.path).as_bytes());
+        let method = route.method().unwrap_or_default();
+        let hash =
+            hash64(format!("{} {method}{}{}", self.component, http["host"], route.path).as_bytes());
         let name = format!("{:.51}-{:08x}", self.component, hash >> 32);
         let doc = json!({"component": self.component, "http": http});
         if let Ok(Err(errors)) = name.parse().map(|name| Source::parse(&name, &doc)) {

@@ -1,4 +1,4 @@
-//! Parses the Traefik rules that consist of hosts and path prefixes.
+//! Parses the Traefik rules that consist of hosts, paths and methods.
 
 use super::{ROUTES_MAX, split};
 
@@ -9,12 +9,20 @@ const DEPTH_MAX: usize = 16;
 pub(super) struct Match<'a> {
     pub(super) host: Option<&'a str>,
     pub(super) path: Option<&'a str>,
+    /// Whether `path` is a whole path instead of a prefix.
+    pub(super) is_exact: bool,
+    pub(super) method: Option<&'a str>,
+}
+
+/// A route with a method matches only whole paths.
+fn is_routable(all: &[Match<'_>]) -> bool {
+    all.iter().all(|one| one.is_exact || one.method.is_none())
 }
 
 /// Parses a rule of Traefik 2 or 3.
 pub(super) fn parse(mut text: &str) -> Option<Vec<Match<'_>>> {
     let all = expression(&mut text, 0)?;
-    text.trim().is_empty().then_some(all)
+    (text.trim().is_empty() && is_routable(&all)).then_some(all)
 }
 
 /// Parses a rule of Traefik 1, such as `Host:a,b;PathPrefix:/api`.
@@ -24,6 +32,7 @@ pub(super) fn parse_v1(text: &str) -> Option<Vec<Match<'_>>> {
             let (name, values) = part.split_once(':')?;
             intersect(&all, &matcher(name.trim_end_matches("Strip"), values)?)
         })
+        .filter(|all| is_routable(all))
 }
 
 /// Parses a provider constraint that requires one label.
@@ -86,11 +95,21 @@ fn matcher<'a>(name: &str, values: &'a str) -> Option<Vec<Match<'a>>> {
         match name.as_str() {
             "host" => Some(Match {
                 host: Some(value),
-                path: None,
+                ..Match::default()
             }),
             "pathprefix" => Some(Match {
-                host: None,
                 path: Some(value),
+                ..Match::default()
+            }),
+            // A route's path cannot end with a slash.
+            "path" if value == "/" || !value.ends_with('/') => Some(Match {
+                path: Some(value),
+                is_exact: true,
+                ..Match::default()
+            }),
+            "method" => Some(Match {
+                method: Some(value),
+                ..Match::default()
             }),
             "hostregexp" if is_any => Some(Match::default()),
             _ => None,
@@ -105,10 +124,14 @@ fn intersect<'a>(left: &[Match<'a>], right: &[Match<'a>]) -> Option<Vec<Match<'a
     let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (a, b)));
     pairs
         .map(|(a, b)| {
-            let is_simple = a.host.and(b.host).is_none() && a.path.and(b.path).is_none();
+            let is_simple = a.host.and(b.host).is_none()
+                && a.path.and(b.path).is_none()
+                && a.method.and(b.method).is_none();
             is_simple.then_some(Match {
                 host: a.host.or(b.host),
                 path: a.path.or(b.path),
+                is_exact: a.is_exact || b.is_exact,
+                method: a.method.or(b.method),
             })
         })
         .collect()

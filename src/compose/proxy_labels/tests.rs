@@ -79,6 +79,7 @@ fn labels_that_may_restrict_access_are_translated_or_refused() {
             "M.m.headers.customrequestheaders.User=",
         ],
         &["R.a.entrypoints=vpn"],
+        &["R.b.rule=Host(`b`) && Method(`GET`)"],
         &["R.a.tls.options=mtls@file"],
         &["R.b.rule=Host(`b`) && !PathPrefix(`/admin`)"],
         &[
@@ -164,4 +165,26 @@ fn restrictions_in_the_configuration_of_a_replaced_proxy_are_kept() {
             .0
             .is_none()
     );
+}
+
+#[test]
+fn path_and_method_rules_match_whole_paths() {
+    let file = labeled(&[
+        "R.a.rule=Path(`/`)",
+        "R.a.priority=99",
+        "R.b.rule=Path(`/b`) && Method(`GET`, `put`)",
+        "R.c.rule=PathPrefix(`/b`)",
+        "R.ruleless.entrypoints=web",
+    ]);
+    let all = routes(&file);
+    let all = all.as_array().expect("a list");
+    assert_eq!(all.len(), 4);
+    for route in [
+        json!({"path": "/", "method": "ANY"}),
+        json!({"path": "/b", "method": "GET"}),
+        json!({"path": "/b", "method": "PUT"}),
+        json!({"path": "/b"}),
+    ] {
+        assert!(all.contains(&route), "{all:?}");
+    }
 }

@@ -11,6 +11,10 @@ use crate::compose::diagnostics::Diagnostics;
 use crate::compose::permissions::escapes;
 use crate::compose::service::Service;
 use crate::compose::yaml::{Node, Value, read_text};
+use crate::model::source::Http;
+
+const NO_RULE: &str =
+    "Traefik's default rule creates no route; add the label traefik.http.routers.NAME.rule";
 
 /// The conventional names of the public entry points, without punctuation.
 const HTTP_ENTRY_POINTS: [&str; 4] = ["web", "http", "insecure", "webinsecure"];
@@ -324,11 +328,16 @@ impl Translator<'_, '_> {
             }
             None => backends.section(backends.names().first().copied().unwrap_or_default()),
         };
-        let text = router.text("rule").unwrap_or_default();
+        let Some(text) = router.text("rule") else {
+            service
+                .diagnostics
+                .warn(router.0.values().next().unwrap_or(&service.node), NO_RULE);
+            return Ok(Vec::new());
+        };
         let Some(matches) = rule::parse(text) else {
             return unsupported(
                 at("rule"),
-                "a router needs a rule that consists of Host, PathPrefix, && and ||",
+                "a router needs a rule that consists of Host, PathPrefix, Path, Method (with Path), && and ||",
             );
         };
         let mut middlewares = Vec::new();
@@ -419,7 +428,7 @@ impl Translator<'_, '_> {
         let frontend = labels.section("frontend");
         let Some((at, text)) = frontend.0.get("rule").zip(frontend.text("rule")) else {
             if let Some(at) = labels.0.get("enable") {
-                service.diagnostics.warn(at, "Traefik's default rule creates no route; add the label traefik.http.routers.NAME.rule");
+                service.diagnostics.warn(at, NO_RULE);
             }
             return Ok(Vec::new());
         };
@@ -437,10 +446,7 @@ impl Translator<'_, '_> {
             labels.text("port"),
             labels.text("protocol"),
         );
-        for route in routes
-            .iter_mut()
-            .filter(|_| text.contains("PathPrefixStrip"))
-        {
+        for route in routes.iter_mut().filter(|_| text.contains("Strip:")) {
             route.http["strip_prefix"] = true.into();
         }
         Ok(routes)
@@ -463,6 +469,13 @@ fn new_routes(
     let route = |one: &rule::Match<'_>| {
         let mut route = Route::new(service, at, one.host, one.path.unwrap_or("/"));
         route.priority = priority.unwrap_or_default();
+        if one.is_exact {
+            route.http["method"] = one
+                .method
+                .unwrap_or(Http::ANY_METHOD)
+                .to_ascii_uppercase()
+                .into();
+        }
         if let Some(port) = port {
             route.http["port"] = port.into();
         }
