@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use super::request::METHODS;
+use super::request::{METHODS, header_name, header_value};
 use super::route_path::{self, Segment};
 use crate::model::fields::fields;
 use crate::model::reader::{Errors, Field, Object, choose};
@@ -109,6 +109,8 @@ fn parse_method(text: &str) -> Result<String, ValueError> {
 pub struct RouteOptions {
     /// The host to which all requests are redirected.
     pub redirect: Option<String>,
+    /// Headers to set on responses, as `name: value`. An empty value removes the header.
+    pub response_headers: Vec<String>,
     pub compress: bool,
     /// The allowed origins, serialized as in the `Origin` header, or `*`.
     pub cors: Vec<String>,
@@ -119,11 +121,28 @@ pub struct RouteOptions {
 
 fields! { RouteOptions {
     redirect: "redirect" parsed(address::parse_host),
+    response_headers: "response_headers" with(header_lines) = Vec::new(),
     compress: "compress" flag() = false,
     cors: "cors" with(origins) = Vec::new(),
     cors_credentials: "cors_credentials" flag() = false,
     upstream_tls: "upstream_tls" flag() = false,
 }}
+
+fn header_lines(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
+    const FORM: &str = "a list of strings such as \"X-Frame-Options: DENY\"";
+    let parse = |text: &str| {
+        let (name, value) = text
+            .split_once(':')
+            .ok_or_else(|| ValueError::new("is not a header", FORM))?;
+        header_value(value.trim())?;
+        header_name(name).map(|name| format!("{name}: {}", value.trim()))
+    };
+    let items = field.items(e, FORM);
+    items
+        .iter()
+        .filter_map(|item| item.required(e, FORM, parse))
+        .collect()
+}
 
 fn origins(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
     const FORM: &str = "a list of origins without a path, such as https://app.example.com, or *";

@@ -47,6 +47,14 @@ fn invalid_route_options_name_their_field() {
         (json!({"forward_auth": "auth"}), "forward_auth"),
         (json!({"forward_auth_headers": ["a"]}), "forward_auth"),
         (json!({"cors": ["https://b.test/app"]}), "cors[0]"),
+        (
+            json!({"response_headers": ["Content-Length: 1"]}),
+            "response_headers[0]",
+        ),
+        (
+            json!({"response_headers": ["a: b\r\nc: d"]}),
+            "response_headers[0]",
+        ),
         (json!({"cors": ["null"]}), "cors[0]"),
         (
             json!({"cors": ["*"], "cors_credentials": true}),
@@ -66,7 +74,7 @@ fn each_kind_gets_its_defaults() {
         json!({"component": "api", "enabled": true,
             "http": {"host": "api.example.com", "path": "/", "method": null, "strip_prefix": false, "port": null, "allow": [],
                 "basic_auth": null, "bearer_auth": null, "rate": null, "hold": false, "hsts": null,
-                "forward_auth": null, "forward_auth_headers": [],
+                "forward_auth": null, "forward_auth_headers": [], "response_headers": [],
                 "redirect": null, "compress": false, "cors": [], "cors_credentials": false, "upstream_tls": false}})
     );
     assert_eq!(

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
+};
 use http_body::Body as _;
 use hyper::body::Incoming;
 
@@ -70,7 +72,7 @@ pub(super) async fn handle_request(
         .map(|edge| (edge, connection.client(&request)));
     // Holds a response if the ingress answers the request itself.
     let mut admitted = Ok(None);
-    let (mut origin, mut accepts_gzip) = (None, false);
+    let (mut origin, mut accepts_gzip, mut is_aliased) = (None, false, false);
     let mut restricted = None;
     if let Routes::Mesh(route) = &server.routes {
         if let Some(instance) = &route.instance {
@@ -89,6 +91,7 @@ pub(super) async fn handle_request(
         let others = other_policies(server, &target, &request);
         let has_body = is_buffered && !request.body().is_end_stream();
         if let Some(options) = &target.options {
+            is_aliased = !others.is_empty();
             accepts_gzip = options.compress && compression::is_accepted(&request);
             if others.iter().all(|alias| cors::extends_to(options, alias)) {
                 origin = request.headers().get(header::ORIGIN).cloned();
@@ -126,6 +129,11 @@ pub(super) async fn handle_request(
         }
     };
     if let (Some(options), Some((edge, _))) = (&target.options, edge) {
+        set_headers(
+            &options.response_headers,
+            is_aliased,
+            response.headers_mut(),
+        );
         cors::apply(options, origin, response.headers_mut());
         if options.compress {
             edge.compressor.apply(accepts_gzip, &mut response);
@@ -137,19 +145,38 @@ pub(super) async fn handle_request(
         edge.buffers
             .watch_response(response.body_mut(), client.into());
     }
-    let hsts = target.guards.as_ref().and_then(|guards| guards.hsts);
-    if let Some(age) = hsts.filter(|_| connection.info.scheme == Scheme::Https)
-        && let Ok(value) = HeaderValue::try_from(format!("max-age={}", age.as_secs()))
-    {
-        (response
-            .headers_mut()
-            .entry(header::STRICT_TRANSPORT_SECURITY))
-        .or_insert(value);
+    if connection.info.scheme == Scheme::Https {
+        set_hsts(&target, response.headers_mut());
     }
     if let Some(access) = access {
         access.follow(&mut response);
     }
     response
+}
+
+fn set_hsts(target: &RouteTarget, headers: &mut HeaderMap) {
+    if let Some(age) = target.guards.as_ref().and_then(|guards| guards.hsts)
+        && let Ok(value) = HeaderValue::try_from(format!("max-age={}", age.as_secs()))
+    {
+        headers
+            .entry(header::STRICT_TRANSPORT_SECURITY)
+            .or_insert(value);
+    }
+}
+
+/// Applies a route's `response_headers`. If the policy of another route also covers the request
+/// (`is_aliased`), they must not open its response to other origins.
+fn set_headers(lines: &[String], is_aliased: bool, headers: &mut HeaderMap) {
+    for (name, value) in lines.iter().filter_map(|line| line.split_once(": ")) {
+        if value.is_empty() {
+            headers.remove(name);
+        } else if !(is_aliased && name.starts_with("access-control-"))
+            && let (Ok(name), Ok(value)) =
+                (HeaderName::try_from(name), HeaderValue::try_from(value))
+        {
+            headers.insert(name, value);
+        }
+    }
 }
 
 /// Finds the route of a request. A preflight belongs to the route of the method that it asks about,

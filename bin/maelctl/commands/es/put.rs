@@ -106,6 +106,10 @@ struct HttpFlags {
     /// Send the Strict-Transport-Security (HSTS) header with this max-age, such as 365d
     #[arg(long, value_name = "DURATION")]
     hsts: Option<String>,
+    /// Set a response header, such as `X-Frame-Options: DENY`. An empty value removes the header.
+    /// Can be repeated
+    #[arg(long, value_name = "HEADER")]
+    response_headers: Vec<String>,
     /// Redirect all requests to this hostname with status 308, keeping the path and query
     #[arg(long, value_name = "HOST")]
     redirect: Option<String>,
@@ -380,6 +384,7 @@ mod tests {
                     "--rate=5/s",
                     "--hold",
                     "--hsts=1d",
+                    "--response-headers=a:b",
                     "--redirect=b.example",
                     "--compress",
                     "--cors=https://b.example",

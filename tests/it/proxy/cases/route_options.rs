@@ -239,3 +239,28 @@ async fn upstream_tls_carries_requests_websockets_and_grpc() {
     socket.send("ping").await;
     socket.until("ping").await;
 }
+
+#[tokio::test]
+async fn response_headers_are_set_and_removed() {
+    let (instance, _) = well_behaved().await;
+    let headers = [
+        "X-Frame-Options:DENY",
+        "WWW-Authenticate:",
+        "Access-Control-Allow-Origin: *",
+    ];
+    let routes = [
+        json!({"path": "/", "response_headers": headers}),
+        json!({"path": "/api", "bearer_auth": "T"}),
+    ];
+    let harness = routed(instance, &routes).await;
+    let ask = async |path: &str| {
+        harness
+            .ask(&format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n"))
+            .await
+    };
+    has(&ask("/x").await, "x-frame-options: DENY\r\n");
+    has(&ask("/x").await, "allow-origin: *");
+    has(&ask("/api").await, "www-authenticate");
+    lacks(&ask("//api").await, "www-authenticate");
+    lacks(&ask("//api").await, "allow-origin");
+}
