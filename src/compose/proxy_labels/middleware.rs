@@ -1,6 +1,6 @@
 //! Maps Traefik's middlewares to the fields of a route.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value as Json, json};
 
@@ -192,7 +192,82 @@ fn rate_limit(options: &Labels, http: &mut Json) {
     }
 }
 
+/// The options that set a response header, with the value if the option is a flag. Later ones win.
+const HEADER_OPTIONS: [(&str, &str, Option<&str>); 10] = [
+    ("framedeny", "x-frame-options", Some("DENY")),
+    ("customframeoptionsvalue", "x-frame-options", None),
+    (
+        "contenttypenosniff",
+        "x-content-type-options",
+        Some("nosniff"),
+    ),
+    (
+        "browserxssfilter",
+        "x-xss-protection",
+        Some("1; mode=block"),
+    ),
+    ("custombrowserxssvalue", "x-xss-protection", None),
+    ("contentsecuritypolicy", "content-security-policy", None),
+    (
+        "contentsecuritypolicyreportonly",
+        "content-security-policy-report-only",
+        None,
+    ),
+    ("referrerpolicy", "referrer-policy", None),
+    ("permissionspolicy", "permissions-policy", None),
+    ("featurepolicy", "feature-policy", None),
+];
+
+fn response_headers(options: &Labels) -> Vec<String> {
+    let is_on = |key: &str| options.0.contains_key(key) && !options.is_off(key);
+    let custom = options.section("customresponseheaders");
+    let mut all = BTreeMap::from_iter(custom.0.keys().map(|name| {
+        (
+            name.as_str(),
+            custom.text(name).unwrap_or_default().to_owned(),
+        )
+    }));
+    for (key, name, fixed) in HEADER_OPTIONS {
+        if let Some(text) = options.text(key)
+            && (fixed.is_none() || is_on(key))
+        {
+            all.insert(name, fixed.unwrap_or(text).to_owned());
+        }
+    }
+    // The `hsts` field has only a max-age, and applies only to HTTPS.
+    let flags = [
+        ("stsincludesubdomains", "; includeSubDomains"),
+        ("stspreload", "; preload"),
+        ("forcestsheader", ""),
+    ];
+    let flags = Vec::from_iter(
+        flags
+            .into_iter()
+            .filter_map(|(key, text)| is_on(key).then_some(text)),
+    );
+    if let Some(age) = options
+        .text("stsseconds")
+        .filter(|age| *age != "0" && !flags.is_empty())
+    {
+        all.insert(
+            "strict-transport-security",
+            format!("max-age={age}{}", flags.concat()),
+        );
+    }
+    all.iter()
+        .map(|(name, value)| format!("{name}: {}", value.replace('\n', " ")))
+        .collect()
+}
+
 fn headers(service: &Service<'_>, options: &Labels, http: &mut Json) -> Result<(), Unsupported> {
+    // Middlewares are visited from the last to the first, which is the order that a response takes.
+    for line in response_headers(options) {
+        if let Some(all) = http["response_headers"].as_array_mut() {
+            all.push(line.into());
+        } else {
+            http["response_headers"] = json!([line]);
+        }
+    }
     for (key, at) in &options.0 {
         match key.as_str() {
             "stsseconds" => {
@@ -216,9 +291,14 @@ fn headers(service: &Service<'_>, options: &Labels, http: &mut Json) -> Result<(
                 http["cors_credentials"] = at.is_true().into()
             }
             "sslredirect"
+            | "stsincludesubdomains"
+            | "stspreload"
+            | "forcestsheader"
             | "addvaryheader"
             | "customrequestheaders.x-forwarded-proto"
             | "sslproxyheaders.x-forwarded-proto" => {}
+            _ if key.starts_with("customresponseheaders.")
+                || HEADER_OPTIONS.iter().any(|(option, ..)| option == key) => {}
             // The application may trust a header that the proxy overwrites.
             _ if key == "allowedhosts" || key.starts_with("customrequestheaders.") => {
                 return unsupported(

@@ -188,3 +188,28 @@ fn path_and_method_rules_match_whole_paths() {
         assert!(all.contains(&route), "{all:?}");
     }
 }
+
+#[test]
+fn headers_middleware_sets_response_headers() {
+    let file = labeled(&[
+        "R.a.rule=Host(`a`)",
+        "R.a.middlewares=m",
+        "M.m.headers.frameDeny=true",
+        "M.m.headers.customFrameOptionsValue=SAMEORIGIN",
+        "M.m.headers.contentTypeNosniff=true",
+        "M.m.headers.browserXssFilter=false",
+        "M.m.headers.stsSeconds=60",
+        "M.m.headers.stsPreload=true",
+        "M.m.headers.customResponseHeaders.Server=",
+    ]);
+    assert_eq!(
+        routes(&file)[0]["response_headers"],
+        json!([
+            "server: ",
+            "strict-transport-security: max-age=60; preload",
+            "x-content-type-options: nosniff",
+            "x-frame-options: SAMEORIGIN"
+        ])
+    );
+    assert!(!read(&[("compose.yaml", &file)]).1.contains("warning"));
+}
