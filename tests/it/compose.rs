@@ -355,7 +355,8 @@ volumes:
     );
     let allow = "--allow host-access,host-namespaces,network,volume-drivers";
     assert_has(&laptop.expect(1, node, "apply"), &[allow]);
-    laptop.expect(0, node, &format!("apply {allow},host-paths"));
+    // `host-paths` comes from MAEL_ALLOW.
+    laptop.expect(0, node, &format!("apply {allow}"));
     let exec = |line: &str| laptop.expect(0, node, &format!("exec opt-{line}"));
     assert_has(
         &exec(

@@ -113,14 +113,9 @@ struct PlanArgs {
     no_snapshot: bool,
     /// Grant permissions that the Compose file requests: local-paths, build, host-paths (includes
     /// host-process), host-process, host-access, privileged, network, capabilities, devices,
-    /// security-options, ulimits, logging, database-ports, or all. `--yes` grants none
-    #[arg(
-        long,
-        env = "MAEL_ALLOW",
-        hide_env_values = true,
-        value_name = "KIND[=VALUE]",
-        value_delimiter = ','
-    )]
+    /// security-options, ulimits, logging, database-ports, or all. Adds to those in `MAEL_ALLOW`.
+    /// `--yes` grants none
+    #[arg(long, value_name = "KIND[=VALUE]", value_delimiter = ',')]
     allow: Vec<AllowRule>,
 }
 
@@ -197,6 +192,18 @@ impl ComposeArgs {
     }
 }
 
+/// Adds the rules in `MAEL_ALLOW`, which clap would ignore if the flag is also given.
+fn with_environment(mut rules: Vec<AllowRule>) -> Result<Vec<AllowRule>, Failure> {
+    let text = std::env::var("MAEL_ALLOW").unwrap_or_default();
+    for rule in text.split_terminator(',') {
+        rules.push(
+            rule.parse::<AllowRule>()
+                .map_err(|error| Failure::new(Exit::Usage, format!("MAEL_ALLOW: {error}")))?,
+        );
+    }
+    Ok(rules)
+}
+
 impl PlanArgs {
     /// Loads the project, builds its images and requests a plan from the node.
     async fn plan(
@@ -217,7 +224,7 @@ impl PlanArgs {
             .or_else(|| before.as_ref().ok()?.as_ref()?.host.clone());
         files.traefik_files = self.traefik_config;
         files.consent = Consent {
-            rules: self.allow,
+            rules: with_environment(self.allow)?,
             granted: consent::load().remove(&files.dir).unwrap_or_default(),
         };
         let translate = |files: &mut ComposeFiles| {
