@@ -240,7 +240,7 @@ pub(crate) fn with_group(services: &Services, mut volumes: BTreeSet<String>) -> 
         owners
             .get(volume)
             .is_none_or(|node| *node == services.me.node)
-            && definitions.snapshot_policies.get(volume).every.is_some()
+            && definitions.wants_snapshots(volume)
     }));
     volumes
 }
@@ -256,6 +256,9 @@ pub(crate) fn protection(services: &Services, volume: &str, node: NodeId) -> Pro
         .get(&node)
         .map(|info| info.snapshots);
     let (definitions, volume) = (services.catalog.read(), volume.to_owned());
+    if definitions.has_volume_driver(&volume) {
+        return Protection::Disabled;
+    }
     let policy = definitions.snapshot_policies.get(&volume);
     if policy.every.is_some() && is_ambiguous(&definitions, &volume) {
         return Protection::Failing(SnapshotError::Ambiguous(volume).to_string());

@@ -386,6 +386,18 @@ volumes:
         &["/dev/pts/0\n", &format!("{}|\n", "0".repeat(40_000))],
     );
 
+    node.until("the driver volume expects no snapshots", || {
+        node.get_json("/v1/volumes")
+            .to_string()
+            .contains(r#""state":"off""#)
+    });
+    laptop.edit("compose.yaml", "size=3m", "size=4m");
+    assert_has(
+        &laptop.expect(3, node, "diff --allow all"),
+        &["opt_ram keeps its driver and options"],
+    );
+    laptop.edit("compose.yaml", "size=4m", "size=3m");
+
     laptop.edit("compose.yaml", "network_mode: none", "gpus: all");
     assert_has(
         &laptop.expect(1, node, "apply --allow devices"),
@@ -560,4 +572,20 @@ fn first_cluster_tutorial_deploys_its_application() {
     );
     assert_eq!(code, 0, "{output}");
     assert_has(&output, &["hello from web"]);
+}
+
+#[test]
+fn only_volumes_of_spread_services_are_reported_as_separate_copies() {
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    for mode in ["replicated", "global"] {
+        laptop.write(
+            "compose.yaml",
+            &format!(
+                "name: p\nservices: {{a: {{image: x, volumes: [/d], deploy: {{mode: {mode}}}}}}}"
+            ),
+        );
+        let plan = laptop.expect(3, node, "diff");
+        assert_has(&plan, &["no node can run"]);
+        assert_eq!(plan.contains("separate copy"), mode == "global", "{plan}");
+    }
 }

@@ -132,7 +132,8 @@ impl Controller for SnapshotController {
         }
         let definitions = services.catalog.read();
         let mut owners = snapshots::owners(&definitions);
-        local.retain(|volume| owners.contains_key(volume));
+        local
+            .retain(|volume| owners.contains_key(volume) && !definitions.has_volume_driver(volume));
         owners.retain(|_, node| *node == me);
         self.owned = owners.into_keys().collect();
         local

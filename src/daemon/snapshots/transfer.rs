@@ -213,7 +213,7 @@ async fn serve_export(
     }
     let is_scheduled = {
         let definitions = services.catalog.read();
-        definitions.snapshot_policies.get(name).every.is_some()
+        definitions.wants_snapshots(name)
             && super::owners(&definitions).get(name) == Some(&services.me.node)
     };
     if let Some(copier) = services.moves.copier.as_ref().filter(|_| !is_scheduled) {

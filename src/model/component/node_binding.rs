@@ -79,6 +79,18 @@ impl Component {
         volumes.filter(|volume| volume.kind == VolumeKind::Volume)
     }
 
+    /// Returns the custom driver of a named volume.
+    pub fn volume_driver(&self, volume: &str) -> Option<&super::engine::VolumeDriver> {
+        let Workload::Image(image) = &self.workload else {
+            return None;
+        };
+        image
+            .container
+            .volume_drivers
+            .iter()
+            .find(|one| one.volume == volume)
+    }
+
     /// Returns the names of the volumes that the component mounts read-write.
     pub fn writable_volumes(&self) -> Vec<String> {
         let writable = self.named_volumes().filter(|volume| !volume.read_only);

@@ -109,16 +109,9 @@ impl ApiContext {
                 }
                 Some((old, new)) => {
                     self.check_nodes_for(new, &mut plan.warnings)?;
-                    if is_undo
-                        && old
-                            .as_ref()
-                            .is_some_and(|old| old.may_have_upgraded_data(new))
-                    {
-                        plan.warnings.push(format!("{name}: the older image may not be able to read the files in its volumes"));
+                    if let Some(old) = old {
+                        plan.warnings.extend(data_warnings(old, new, is_undo));
                     }
-                    let left = old.as_ref().and_then(|old| new.orphaned_data_warning(old));
-                    plan.warnings
-                        .extend(left.map(|left| format!("{name}: {left}")));
                     self.describe(
                         old.as_ref().zip(before.components.get(name)),
                         (new, wanted),
@@ -318,6 +311,25 @@ impl ApiContext {
                 + 1,
         )
     }
+}
+
+/// Warnings about the effect of a change on a component's existing volumes.
+fn data_warnings(old: &Component, new: &Component, is_undo: bool) -> Vec<String> {
+    let mut all = Vec::new();
+    if is_undo && old.may_have_upgraded_data(new) {
+        all.push("the older image may not be able to read the files in its volumes".to_owned());
+    }
+    all.extend(new.orphaned_data_warning(old));
+    for name in new.named_volumes().map(|one| &one.source) {
+        if old.named_volumes().any(|one| one.source == *name)
+            && old.volume_driver(name) != new.volume_driver(name)
+        {
+            all.push(format!("the existing volume {name} keeps its driver and options; to create one with the new options, give it another `name`"));
+        }
+    }
+    all.iter()
+        .map(|text| format!("{}: {text}", new.name))
+        .collect()
 }
 
 const JOB_RUN_EFFECT: &str = "runs once, before what depends on it is changed";

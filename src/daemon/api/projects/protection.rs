@@ -12,6 +12,7 @@ use crate::daemon::api::ApiContext;
 use crate::daemon::monitor::volumes::{node_name, outage, restore_advice};
 use crate::daemon::snapshots::{self, takeover};
 use crate::deploy::release::SnapshotState;
+use crate::model::Component;
 use crate::model::snapshot::{PolicyUpdate, Protection, SnapshotHistory, SnapshotPolicy};
 use crate::registry::rows::projects::ReleaseOwner;
 use crate::registry::rows::releases::ProjectSnapshot;
@@ -24,7 +25,11 @@ impl ApiContext {
         plan: &mut ProjectPlan,
         target: &mut ProjectSnapshot,
     ) -> Result<(), ApiError> {
-        let mounted = self.writable_volumes(target);
+        let mounted = BTreeSet::from_iter(
+            self.target_components(target)
+                .iter()
+                .flat_map(Component::writable_volumes),
+        );
         for (volume, update) in std::mem::take(&mut target.policies) {
             if !mounted.contains(&volume) {
                 plan.warnings.push(format!(
@@ -75,7 +80,9 @@ impl ApiContext {
                 });
             }
         }
-        for volume in self.writable_volumes(target) {
+        let components = self.target_components(target);
+        let spread = components.iter().filter(|one| one.spans_nodes());
+        for volume in BTreeSet::from_iter(spread.flat_map(Component::writable_volumes)) {
             if plan.volumes.iter().all(|one| one.name != volume) {
                 plan.warnings.push(format!(
                     "volume {volume} is unprotected: snapshots do not cover volumes with a separate copy on each node"
@@ -88,6 +95,14 @@ impl ApiContext {
                 volume.unprotected = Some("snapshots do not cover bind mounts".to_owned());
                 continue;
             };
+            if components
+                .iter()
+                .any(|one| one.volume_driver(&volume.name).is_some())
+            {
+                volume.unprotected =
+                    Some("snapshots do not cover volumes with a driver".to_owned());
+                continue;
+            }
             let protection = self.protection_after(target, &volume.name, node);
             volume.unprotected = impossible(&protection);
             let is_wanted =
@@ -189,11 +204,10 @@ impl ApiContext {
         owners
     }
 
-    fn writable_volumes(&self, target: &ProjectSnapshot) -> BTreeSet<String> {
+    fn target_components(&self, target: &ProjectSnapshot) -> Vec<Component> {
         let (definitions, components) = (self.catalog.read(), target.components.iter());
         components
             .filter_map(|(name, wanted)| definitions.wanted(name, wanted).ok())
-            .flat_map(|component| component.writable_volumes())
             .collect()
     }
 

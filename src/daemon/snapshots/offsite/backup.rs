@@ -100,7 +100,7 @@ impl Offsite<'_> {
         selected.retain(|name, node| {
             // A component that has never started can have a binding, but has no volume yet.
             let may_exist = existing.contains(name) || !listed.contains_key(node);
-            may_exist && definitions.snapshot_policies.get(name).every.is_some()
+            may_exist && definitions.wants_snapshots(name)
         });
         for name in existing.iter().filter(|name| !selected.contains_key(*name)) {
             progress.warn(format!(

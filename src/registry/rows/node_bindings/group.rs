@@ -41,6 +41,18 @@ impl VolumeGroup {
 }
 
 impl Definitions {
+    /// Whether a volume has a custom driver, so that its data is not in a directory of the node.
+    pub(crate) fn has_volume_driver(&self, volume: &str) -> bool {
+        self.mounting(volume)
+            .iter()
+            .any(|one| one.volume_driver(volume).is_some())
+    }
+
+    /// Whether a volume gets scheduled snapshots.
+    pub(crate) fn wants_snapshots(&self, volume: &str) -> bool {
+        self.snapshot_policies.get(volume).every.is_some() && !self.has_volume_driver(volume)
+    }
+
     /// Computes the transitive closure of `volumes` and the components that mount them.
     pub(crate) fn group(&self, volumes: impl IntoIterator<Item = String>) -> VolumeGroup {
         let (mut group, mut open) = (VolumeGroup::default(), Vec::from_iter(volumes));
