@@ -83,6 +83,8 @@ impl Kind {
     pub const DEMAND: Self = Self(40);
     /// A node's bake-time counters for one component, reported to the node elected to evaluate them.
     pub const BAKE: Self = Self(41);
+    /// An event of the embedded queue.
+    pub const QUEUED_EVENT: Self = Self(45);
 }
 
 impl fmt::Display for Kind {
@@ -111,6 +113,7 @@ impl fmt::Display for Kind {
             Self::RESTORE_PROPOSAL => f.pad("restore proposal"),
             Self::DEMAND => f.pad("demand"),
             Self::BAKE => f.pad("trial"),
+            Self::QUEUED_EVENT => f.pad("queued event"),
             Self(other) => write!(f, "kind-{other}"),
         }
     }

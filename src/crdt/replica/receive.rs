@@ -295,6 +295,10 @@ impl Replica {
     }
 
     fn merge_row(&mut self, from: NodeId, key: Key, theirs: Register, by_pull: bool) -> RowOutcome {
+        // Nodes collect at different times, and would otherwise keep restoring each other's tombstones.
+        if self.is_expired(&key, &theirs) && self.registry.register(&key).is_none() {
+            return RowOutcome::Unchanged;
+        }
         let name = key.clone();
         if let Some(pull) = self.pull.as_mut().filter(|_| !by_pull) {
             pull.on_concurrent_push(&theirs, self.registry.context());

@@ -141,12 +141,16 @@ impl Cluster {
     }
 
     fn put(&mut self, node: usize, name: &str, text: Option<&str>) {
+        self.write(node, key(name), text);
+    }
+
+    fn write(&mut self, node: usize, key: Key, text: Option<&str>) {
         let row = text.map(|text| Row {
             format: 1,
             bytes: text.to_owned().into(),
         });
         let write = Write {
-            key: key(name),
+            key,
             row,
             expect: WritePrecondition::Any,
         };
@@ -313,6 +317,27 @@ fn node_rejoining_after_tombstone_gc_drops_stale_rows_and_keeps_new_ones() {
         .map(|(key, _)| key.clone())
         .collect();
     assert_eq!(rows, [key("unseen")]);
+}
+
+#[test]
+fn tombstones_of_queued_events_expire_while_their_lost_writer_is_a_member() {
+    let event = |n: u32| Key::new(Kind::QUEUED_EVENT, &n.to_string()).expect("a key");
+    let mut cluster = Cluster::of(3);
+    // Anti-entropy runs between the survivors' collections.
+    cluster.nodes[1].next_gc = Mono(0).after(Duration::from_secs(30));
+    (0..100).for_each(|n| cluster.write(2, event(n), Some("x")));
+    cluster.put(2, "definition", Some("x"));
+    cluster.run_for(Duration::from_secs(1));
+    cluster.partitioned.insert(NodeId(3));
+    (1..100).for_each(|n| cluster.write(0, event(n), None));
+    cluster.put(0, "definition", None);
+
+    cluster.run_for(Duration::from_secs(3600 + 170));
+
+    for node in &cluster.nodes[..2] {
+        let keys = BTreeSet::from_iter(node.registry.registers().map(|(key, _)| key.clone()));
+        assert_eq!(keys, BTreeSet::from([key("definition"), event(0)]));
+    }
 }
 
 #[test]
