@@ -15,6 +15,8 @@ pub mod body;
 #[cfg(feature = "daemon")]
 pub mod components;
 #[cfg(feature = "daemon")]
+pub mod deferred;
+#[cfg(feature = "daemon")]
 mod deliver;
 #[cfg(feature = "daemon")]
 pub mod forward;

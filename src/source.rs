@@ -5,7 +5,7 @@
 
 pub mod cron;
 #[cfg(feature = "daemon")]
-mod dead_letter;
+pub(crate) mod dead_letter;
 #[cfg(feature = "daemon")]
 pub mod delivery;
 #[cfg(feature = "daemon")]

@@ -221,6 +221,7 @@ impl From<ApiError> for Failure {
             ErrorCode::Invalid
             | ErrorCode::MethodNotAllowed
             | ErrorCode::TooLarge
+            | ErrorCode::TooManyRequests
             | ErrorCode::Unavailable
             | ErrorCode::Upstream
             | ErrorCode::Internal => Exit::Failure,

@@ -34,7 +34,7 @@ pub use error::{ApiError, ErrorCode};
 pub(crate) use invoke::{
     ARGUMENTS_HEADER, CALL_ID_HEADER, STATUS_HEADER, TIMING_HEADER, arguments, pack, unpack,
 };
-pub use invoke::{CallView, InvokeRequest, InvokeTiming, MULTIPLEXED_STREAM};
+pub use invoke::{CallView, EnqueueResponse, InvokeRequest, InvokeTiming, MULTIPLEXED_STREAM};
 pub use offsite::{OffsiteSpec, OffsiteTaskView, OffsiteView, RecoveryFile};
 pub use operation::{OperationState, OperationView};
 pub use overview::{

@@ -569,19 +569,7 @@ impl Client {
         component: &str,
         event: &InvokeRequest,
     ) -> Result<InvokeResponse, ClientError> {
-        let timeout = event.timeout.map(|timeout| timeout.as_millis());
-        let query = InvokeQuery {
-            method: Some(event.method.to_string()),
-            path: Some(event.path.clone()),
-            timeout_ms: timeout.map(|timeout| timeout.try_into().unwrap_or(u32::MAX)),
-        };
-        let path = ["invoke", component];
-        let mut request = self.request(Method::POST, &path, &query, event.body.clone())?;
-        api::pack(&event.headers, request.headers_mut());
-        if let Some(arguments) = &event.arguments {
-            let headers = request.headers_mut();
-            headers.insert(api::ARGUMENTS_HEADER, api::arguments(arguments));
-        }
+        let request = self.invoke_request(component, event, InvokeQuery::default())?;
         let limit = event
             .timeout
             .map_or(INVOKE_DEFAULT_TIMEOUT, |timeout| timeout + INVOKE_GRACE);
@@ -608,6 +596,46 @@ impl Client {
             timing,
             body: BodyStream::new(self.target().clone(), response.into_body()),
         })
+    }
+
+    /// Stores an event in a component's embedded queue.
+    pub async fn enqueue(
+        &self,
+        component: &str,
+        event: &InvokeRequest,
+        retries: Option<u32>,
+    ) -> Result<api::EnqueueResponse, ClientError> {
+        let query = InvokeQuery {
+            is_async: true,
+            retries,
+            ..InvokeQuery::default()
+        };
+        let request = self.invoke_request(component, event, query)?;
+        self.request_json(request, http_client::RESPONSE_TIMEOUT)
+            .await
+    }
+
+    fn invoke_request(
+        &self,
+        component: &str,
+        event: &InvokeRequest,
+        query: InvokeQuery,
+    ) -> Result<http::Request<http_body_util::Full<Bytes>>, ApiError> {
+        let timeout = event.timeout.map(|timeout| timeout.as_millis());
+        let query = InvokeQuery {
+            method: Some(event.method.to_string()),
+            path: Some(event.path.clone()),
+            timeout_ms: timeout.map(|timeout| timeout.try_into().unwrap_or(u32::MAX)),
+            ..query
+        };
+        let path = ["invoke", component];
+        let mut request = self.request(Method::POST, &path, &query, event.body.clone())?;
+        api::pack(&event.headers, request.headers_mut());
+        if let Some(arguments) = &event.arguments {
+            let headers = request.headers_mut();
+            headers.insert(api::ARGUMENTS_HEADER, api::arguments(arguments));
+        }
+        Ok(request)
     }
 }
 

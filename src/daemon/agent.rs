@@ -5,6 +5,7 @@ pub(crate) mod blobs;
 pub(crate) mod cron_store;
 mod declared_ports;
 pub(crate) mod deliveries;
+pub(crate) mod event_queue;
 pub mod fencing;
 pub(crate) mod host_ports;
 pub(crate) mod instance_worker;

@@ -38,6 +38,7 @@ mod certificates;
 mod change;
 mod components;
 mod drain;
+mod event_queue;
 mod events;
 mod exec;
 mod history;

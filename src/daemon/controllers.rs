@@ -28,6 +28,7 @@ pub(crate) mod acme;
 pub(crate) mod alerts;
 mod blobs;
 mod disk_pressure;
+mod event_queue;
 mod gc;
 mod global_jobs;
 mod http_client;
@@ -61,6 +62,7 @@ pub(crate) fn start(
     runner.spawn(disk_pressure::DiskPressureController::new(
         services, monitor,
     ));
+    runner.spawn(event_queue::EventQueueController::new(services));
     runner.spawn(global_jobs::GlobalJobController::new(services, config));
     runner.spawn(offsite::OffsiteController(Arc::clone(services)));
     runner.spawn(labels::LabelController::new(services));

@@ -8,6 +8,7 @@ pub(crate) mod blobs;
 pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod cron;
+pub(crate) mod event_queue;
 pub(crate) mod fencing;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
@@ -101,6 +102,8 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<cron::GetRuns>(&services.catalog)
         .route::<cron::GrantRun>(&services.cron_store)
         .route::<cron::WarmUp>(&services.cron_store)
+        .route::<event_queue::CountDeliveries>(&services.event_queue)
+        .route::<event_queue::FindMissingEvents>(&services.catalog)
         .route::<fencing::FindExistingVolume>(services)
         .route::<fencing::GetEpochs>(&services.catalog)
         .route::<fencing::GetOwnership>(&services.catalog)

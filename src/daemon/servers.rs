@@ -110,6 +110,7 @@ pub(crate) fn start(
             services.clock,
         )),
         settings: Some(Arc::clone(&services.catalog) as _),
+        queue: Some(Arc::clone(&services.event_queue) as _),
         tls: ports.tls.clone(),
         buffer_dir: Some(config.data_dir.as_path().into()),
         buffer_max: buffer_max(config),

@@ -381,7 +381,7 @@ impl Forwarder {
 
 /// Rewrites the URI for the instance: origin form over HTTP/1.1, with scheme and authority over
 /// HTTP/2.
-fn address(parts: &mut request::Parts, prefix: Option<&str>, http2: bool) {
+pub(super) fn address(parts: &mut request::Parts, prefix: Option<&str>, http2: bool) {
     parts.version = if http2 {
         Version::HTTP_2
     } else {

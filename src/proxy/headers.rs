@@ -24,7 +24,8 @@ pub const COMPONENT: HeaderName = HeaderName::from_static("maelstrom-component")
 /// Header set to `at-most-once` on events that must not be retried.
 pub const DELIVERY: HeaderName = HeaderName::from_static("maelstrom-delivery");
 
-/// The kind of internal event: `schedule`, `queue`, `once` or `call`. Absent on external requests.
+/// The kind of internal event: `schedule`, `queue`, `once`, `call`, `async`, or `http` for a queued
+/// request to a function. Absent on external requests.
 pub const EVENT: HeaderName = HeaderName::from_static("maelstrom-event");
 
 /// Event ID that stays the same across retries.
@@ -370,7 +371,7 @@ fn is_hop_by_hop(name: &str) -> bool {
 
 /// Whether only Maelstrom may set this header. All punctuation counts as `-`: handlers behind CGI
 /// or WSGI cannot tell the difference.
-fn is_reserved(name: &str) -> bool {
+pub(super) fn is_reserved(name: &str) -> bool {
     let (name, prefix) = (name.as_bytes(), b"maelstrom-");
     name.len() >= prefix.len()
         && name[0] == prefix[0]

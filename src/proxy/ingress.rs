@@ -10,6 +10,7 @@ mod buffers;
 mod compression;
 mod connection;
 mod cors;
+mod enqueue;
 mod error_page;
 pub mod error_response;
 mod forward_auth;
@@ -42,6 +43,7 @@ use crate::base::connections::{
 use crate::base::id::{ComponentName, InstanceId};
 use crate::model::failure::Failure;
 use crate::proxy::components::ComponentLookup;
+use crate::proxy::deferred::Enqueue;
 use crate::proxy::ingress::log_sink::LogSink;
 use crate::proxy::router::{RouteTarget, Table};
 use crate::proxy::{AllowedRevisions, Body, ConnectionInfo, Forwarder, Scheme, TrustedProxies};
@@ -95,6 +97,8 @@ pub struct Options {
     pub logs: Option<Arc<dyn LogSink>>,
     /// Lookup for the credentials and forward auth components of event sources.
     pub settings: Option<Arc<dyn ComponentLookup>>,
+    /// Receives the requests of asynchronous routes.
+    pub queue: Option<Arc<dyn Enqueue>>,
     /// TLS configuration for [`ListenerRole::Https`].
     pub tls: Option<Arc<Tls>>,
 }
@@ -116,6 +120,7 @@ impl Default for Options {
             proxy_protocol: false,
             logs: None,
             settings: None,
+            queue: None,
             tls: None,
         }
     }

@@ -65,7 +65,7 @@ impl AllowedRevisions {
     }
 
     #[cfg(feature = "daemon")]
-    pub(super) fn read(headers: &HeaderMap) -> Self {
+    pub(crate) fn read(headers: &HeaderMap) -> Self {
         headers.get(HEADER).map_or(Self::Any, |value| {
             let value = value.to_str().unwrap_or_default();
             Self::Unprivileged {

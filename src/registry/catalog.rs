@@ -65,6 +65,8 @@ pub(crate) struct Catalog {
     /// Components whose definition or settings changed, for the node task.
     changed: Mutex<BTreeSet<ComponentName>>,
     has_changed: Notify,
+    /// Wakes the embedded queue's controller.
+    pub(crate) queue_changed: Notify,
     /// Notifies tasks that follow the runs of a schedule.
     run_updates: Mutex<BTreeMap<SourceName, watch::Sender<u64>>>,
 }
@@ -90,6 +92,7 @@ impl Catalog {
             changes: watch::Sender::new(0),
             changed: Mutex::default(),
             has_changed: Notify::new(),
+            queue_changed: Notify::new(),
             run_updates: Mutex::default(),
         };
         catalog.route();

@@ -35,6 +35,7 @@ pub(crate) mod offsite;
 pub(crate) mod overrides;
 pub(crate) mod owners;
 pub(crate) mod projects;
+pub(crate) mod queued_events;
 pub(crate) mod releases;
 pub(crate) mod revisions;
 pub(crate) mod runs;
@@ -172,6 +173,7 @@ kinds! {
     nodes: NodeRows,
     revisions: RevisionRows,
     runs: RunRows,
+    queued_events: QueuedEventRows,
     node_bindings: NodeBindingRows,
     overrides: OverrideRows,
     observations: ObservationRows,

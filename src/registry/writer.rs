@@ -473,11 +473,11 @@ impl WriterThread {
     }
 }
 
-/// Whether all keys are run histories or notification logs, which change frequently and affect
-/// neither definitions nor routes.
+/// Whether all keys are run histories, notification logs or queued events, which change frequently
+/// and affect neither definitions nor routes.
 fn are_history_rows(keys: &[Key]) -> bool {
     keys.iter()
-        .all(|key| [Kind::RUNS, Kind::NOTIFICATION_LOG].contains(&key.kind()))
+        .all(|key| [Kind::RUNS, Kind::NOTIFICATION_LOG, Kind::QUEUED_EVENT].contains(&key.kind()))
 }
 
 /// Parses the rows under these keys.

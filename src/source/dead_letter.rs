@@ -12,23 +12,23 @@ use crate::source::event_sender::EventResponse;
 
 /// Maximum bytes of the last response to include: enough for a stack trace, and below a function's
 /// payload limit.
-pub(super) const RESPONSE_MAX: usize = 64 * 1024;
+pub(crate) const RESPONSE_MAX: usize = 64 * 1024;
 
 /// An event that exhausted its retries.
 #[derive(Debug)]
-pub(super) struct DeadLetter<'a> {
-    pub(super) id: &'a str,
-    pub(super) component: &'a ComponentName,
+pub(crate) struct DeadLetter<'a> {
+    pub(crate) id: &'a str,
+    pub(crate) component: &'a ComponentName,
     /// The body of the event.
-    pub(super) body: Option<&'a str>,
+    pub(crate) body: Option<&'a str>,
     /// The function's last response; see [`last_response`].
-    pub(super) response: Value,
-    pub(super) attempts: u32,
+    pub(crate) response: Value,
+    pub(crate) attempts: u32,
 }
 
 impl DeadLetter<'_> {
     /// Builds the request to the dead-letter component.
-    pub(super) fn request(self, now: Wall) -> RequestTemplate {
+    pub(crate) fn request(self, now: Wall) -> RequestTemplate {
         let payload = |body| serde_json::from_str(body).unwrap_or_else(|_| Value::from(body));
         let record = json!({
             "version": "1.0",
@@ -58,7 +58,7 @@ impl DeadLetter<'_> {
 }
 
 /// Returns the function's JSON error object, or one built from `problem`.
-pub(super) fn last_response(result: &Result<EventResponse, Failure>, problem: &str) -> Value {
+pub(crate) fn last_response(result: &Result<EventResponse, Failure>, problem: &str) -> Value {
     let response = result.as_ref().ok();
     let response = response.and_then(|response| serde_json::from_slice(&response.body).ok());
     let response = response.filter(Value::is_object);

@@ -161,6 +161,7 @@ pub struct EventSender {
     /// Canceled when this process can record no more results. Another process then waits for the
     /// results of jobs that still run.
     detached: CancellationToken,
+    port: Option<u16>,
 }
 
 impl EventSender {
@@ -177,7 +178,14 @@ impl EventSender {
             deliveries,
             logs,
             detached,
+            port: None,
         }
+    }
+
+    /// Sends events to this port instead of the component's main port.
+    #[must_use]
+    pub fn with_port(self, port: Option<u16>) -> Self {
+        Self { port, ..self }
     }
 
     /// The current definition of a component.
@@ -448,6 +456,7 @@ impl EventSender {
         }
         let target = RouteTarget {
             source: Some(source),
+            port: self.port,
             ..RouteTarget::direct(component.clone(), live)
         };
         let mut request = Request::builder()

@@ -35,7 +35,7 @@ const ON_TIME_TOLERANCE: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Slower backoff for limited retries, so that a one-minute outage does not exhaust them.
-const LIMITED_RETRY_BACKOFF: Backoff =
+pub(crate) const LIMITED_RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(90), Duration::from_secs(3600));
 
 /// Retry period for dead-letter delivery; matches the maximum SQS retention.

@@ -38,6 +38,7 @@ mod dns;
 mod drain;
 mod edge;
 mod event_log;
+mod event_queue;
 mod exec;
 mod forwarding;
 mod functions;

@@ -19,6 +19,7 @@ Examples:
   maelctl invoke hello
   maelctl invoke hello --path /jobs -d '{\"id\": 7}' --header 'content-type: application/json'
   maelctl invoke hello --data @event.json --show-timing
+  maelctl invoke hello --data @event.json --async
   maelctl invoke hello --path /remind -d '{\"id\": 7}' --in 20m
   maelctl invoke hello --path /report --at 2030-01-31T08:00:00+01:00
 ";
@@ -47,6 +48,12 @@ pub(crate) struct Args {
     /// Print a timing breakdown to stderr
     #[arg(long)]
     show_timing: bool,
+    /// Store the request in the component's embedded queue instead of waiting for the response
+    #[arg(long = "async", id = "async", conflicts_with_all = ["at", "in", "show_timing"])]
+    is_async: bool,
+    /// Number of retries before a queued request becomes a dead letter [default: 2]
+    #[arg(long, value_name = "NUMBER", requires = "async")]
+    retries: Option<u32>,
     /// Schedule the request for this time. Use `maelctl es ls` to list scheduled requests and
     /// `maelctl es rm` to cancel one
     #[arg(long, value_name = "TIME", conflicts_with_all = ["in", "show_timing"])]
@@ -80,6 +87,14 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         timeout: args.timeout,
         arguments: None,
     };
+    if args.is_async {
+        let queued = context
+            .client
+            .enqueue(&args.name, &event, args.retries)
+            .await?;
+        let text = format!("event {} added to queue {}", queued.id, queued.queue);
+        return context.show(&queued, &queued.id, text);
+    }
     let response = context.client.invoke(&args.name, &event).await?;
     let (status, timing) = (response.status, response.timing);
     if context.format.is_for_scripts() {

@@ -58,7 +58,7 @@ pub(crate) async fn run(command: QueueCommand, context: &Context) -> Result<(), 
 /// The flags that select a queue.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct QueueSelector {
-    /// Name of a queue that an event source consumes
+    /// Name of a queue that an event source consumes, or COMPONENT.async for an embedded queue
     #[arg(value_name = "QUEUE", add = names::queues())]
     queue: String,
     /// Event source that consumes the queue (required if the queue name is ambiguous)

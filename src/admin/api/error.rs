@@ -24,6 +24,8 @@ pub enum ErrorCode {
     Busy,
     /// The request or a part of it is too large.
     TooLarge,
+    /// A queue is full, or its rate limit was reached.
+    TooManyRequests,
     Timeout,
     /// The node is starting, stopping or out of capacity.
     Unavailable,
@@ -44,6 +46,7 @@ impl ErrorCode {
             Self::MethodNotAllowed => http::StatusCode::METHOD_NOT_ALLOWED,
             Self::Conflict | Self::Busy => http::StatusCode::CONFLICT,
             Self::TooLarge => http::StatusCode::PAYLOAD_TOO_LARGE,
+            Self::TooManyRequests => http::StatusCode::TOO_MANY_REQUESTS,
             Self::Timeout => http::StatusCode::GATEWAY_TIMEOUT,
             Self::Unavailable => http::StatusCode::SERVICE_UNAVAILABLE,
             Self::Upstream => http::StatusCode::BAD_GATEWAY,

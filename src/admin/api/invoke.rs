@@ -64,6 +64,15 @@ pub struct InvokeRequest {
     pub arguments: Option<Vec<String>>,
 }
 
+/// The acknowledgement of an asynchronous invocation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct EnqueueResponse {
+    /// The event ID, which is the same in every delivery attempt.
+    pub id: String,
+    /// The name of the embedded queue.
+    pub queue: String,
+}
+
 /// Status of the job started by an API call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CallView {

@@ -274,6 +274,13 @@ pub struct InvokeQuery {
     #[param(maximum = 3_600_000)]
     #[serde(deserialize_with = "at_most::<INVOKE_TIMEOUT_MAX, _>")]
     pub timeout_ms: Option<u32>,
+    /// Stores the event in the component's embedded queue instead of waiting for the response.
+    #[serde(rename = "async")]
+    pub is_async: bool,
+    /// Number of retries of an asynchronous event, 2 by default.
+    #[param(maximum = 100)]
+    #[serde(deserialize_with = "at_most::<100, _>")]
+    pub retries: Option<u32>,
 }
 
 fn at_most<'de, const MAX: u32, D: Deserializer<'de>>(

@@ -76,9 +76,9 @@ impl SourceWorkers {
         registry_writer: RegistryWriter,
         event_log: Arc<EventLog>,
         workers: Vec<Arc<dyn SourceWorker>>,
+        background: TaskTracker,
     ) -> (Self, SourceDrainHandle) {
         let (idle, is_idle) = watch::channel(true);
-        let background = TaskTracker::new();
         let leaving = SourceDrainHandle {
             is_idle,
             background: background.clone(),

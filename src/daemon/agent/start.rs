@@ -15,6 +15,7 @@ use super::admission::AdmissionHandle;
 use super::blobs::ClusterBlobs;
 use super::cron_store::CronStore;
 use super::deliveries::JobSearch;
+use super::event_queue::EventQueue;
 use super::fencing::{FencingWatchdogs, WatchdogConfig};
 use super::host_ports::HostPorts;
 use super::instance_worker::WorkerContext;
@@ -89,6 +90,7 @@ pub(crate) struct Services {
     pub(crate) jobs: Arc<JobSearch>,
     pub(crate) sessions: Arc<ExecSessions>,
     pub(crate) event_sender: EventSender,
+    pub(crate) event_queue: Arc<EventQueue>,
     pub(crate) cron_store: Arc<CronStore>,
     pub(crate) queue_statuses: Arc<QueueStatuses>,
     pub(crate) host_ports: Arc<HostPorts>,
@@ -187,6 +189,7 @@ pub(crate) fn start(
             (&moves, &blobs),
         ),
         volume_guard: guard,
+        event_queue: EventQueue::start(catalog, &registry.writer, &cluster, clock, rng.next_u64()),
         cron_store: Arc::new(CronStore {
             clock,
             catalog: Arc::clone(catalog),
@@ -381,7 +384,13 @@ impl Services {
             )),
         ];
         let (catalog, event_log) = (Arc::clone(&self.catalog), Arc::clone(&self.event_log));
-        SourceWorkers::new(catalog, self.registry_writer.clone(), event_log, workers)
+        SourceWorkers::new(
+            catalog,
+            self.registry_writer.clone(),
+            event_log,
+            workers,
+            self.event_queue.tasks.clone(),
+        )
     }
 
     fn log_startup(&self, config: &Config) {

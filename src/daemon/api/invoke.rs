@@ -4,20 +4,22 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
-use http::{HeaderMap, HeaderValue, Method};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-use super::{Context, calls, stopping};
+use super::{Context, calls, event_queue, stopping};
 use crate::admin::api::{
-    self, ARGUMENTS_HEADER, ApiError, ErrorCode, INVOKE_BODY_MAX, INVOKE_TIMEOUT_MAX, InvokeQuery,
-    InvokeTiming, STATUS_HEADER, TIMING_HEADER,
+    self, ARGUMENTS_HEADER, ApiError, EnqueueResponse, ErrorCode, INVOKE_BODY_MAX,
+    INVOKE_TIMEOUT_MAX, InvokeQuery, InvokeTiming, STATUS_HEADER, TIMING_HEADER,
 };
-use crate::admin::server::{LimitedBody, Name, Query, StreamPermit};
+use crate::admin::server::{Json, LimitedBody, Name, Query, StreamPermit};
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
+use crate::daemon::agent::event_queue::QUEUE_SUFFIX;
 use crate::model::component::Kind;
 use crate::model::failure::Failure;
 use crate::proxy::EVENT;
 use crate::proxy::components::ComponentLookup as _;
+use crate::proxy::deferred::{DeferredRequest, Enqueue as _};
 use crate::registry::catalog::Catalog;
 use crate::source::event_sender::Event;
 
@@ -45,7 +47,7 @@ const MAX_TIMEOUT: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
             ("maelstrom-header" = String, description = "A response header from the component as `NAME: VALUE`; can be repeated"),
             ("maelstrom-timing" = inline(InvokeTiming), description = "A timing breakdown in JSON format")
         )
-    ))
+    ), (status = 202, body = EnqueueResponse, description = "The event was queued"))
 )]
 pub(super) async fn invoke(
     State(context): Context,
@@ -92,6 +94,30 @@ pub(super) async fn invoke(
     let headers = api::unpack(&headers)?;
     if definition.kind == Kind::Function {
         check_function_event(&component, &path, &headers)?;
+    }
+    if query.is_async {
+        let request = DeferredRequest {
+            method: method.to_string(),
+            path,
+            headers: headers.iter().collect(),
+            event_headers: event_headers.iter().collect(),
+            body,
+            is_http: false,
+            port: None,
+            timeout,
+            retries: query.retries,
+        };
+        let stored = context.event_queue.enqueue(&component, request).await;
+        let response = EnqueueResponse {
+            id: stored.map_err(event_queue::api_error)?,
+            queue: format!("{component}{QUEUE_SUFFIX}"),
+        };
+        return Ok((StatusCode::ACCEPTED, Json(response)).into_response());
+    }
+    if query.retries.is_some() {
+        return Err(ApiError::invalid(
+            "query parameter retries requires async=true",
+        ));
     }
     let event = Event {
         source: "invoke".parse().map_err(|_| stopping())?,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use aws_sdk_sqs::types::{Message, MessageSystemAttributeName as Attribute};
 use axum::extract::State;
 
+use super::event_queue::EmbeddedQueue;
 use super::queue_service::sqs_api_error;
 use super::queue_service::{find_queue, queue_client, queue_sources, queues_of};
 use super::{ApiResult, Context};
@@ -25,7 +26,7 @@ const DEFAULT_PEEK_COUNT: u32 = 10;
 /// Total timeout for the SQS receive calls of one peek; half the admin API's request deadline.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Lists the queues that event sources consume.
+/// Lists the embedded queues, and the SQS queues that event sources consume.
 #[utoipa::path(get, path = "/v1/queues", responses((status = 200, body = List<QueueView>)))]
 pub(super) async fn list_queues(
     State(context): Context,
@@ -33,7 +34,8 @@ pub(super) async fn list_queues(
 ) -> ApiResult<List<QueueView>> {
     let (context, sources) = (&context, queue_sources(&context.catalog).into_iter());
     let lookups = sources.map(|source| async move { queues_of(context, &source).await });
-    let results = inspect::run_buffered(lookups).await;
+    let mut results = inspect::run_buffered(lookups).await;
+    results.push(EmbeddedQueue::list(context).await);
     let (views, missing): (Vec<_>, Vec<_>) = results.into_iter().unzip();
     let mut views: Vec<QueueView> = views.into_iter().flatten().collect();
     views.sort_by(|a, b| (&a.name, &a.source).cmp(&(&b.name, &b.source)));
@@ -118,13 +120,16 @@ pub(super) async fn peek_queue(
     Name(name): Name<String>,
     Query(PeekQuery { source, dlq, limit }): Query<PeekQuery>,
 ) -> ApiResult<PeekResponse> {
+    let limit = limit.unwrap_or(DEFAULT_PEEK_COUNT).max(1) as usize;
+    if let Some(queue) = EmbeddedQueue::find(&context, &name)? {
+        return Ok(Json(queue.peek(dlq, limit)));
+    }
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (found, redrive) = if dlq {
         (queue.dead()?.clone(), None)
     } else {
         (queue.found, queue.attributes.redrive)
     };
-    let limit = limit.unwrap_or(DEFAULT_PEEK_COUNT).max(1) as usize;
     let messages =
         tokio::time::timeout(RECEIVE_TIMEOUT, inspect::peek(&queue.client, &found, limit)).await;
     let messages = messages
@@ -159,6 +164,9 @@ pub(super) async fn redrive_queue(
     Name(name): Name<String>,
     Query(RedriveQuery { source, max }): Query<RedriveQuery>,
 ) -> ApiResult<RedriveResponse> {
+    if let Some(queue) = EmbeddedQueue::find(&context, &name)? {
+        return Ok(Json(queue.redrive(max).await?));
+    }
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (client, dead, source_queue) = (&queue.client, queue.dead()?, &queue.found);
     // Use SQS's native redrive only where it works: it cannot limit the message count, and it fails
@@ -209,6 +217,9 @@ pub(super) async fn purge_queue(
     Name(name): Name<String>,
     Query(PurgeQuery { source, dlq }): Query<PurgeQuery>,
 ) -> ApiResult<PurgeResponse> {
+    if let Some(queue) = EmbeddedQueue::find(&context, &name)? {
+        return Ok(Json(queue.purge(dlq).await?));
+    }
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let (found, attributes) = if dlq {
         (queue.dead()?, queue.dlq_attributes.as_ref())

@@ -20,22 +20,17 @@ use serde_json::{Value, json};
 
 use crate::admin::api::{ApiError, ErrorCode, INVOKE_BODY_MAX};
 use crate::admin::server::{Json, LimitedBody};
-use crate::base::clock::Clock;
-use crate::crdt::WritePrecondition;
 use crate::daemon::agent::Services;
+use crate::daemon::agent::event_queue::{EventQueue, request_id};
 use crate::model::Component;
-use crate::model::Source;
 use crate::model::component::{Kind, Workload, function_arn};
 use crate::model::failure::{Failure, Phase};
-use crate::proxy::admission::Admission;
 use crate::proxy::components::ComponentLookup as _;
+use crate::proxy::deferred::{DeferredRequest, Enqueue as _, EnqueueError};
 use crate::proxy::{self, EVENT, RUN_ID};
-use crate::registry::access::{CallingInstance, Denied, Principal, Token};
+use crate::registry::access::{CallingInstance, Denied, Token};
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::EditError;
 use crate::registry::rows::Definitions;
-use crate::registry::rows::sources;
-use crate::registry::writer::RegistryWriter;
 use crate::source::event_sender::{Event, EventSender};
 use crate::supervisor::NOT_STARTED;
 
@@ -50,14 +45,10 @@ const LOG_TYPE: HeaderName = HeaderName::from_static("x-amz-log-type");
 /// The version reported for every function, since Lambda function versioning is not supported.
 const VERSION: HeaderValue = HeaderValue::from_static("$LATEST");
 
-/// Retry window of an asynchronous invocation, matching AWS.
-const GIVE_UP_AFTER: &str = "6h";
-
 struct InvokeApi {
     catalog: Arc<Catalog>,
-    admission: Arc<dyn Admission>,
     event_sender: EventSender,
-    registry_writer: RegistryWriter,
+    event_queue: Arc<EventQueue>,
 }
 
 type InvokeApiState = State<Arc<InvokeApi>>;
@@ -86,9 +77,8 @@ impl Caller {
 pub(super) fn router(services: &Services) -> Router {
     let context = Arc::new(InvokeApi {
         catalog: Arc::clone(&services.catalog),
-        admission: Arc::clone(&services.admission),
         event_sender: services.event_sender.clone(),
-        registry_writer: services.registry_writer.clone(),
+        event_queue: Arc::clone(&services.event_queue),
     });
     Router::new()
         .route("/2015-03-31/functions/{name}/invocations", post(invoke))
@@ -212,7 +202,7 @@ async fn invoke(
             "the payload is not JSON: {error}"
         )));
     }
-    let id = context.request_id();
+    let mut id = request_id();
     let kind = headers.get("x-amz-invocation-type");
     let kind = kind
         .and_then(|kind| kind.to_str().ok())
@@ -220,9 +210,7 @@ async fn invoke(
     let response = match kind {
         "RequestResponse" => context.call(&function, token, &headers, &id, body).await?,
         "Event" => {
-            context
-                .call_later(&function, token, &headers, &id, text)
-                .await?;
+            id = context.call_later(&function, token, &headers, body).await?;
             StatusCode::ACCEPTED.into_response()
         }
         "DryRun" => StatusCode::NO_CONTENT.into_response(),
@@ -329,13 +317,6 @@ impl InvokeApi {
         }
     }
 
-    fn request_id(&self) -> String {
-        let (high, low) = (self.admission.random(), self.admission.random());
-        let (a, b, c) = (high >> 32, high >> 16 & 0xffff, high & 0xfff);
-        let (d, e) = (low >> 48 & 0x3fff | 0x8000, low & 0xffff_ffff_ffff);
-        format!("{a:08x}-{b:04x}-4{c:03x}-{d:04x}-{e:012x}")
-    }
-
     /// Calls a function and waits for its result.
     async fn call(
         &self,
@@ -375,44 +356,40 @@ impl InvokeApi {
         }
     }
 
-    /// Invokes a function asynchronously. The event is persisted first, so it survives a crash of
-    /// this node.
+    /// Invokes a function through the embedded queue, and returns the request ID.
     async fn call_later(
         &self,
         function: &Component,
         token: Option<Token>,
         headers: &HeaderMap,
-        id: &str,
-        body: &str,
-    ) -> Result<(), LambdaError> {
-        let context = headers.get(CLIENT_CONTEXT);
-        let context = context.and_then(|context| context.to_str().ok());
-        let doc = json!({
-            "component": function.name,
-            "once": {
-                "at": Clock::wall().to_string(),
-                "retries": function.kind.default_retries(),
-                "give_up_after": GIVE_UP_AFTER,
-                "dead_letter": function.dead_letter,
-                "headers": context.map(|context| json!({CLIENT_CONTEXT.as_str(): context})),
-                "body": body,
-            },
-        });
-        let name = id.parse().map_err(|_| LambdaError::service("no name"))?;
-        let source = Source::parse(&name, &doc)
-            .map_err(|invalid| LambdaError::too_large(invalid.to_string()))?;
-        let stored = self
-            .registry_writer
-            .edit(
-                sources::put(source, WritePrecondition::Absent)
-                    .by(token.map_or(Principal::System, Principal::Token)),
-            )
-            .await;
-        match stored {
-            Ok(_) => Ok(()),
-            Err(EditError::Denied(denied)) => Err(denied.into()),
-            Err(error) => Err(LambdaError::service(error.to_string())),
+        body: Bytes,
+    ) -> Result<String, LambdaError> {
+        let mut event_headers = HeaderMap::new();
+        if let Some(token) = token {
+            token.revisions().write(&mut event_headers);
         }
+        let request = DeferredRequest {
+            method: Method::POST.to_string(),
+            path: "/".to_owned(),
+            headers: headers
+                .iter()
+                .filter(|(name, _)| **name == CLIENT_CONTEXT)
+                .collect(),
+            event_headers: event_headers.iter().collect(),
+            body,
+            is_http: false,
+            port: None,
+            timeout: None,
+            retries: None,
+        };
+        let stored = self.event_queue.enqueue(&function.name, request).await;
+        stored.map_err(|error| match error {
+            EnqueueError::TooLarge => LambdaError::too_large(error.to_string()),
+            EnqueueError::Full | EnqueueError::Throttled => LambdaError::busy(error.to_string()),
+            EnqueueError::Unavailable | EnqueueError::Unreplicated => {
+                LambdaError::service(error.to_string())
+            }
+        })
     }
 }
 

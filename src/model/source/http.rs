@@ -117,6 +117,9 @@ pub struct RouteOptions {
     pub cors_credentials: bool,
     /// Whether the instance's port expects TLS.
     pub upstream_tls: bool,
+    /// Whether requests are queued and answered with 202.
+    pub is_async: bool,
+    pub async_retries: Option<u32>,
 }
 
 fields! { RouteOptions {
@@ -126,6 +129,8 @@ fields! { RouteOptions {
     cors: "cors" with(origins) = Vec::new(),
     cors_credentials: "cors_credentials" flag() = false,
     upstream_tls: "upstream_tls" flag() = false,
+    is_async: "async" flag() = false,
+    async_retries: "async_retries" whole(0..=100),
 }}
 
 fn header_lines(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
@@ -185,6 +190,11 @@ impl TriggerSection for Http {
                 "is missing, but forward_auth_headers is set",
                 "COMPONENT[:PORT]/PATH",
             );
+        }
+        if self.options.async_retries.is_some() && !self.options.is_async {
+            object
+                .get("async")
+                .reject(e, "is not set, but async_retries is", "true");
         }
         let RouteOptions { redirect, cors, .. } = &self.options;
         if redirect

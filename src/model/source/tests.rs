@@ -75,7 +75,8 @@ fn each_kind_gets_its_defaults() {
             "http": {"host": "api.example.com", "path": "/", "method": null, "strip_prefix": false, "port": null, "allow": [],
                 "basic_auth": null, "bearer_auth": null, "rate": null, "hold": false, "hsts": null,
                 "forward_auth": null, "forward_auth_headers": [], "response_headers": [],
-                "redirect": null, "compress": false, "cors": [], "cors_credentials": false, "upstream_tls": false}})
+                "redirect": null, "compress": false, "cors": [], "cors_credentials": false, "upstream_tls": false,
+                "async": false, "async_retries": null}})
     );
     assert_eq!(
         good(json!({"component": "api", "enabled": false, "cron": {"schedule": "0  8 * * mon", "path": "/run?x=1"}}))

@@ -14,6 +14,7 @@ use serde::Serialize;
 use super::error_page;
 use crate::base::id::ComponentName;
 use crate::model::failure::{Failure, Phase};
+use crate::proxy::deferred::EnqueueError;
 use crate::proxy::{Body, headers};
 
 /// `Retry-After` when out of memory. Long enough to limit retries, each of which queries all nodes;
@@ -65,6 +66,8 @@ pub enum RequestRejection {
     BrokenBody,
     #[error("the request body is larger than {0} bytes, the max_body of its component")]
     BodyTooLarge(u64),
+    #[error(transparent)]
+    Enqueue(#[from] EnqueueError),
 }
 
 /// The failure detail disclosed to the client.
@@ -76,7 +79,7 @@ pub enum ErrorDisclosure {
 }
 
 impl RequestRejection {
-    fn status(self) -> (StatusCode, &'static str) {
+    pub(super) fn status(self) -> (StatusCode, &'static str) {
         match self {
             Self::AmbiguousLength | Self::Host | Self::Path => {
                 (StatusCode::BAD_REQUEST, "bad_request")
@@ -89,7 +92,15 @@ impl RequestRejection {
             Self::Held => (StatusCode::SERVICE_UNAVAILABLE, "held"),
             Self::BodyTimeout => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
             Self::BrokenBody => (StatusCode::BAD_REQUEST, "broken_body"),
-            Self::BodyTooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large"),
+            Self::Enqueue(EnqueueError::Full | EnqueueError::Throttled) => {
+                (StatusCode::TOO_MANY_REQUESTS, "queue_full")
+            }
+            Self::Enqueue(EnqueueError::Unavailable | EnqueueError::Unreplicated) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "queue_unavailable")
+            }
+            Self::BodyTooLarge(_) | Self::Enqueue(EnqueueError::TooLarge) => {
+                (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large")
+            }
         }
     }
 }
@@ -297,6 +308,8 @@ pub fn rejected(rejection: RequestRejection, format: &ErrorFormat, close: bool) 
         (response.headers_mut()).insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(scheme));
     } else if let RequestRejection::RateLimited(after) = rejection {
         set_retry_after(&mut response, after);
+    } else if status == StatusCode::TOO_MANY_REQUESTS {
+        set_retry_after(&mut response, Duration::from_secs(1));
     }
     if close {
         response

@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 
 use super::access_log::AccessLogEntry;
 use super::connection::Connection;
+use super::enqueue::enqueue;
 use super::stream::{self, ClientStreamState};
 use super::{
     CHALLENGE, ClientLimits, HEALTH, Routes, Server, compression, cors, forward_auth, policy,
@@ -113,6 +114,14 @@ pub(super) async fn handle_request(
     let mut response = match admitted {
         Err(rejection) => reject(rejection, &target, &format, head.is_some()),
         Ok(Some(response)) => *response,
+        Ok(None)
+            if target.options.as_ref().is_some_and(|route| route.is_async)
+                && target.live.is_some() =>
+        {
+            let client = connection.client(&request);
+            let accepted = Box::pin(enqueue(connection, &target, client, request)).await;
+            accepted.unwrap_or_else(|rejection| reject(rejection, &target, &format, head.is_some()))
+        }
         Ok(None) => {
             if let Some(activity) = head.filter(|_| request.version() == Version::HTTP_11) {
                 pass_hints(&mut request, Arc::clone(activity));
@@ -129,12 +138,9 @@ pub(super) async fn handle_request(
         }
     };
     if let (Some(options), Some((edge, _))) = (&target.options, edge) {
-        set_headers(
-            &options.response_headers,
-            is_aliased,
-            response.headers_mut(),
-        );
-        cors::apply(options, origin, response.headers_mut());
+        let headers = response.headers_mut();
+        set_headers(&options.response_headers, is_aliased, headers);
+        cors::apply(options, origin, headers);
         if options.compress {
             edge.compressor.apply(accepts_gzip, &mut response);
         }
@@ -404,7 +410,7 @@ fn reject(
     is_http1: bool,
 ) -> Response<Body> {
     if let Some((_, endpoints)) = &target.live {
-        let class = if rejection == RequestRejection::Held {
+        let class = if rejection.status().0 == StatusCode::SERVICE_UNAVAILABLE {
             StatusClass::Unanswered
         } else {
             StatusClass::ClientError

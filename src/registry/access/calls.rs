@@ -134,11 +134,9 @@ impl CallingInstance {
                 .require_unprivileged("invoke", function)
                 .map_err(explain)?;
         }
-        // The scope does not apply to the dead-letter target, which the function's owner chose.
-        let strictest = tokens.into_iter().min_by_key(|token| token.has_users);
-        Ok(strictest.map(|token| Token {
-            only: Vec::new(),
-            ..token.clone()
-        }))
+        Ok(tokens
+            .into_iter()
+            .min_by_key(|token| token.has_users)
+            .cloned())
     }
 }

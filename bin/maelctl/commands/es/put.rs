@@ -125,6 +125,13 @@ struct HttpFlags {
     /// Connect to the instance over TLS, without verifying its certificate
     #[arg(long)]
     upstream_tls: bool,
+    /// Store each request in the component's embedded queue, and respond with status 202
+    #[arg(long = "async", id = "async")]
+    #[serde(rename = "async")]
+    is_async: bool,
+    /// Number of retries before a queued request becomes a dead letter [default: 2]
+    #[arg(long, value_name = "NUMBER")]
+    async_retries: Option<u32>,
 }
 
 #[derive(Debug, clap::Args, Serialize)]
@@ -390,6 +397,8 @@ mod tests {
                     "--cors=https://b.example",
                     "--cors-credentials",
                     "--upstream-tls",
+                    "--async",
+                    "--async-retries=5",
                 ],
                 "http",
             ),

@@ -19,7 +19,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("MESSAGES", |queue| optional(queue.messages))
         .column("IN FLIGHT", |queue| optional(queue.in_flight))
         .column("OLDEST", |queue| optional(queue.oldest_ms.map(age)))
-        .wide("DELAYED", |queue| optional(queue.delayed))
+        .column("DELAYED", |queue| optional(queue.delayed))
         .column("DLQ", |queue| optional(queue.dlq.as_ref()))
         .column("DEAD", |queue| optional(queue.dlq_messages))
         .wide("RECEIVES", |queue| optional(queue.max_receives))

@@ -205,6 +205,11 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
             edit_outcome.sources.push(source.clone());
             also_removed.push(format!("source {source}"));
         }
+        let events = definitions.queued_events.removed(&name)?;
+        if !events.is_empty() {
+            also_removed.push(format!("{} queued events", events.len()));
+        }
+        writes.extend(events);
         writes.push(RevisionRows::write(&name, None)?);
         writes.push(OverrideRows::write(&name, None)?);
         if definitions.observations.contains(&name) {

@@ -1,0 +1,78 @@
+//! Requests that are stored for asynchronous delivery, and the ingress's interface to their queue.
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::ComponentName;
+
+/// Maximum encoded size of a request. Leaves room for its delivery state in a registry row.
+pub const REQUEST_MAX: usize = 255 << 10;
+
+/// A durable queue of requests; implemented by the daemon.
+pub trait Enqueue: fmt::Debug + Send + Sync + 'static {
+    /// Stores an authorized request, and returns its event ID once it survives the loss of this node.
+    fn enqueue<'a>(
+        &'a self,
+        component: &'a ComponentName,
+        request: DeferredRequest,
+    ) -> BoxFuture<'a, Result<String, EnqueueError>>;
+}
+
+/// The reason that an event was not acknowledged. Anonymous clients see these messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum EnqueueError {
+    #[error("an asynchronous event can have at most {REQUEST_MAX} bytes, including its headers")]
+    TooLarge,
+    #[error("the queue is full; try again later")]
+    Full,
+    #[error("events arrive faster than the queue accepts them; try again later")]
+    Throttled,
+    #[error("this node cannot store the event; try again later")]
+    Unavailable,
+    #[error("no second node confirmed the event, which may still be delivered; send it again")]
+    Unreplicated,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DeferredRequest {
+    pub method: String,
+    /// Path and query.
+    pub path: String,
+    pub headers: StoredHeaders,
+    /// The `maelstrom-*` headers, including the revisions for which the request was authorized.
+    pub event_headers: StoredHeaders,
+    pub body: Bytes,
+    /// Whether a function receives an HTTP event instead of the body alone.
+    pub is_http: bool,
+    pub port: Option<u16>,
+    pub timeout: Option<Duration>,
+    pub retries: Option<u32>,
+}
+
+/// A serializable [`HeaderMap`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StoredHeaders(Vec<(String, Bytes)>);
+
+impl StoredHeaders {
+    pub fn to_map(&self) -> HeaderMap {
+        let parse = |(name, value): &(String, Bytes)| {
+            let name = HeaderName::try_from(name).ok()?;
+            Some((name, HeaderValue::from_bytes(value).ok()?))
+        };
+        self.0.iter().filter_map(parse).collect()
+    }
+}
+
+impl<'a> FromIterator<(&'a HeaderName, &'a HeaderValue)> for StoredHeaders {
+    fn from_iter<T: IntoIterator<Item = (&'a HeaderName, &'a HeaderValue)>>(headers: T) -> Self {
+        let pairs = headers
+            .into_iter()
+            .map(|(name, value)| (name.to_string(), Bytes::copy_from_slice(value.as_bytes())));
+        Self(pairs.collect())
+    }
+}

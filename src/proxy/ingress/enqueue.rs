@@ -1,0 +1,96 @@
+//! Asynchronous routes: stores the request and responds with 202.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt as _, Limited};
+
+use super::connection::Connection;
+use super::error_response::RequestRejection;
+use crate::proxy::deferred::{DeferredRequest, EnqueueError, REQUEST_MAX};
+use crate::proxy::headers::{self, ForwardingInfo};
+use crate::proxy::router::RouteTarget;
+use crate::proxy::{Body, Payload, forward, upstream_tls};
+
+/// Enqueues a request that has passed the access policies.
+pub(super) async fn enqueue(
+    connection: &Connection,
+    target: &RouteTarget,
+    client: IpAddr,
+    mut request: Request<Payload>,
+) -> Result<Response<Body>, RequestRejection> {
+    let (server, options) = (&connection.server, &connection.server.options);
+    let (Some(queue), Some(edge), Some((component, _))) =
+        (&options.queue, &server.edge, &target.live)
+    else {
+        return Err(EnqueueError::Unavailable.into());
+    };
+    // Buffering applies the per-client quotas to slow uploads.
+    let max = component
+        .max_body
+        .unwrap_or(u64::MAX)
+        .min(REQUEST_MAX as u64);
+    let buffered = edge
+        .buffers
+        .take_request(&mut request, client.into(), max)
+        .await;
+    if buffered == Err(RequestRejection::BodyTooLarge(REQUEST_MAX as u64)) {
+        return Err(EnqueueError::TooLarge.into());
+    }
+    buffered?;
+    let (mut parts, body) = request.into_parts();
+    let body = tokio::time::timeout(
+        options.body_timeout,
+        Limited::new(body, REQUEST_MAX).collect(),
+    )
+    .await
+    .map_err(|_| RequestRejection::BodyTimeout)?
+    .map_err(|_| RequestRejection::BrokenBody)?
+    .to_bytes();
+
+    // Sanitize the head now, because the delivery trusts it.
+    let info = ForwardingInfo {
+        origin: &connection.origin,
+        component: &component.name,
+        request_id: headers::ids(server.forwarder.admission().random()).0,
+        upgrade: None,
+    };
+    headers::to_instance(&mut parts, &info);
+    headers::set_route(&mut parts, target);
+    forward::address(&mut parts, target.strip.as_deref(), false);
+    if let Some(Ok(host)) = target.upstream_tls.as_ref().map(HeaderValue::try_from) {
+        parts.headers.insert(upstream_tls::HEADER, host);
+    }
+    if let (Some(components), Some(source)) = (&options.settings, &target.source) {
+        components
+            .allowed_revisions(source)
+            .write(&mut parts.headers);
+    }
+    let (reserved, ordinary): (Vec<_>, Vec<_>) = parts
+        .headers
+        .iter()
+        .partition(|(name, _)| headers::is_reserved(name.as_str()));
+    let request = DeferredRequest {
+        method: parts.method.to_string(),
+        path: parts.uri.to_string(),
+        headers: ordinary.into_iter().collect(),
+        event_headers: reserved.into_iter().collect(),
+        body,
+        is_http: true,
+        port: target.port,
+        timeout: None,
+        retries: target
+            .options
+            .as_ref()
+            .and_then(|route| route.async_retries),
+    };
+    let id = queue.enqueue(&component.name, request).await?;
+    let mut response = Response::new(Body::from(Bytes::from(format!("{{\"id\":\"{id}\"}}\n"))));
+    *response.status_mut() = StatusCode::ACCEPTED;
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json"),
+    );
+    Ok(response)
+}

@@ -1,0 +1,320 @@
+//! Registry rows for the events of the embedded queue.
+//!
+//! Each daemon process stores the events that it accepts in its own numbered slots, and reuses a slot
+//! once its event is deleted. The number of keys, including tombstones, therefore depends on the
+//! peak backlog and not on the throughput.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::num::ParseIntError;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Definitions, Rows};
+use crate::base::id::ComponentName;
+use crate::base::time::Wall;
+use crate::base::wire;
+use crate::crdt::row::ROW_MAX;
+use crate::crdt::{Kind, Register, Row, Write};
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Slot {
+    /// Random per process, so that a node with a restored disk cannot overwrite events it has lost.
+    producer: u64,
+    index: u32,
+}
+
+impl fmt::Display for Slot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.producer, self.index)
+    }
+}
+
+impl FromStr for Slot {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
+        let (producer, index) = text.split_once('/').unwrap_or_default();
+        Ok(Self {
+            producer: producer.parse()?,
+            index: index.parse()?,
+        })
+    }
+}
+
+/// Identifies one use of a slot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct EventKey {
+    /// Increases with each event of the producer.
+    pub(crate) sequence: u64,
+    pub(crate) slot: Slot,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum EventState {
+    Ready,
+    /// Waits for a retry.
+    Delayed,
+    Dead,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct QueuedEvent {
+    pub(crate) key: EventKey,
+    pub(crate) id: String,
+    pub(crate) component: ComponentName,
+    pub(crate) enqueued_at: Wall,
+    pub(crate) state: EventState,
+    /// When a delayed event is due. Otherwise, when the event entered its state.
+    pub(crate) at: Wall,
+    pub(crate) attempts: u32,
+    pub(crate) last_error: String,
+    /// The request, encrypted because it may contain credentials.
+    pub(crate) request: Row,
+}
+
+impl QueuedEvent {
+    pub(crate) fn size(&self) -> usize {
+        self.request.bytes.len()
+    }
+
+    fn position(&self) -> (EventState, Wall, EventKey) {
+        (self.state, self.at, self.key)
+    }
+}
+
+/// The events of one component.
+#[derive(Debug, Default)]
+struct Backlog {
+    events: BTreeMap<(EventState, Wall, EventKey), Arc<QueuedEvent>>,
+    bytes: usize,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct QueuedEventRows {
+    slots: BTreeMap<Slot, Arc<QueuedEvent>>,
+    backlogs: BTreeMap<ComponentName, Backlog>,
+    bytes: usize,
+    /// The highest sequence number seen of each producer.
+    pub(crate) producers: BTreeMap<u64, u64>,
+}
+
+impl Rows for QueuedEventRows {
+    const KIND: Kind = Kind::QUEUED_EVENT;
+    type Name = Slot;
+    type Value = Arc<QueuedEvent>;
+
+    /// A late deletion or retry of a slot's previous event must not hide the current one, so values
+    /// win over concurrent tombstones, and the highest sequence number wins among values.
+    fn read(slot: &Slot, register: &Register) -> Option<Self::Value> {
+        super::values(register)
+            .filter_map(|bytes| wire::decode::<Self::Value, ROW_MAX>(bytes).ok())
+            .filter(|event| event.key.slot == *slot)
+            .min_by_key(|event| Reverse(event.key.sequence))
+    }
+
+    fn set(definitions: &mut Definitions, slot: Slot, event: Option<Self::Value>) {
+        let rows = &mut definitions.queued_events;
+        if let Some(old) = super::set(&mut rows.slots, slot, event.clone())
+            && let Some(backlog) = rows.backlogs.get_mut(&old.component)
+        {
+            rows.bytes -= old.size();
+            backlog.bytes -= old.size();
+            backlog.events.remove(&old.position());
+            if backlog.events.is_empty() {
+                rows.backlogs.remove(&old.component);
+            }
+        }
+        if let Some(event) = event {
+            let latest = rows.producers.entry(slot.producer).or_default();
+            *latest = event.key.sequence.max(*latest);
+            let backlog = rows.backlogs.entry(event.component.clone()).or_default();
+            rows.bytes += event.size();
+            backlog.bytes += event.size();
+            backlog.events.insert(event.position(), event);
+        }
+    }
+
+    fn announce(catalog: &Catalog, _: Slot, _: &mut Vec<ComponentName>) {
+        catalog.queue_changed.notify_one();
+    }
+}
+
+impl QueuedEventRows {
+    pub(crate) fn contains(&self, key: &EventKey) -> bool {
+        self.slots
+            .get(&key.slot)
+            .is_some_and(|event| event.key == *key)
+    }
+
+    /// The components that have events.
+    pub(crate) fn components(&self) -> impl Iterator<Item = &ComponentName> {
+        self.backlogs.keys()
+    }
+
+    /// A component's events in one state, ordered by [`QueuedEvent::at`].
+    pub(crate) fn list<'a>(
+        &'a self,
+        component: &ComponentName,
+        state: EventState,
+    ) -> impl Iterator<Item = &'a Arc<QueuedEvent>> + use<'a> {
+        let first = (state, Wall(0), EventKey::default());
+        let events = self
+            .backlogs
+            .get(component)
+            .map(|backlog| backlog.events.range(first..));
+        events
+            .into_iter()
+            .flatten()
+            .map(|(_, event)| event)
+            .take_while(move |event| event.state == state)
+    }
+
+    /// The number and the bytes of a component's events.
+    pub(crate) fn usage(&self, component: &ComponentName) -> (usize, usize) {
+        self.backlogs
+            .get(component)
+            .map_or((0, 0), |backlog| (backlog.events.len(), backlog.bytes))
+    }
+
+    pub(crate) fn total_usage(&self) -> (usize, usize) {
+        (self.slots.len(), self.bytes)
+    }
+
+    /// A producer's lowest `count` free slots.
+    pub(crate) fn free_slots(&self, producer: u64, count: usize) -> Vec<Slot> {
+        let slot = |index| Slot { producer, index };
+        let mut used = self
+            .slots
+            .range(slot(0)..)
+            .map(|(slot, _)| *slot)
+            .peekable();
+        (0..u32::MAX)
+            .map(slot)
+            .filter(|slot| used.next_if_eq(slot).is_none())
+            .take(count)
+            .collect()
+    }
+
+    /// The writes that delete all events of a component.
+    pub(super) fn removed(&self, component: &ComponentName) -> Result<Vec<Write>, EditError> {
+        let events = self
+            .backlogs
+            .get(component)
+            .into_iter()
+            .flat_map(|backlog| backlog.events.values());
+        events.map(|event| write(event.key, None)).collect()
+    }
+}
+
+/// Stores new events in free slots, unless their component was removed meanwhile.
+pub(crate) fn insert(events: Vec<QueuedEvent>) -> Edit {
+    Edit::new(move |definitions, _| {
+        let events = events
+            .iter()
+            .filter(|event| definitions.component(&event.component).is_some());
+        let writes = events.map(|event| write(event.key, Some(event)));
+        Ok(EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?))
+    })
+}
+
+/// Replaces or deletes the events that still exist.
+pub(crate) fn update(changes: BTreeMap<EventKey, Option<QueuedEvent>>) -> Edit {
+    Edit::new(move |definitions, _| {
+        let changes = changes
+            .iter()
+            .filter(|(key, _)| definitions.queued_events.contains(key));
+        let writes = changes.map(|(key, event)| write(*key, event.as_ref()));
+        Ok(EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?))
+    })
+}
+
+fn write(key: EventKey, event: Option<&QueuedEvent>) -> Result<Write, EditError> {
+    let bytes = event.map(wire::encode).transpose();
+    let bytes = bytes.map_err(|error| EditError::Rejected(error.to_string()))?;
+    QueuedEventRows::write(&key.slot, bytes.map(super::row))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::NodeId;
+    use crate::crdt::{Hlc, Registry};
+
+    fn enqueue(registry: &mut Registry, sequence: u64) -> QueuedEvent {
+        let slot = Definitions::of(registry).queued_events.free_slots(7, 1)[0];
+        let event = QueuedEvent {
+            key: EventKey { sequence, slot },
+            id: sequence.to_string(),
+            component: "mail".parse().unwrap(),
+            enqueued_at: Wall(1),
+            state: EventState::Ready,
+            at: Wall(1),
+            attempts: 0,
+            last_error: String::new(),
+            request: crate::registry::secrets::plain(b"request"),
+        };
+        registry
+            .write(vec![write(event.key, Some(&event)).unwrap()], Wall(1))
+            .unwrap();
+        event
+    }
+
+    fn settle(registry: &mut Registry, key: EventKey, next: Option<QueuedEvent>, at: Wall) {
+        let outcome = update([(key, next)].into()).check(&Definitions::of(registry), at);
+        registry.write(outcome.unwrap().writes, at).unwrap();
+    }
+
+    fn sync(from: &Registry, to: &mut Registry) {
+        for (key, register) in from.registers() {
+            to.merge(key.clone(), register.clone());
+        }
+    }
+
+    #[test]
+    fn tombstones_do_not_grow_with_throughput() {
+        let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+        let kept = enqueue(&mut registry, 0);
+        for sequence in 1..100 {
+            let event = enqueue(&mut registry, sequence);
+            settle(&mut registry, event.key, None, Wall(2));
+        }
+        assert_eq!(registry.registers().count(), 2);
+        assert!(Definitions::of(&registry).queued_events.contains(&kept.key));
+    }
+
+    #[test]
+    fn a_late_result_does_not_affect_the_next_event_in_the_slot() {
+        for is_retry in [false, true] {
+            let [mut producer, mut stale] =
+                [1, 2].map(|id| Registry::restore(NodeId(id), Hlc::default(), []));
+            let mut first = enqueue(&mut producer, 1);
+            sync(&producer, &mut stale);
+            settle(&mut producer, first.key, None, Wall(2));
+            let second = enqueue(&mut producer, 2);
+            assert_eq!(first.key.slot, second.key.slot);
+
+            first.attempts += 1;
+            for registry in [&mut producer, &mut stale] {
+                settle(
+                    registry,
+                    first.key,
+                    is_retry.then(|| first.clone()),
+                    Wall(9),
+                );
+            }
+            sync(&stale, &mut producer);
+
+            assert!(
+                Definitions::of(&producer)
+                    .queued_events
+                    .contains(&second.key)
+            );
+        }
+    }
+}
