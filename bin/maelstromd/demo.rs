@@ -264,9 +264,11 @@ async fn set_up(nodes: &[Node], binary: &Path) -> anyhow::Result<()> {
     };
     let component = json!({"command": [binary, "hello"], "idle": {"freeze": IDLE_FREEZE_AFTER, "stop": IDLE_STOP_AFTER}});
     let web = json!({"component": "hello", "http": {"host": "hello.localhost"}});
+    let queue = json!({"component": "hello", "http": {"host": "hello.localhost", "path": "/later", "async": true}});
     let schedule = json!({"component": "hello", "cron": {"schedule": SCHEDULE, "path": "/tick"}});
     for (kind, name, document) in [
         (DefinitionKind::Component, "hello", component),
+        (DefinitionKind::Source, "later", queue),
         (DefinitionKind::Source, "hello", web),
         (DefinitionKind::Source, "every-two-minutes", schedule),
     ] {
@@ -340,6 +342,12 @@ A schedule ({SCHEDULE}) also starts it, and so does a request for later:
   {ctl} cron history every-two-minutes
   {ctl} invoke hello --in 20s
   {ctl} events -f
+
+Its queue stores events, responds at once, and delivers them with retries:
+
+  curl -d 'an event' http://hello.localhost:{port}/later
+  {ctl} invoke hello --async -d 'another event'
+  {ctl} queue ls
 
 Deploy your own program (any that serves HTTP on $PORT):
 
