@@ -16,8 +16,8 @@ mod redrive;
 mod send;
 
 const AFTER_HELP: &str = "\
-    Queue commands work only on queues that an event source consumes. The node calls SQS with the \
-    endpoint and credentials that the event source uses.";
+    Queue commands work on embedded queues, named COMPONENT.async, and on SQS queues that an event \
+    source consumes. The node calls SQS with the endpoint and credentials that the event source uses.";
 
 #[derive(Debug, Subcommand)]
 #[command(
