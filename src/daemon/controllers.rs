@@ -34,6 +34,7 @@ mod global_jobs;
 mod http_client;
 mod labels;
 mod offsite;
+mod previews;
 mod release;
 mod rollout;
 mod rotation;
@@ -65,6 +66,7 @@ pub(crate) fn start(
     runner.spawn(event_queue::EventQueueController::new(services));
     runner.spawn(global_jobs::GlobalJobController::new(services, config));
     runner.spawn(offsite::OffsiteController(Arc::clone(services)));
+    runner.spawn(previews::PreviewController(Arc::clone(services)));
     runner.spawn(labels::LabelController::new(services));
     runner.spawn(volumes::binding::BindingController::new(services));
     runner.spawn(volumes::boot_gate::BootGateController(Arc::clone(services)));

@@ -1,8 +1,9 @@
 //! Authorization of registry edits. The writer derives a [`Change`] from the rows of each edit, so
-//! that puts, undos, rollbacks, releases and restores all pass the same two checks:
+//! that puts, undos, rollbacks, releases and restores all pass the same checks:
 //!
 //! - `policy`: a token changes only unprivileged components in its scope, and resources they own.
 //! - `inputs`: whoever makes the edit, a privileged component has no input that a non-admin wrote.
+//! - `previews`: whoever makes the edit, a preview shares no data with anything outside it.
 //!
 //! `reuse` keeps the authors of the stored inputs that an admin's patch or undo writes again.
 
@@ -25,6 +26,7 @@ mod change;
 mod inputs;
 mod networks;
 mod policy;
+mod previews;
 mod reuse;
 #[cfg(test)]
 mod tests;

@@ -34,6 +34,7 @@ pub(crate) mod observations;
 pub(crate) mod offsite;
 pub(crate) mod overrides;
 pub(crate) mod owners;
+pub(crate) mod previews;
 pub(crate) mod projects;
 pub(crate) mod queued_events;
 pub(crate) mod releases;
@@ -184,6 +185,7 @@ kinds! {
     snapshots: SnapshotRows,
     snapshot_keys: SnapshotKeyRows,
     snapshot_policies: SnapshotPolicyRows,
+    previews: PreviewRows,
     projects: ProjectRows,
     releases: ReleaseRows,
     alerts: AlertRows,

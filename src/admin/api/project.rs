@@ -30,6 +30,15 @@ pub struct ProjectSpec {
     /// The names of the variables and env files that `maelctl apply` requires for the next release.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub inputs: BTreeSet<String>,
+    /// Makes the project a preview, which is isolated from other projects, scales to zero, and is
+    /// deleted with its volumes after this time. Its name must have the form `PROJECT--NAME`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preview_ttl_seconds: Option<u64>,
+}
+
+impl ProjectSpec {
+    /// Separates a project's name from its preview's, so that a token's scope can cover only previews.
+    pub const PREVIEW_SEPARATOR: &str = "--";
 }
 
 /// One component of a project.
@@ -158,6 +167,9 @@ pub struct ProjectView {
     /// Whether the latest release is an undo.
     pub undo: bool,
     pub began_at: String,
+    /// For a preview, when it is deleted with its volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<String>,
     /// The reason the latest release was aborted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,

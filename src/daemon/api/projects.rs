@@ -14,7 +14,6 @@ use crate::admin::api::{
 use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, ProjectName};
-use crate::crdt::WritePrecondition;
 use crate::daemon::monitor::event_log::AUTHOR;
 use crate::daemon::rpc::snapshots::GetOperation;
 use crate::deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
@@ -24,11 +23,12 @@ use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
 use crate::registry::rows::projects::{self, BeginRelease, ObservedRelease, ReleaseOwner};
 use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind};
-use crate::registry::rows::{Definitions, components, sources};
+use crate::registry::rows::{Definitions, previews};
 
 mod networking;
 mod placement;
 mod plan;
+mod preview;
 mod protection;
 mod seeds;
 mod spec;
@@ -147,9 +147,11 @@ pub(super) async fn put_project(
     Query(query): Query<ReleaseQuery>,
     document: JsonBody,
 ) -> ApiResult<ProjectPlan> {
-    let mut spec = document.read()?;
+    let mut spec: ProjectSpec = document.read()?;
+    let ttl = spec.preview_ttl_seconds;
     let mut warnings = context.share_http_port(&mut spec);
     let (mut target, mut unresolved) = context.check_spec(&name, spec).await?;
+    warnings.extend(context.plan_preview(&name, &mut target, ttl).await?);
     warnings.extend(context.restrict_names(&mut target)?);
     target.prune = query.prune;
     let denied = context.admit_release(&target, query.dry_run).await?;
@@ -192,7 +194,8 @@ pub(super) async fn undo_project(
         }
         return Ok(Json(plan));
     }
-    let (to, target) = undo_target(&context.catalog.read(), &name, &project, query.to)?;
+    let (to, mut target) = undo_target(&context.catalog.read(), &name, &project, query.to)?;
+    target.preview = context.catalog.read().previews.0.get(&name).cloned();
     let mut plan = context.release(name, target, Some(to), &query).await?;
     let number = project.release.number;
     if matches!(project.release.stage, Stage::Failed(_)) && query.to.is_none() {
@@ -203,7 +206,7 @@ pub(super) async fn undo_project(
     Ok(Json(plan))
 }
 
-/// Deletes a project and the resources it created. Its volumes are kept.
+/// Deletes a project and the resources it created. Its volumes are kept, unless it is a preview.
 #[utoipa::path(delete, path = "/v1/projects/{name}", responses((status = 200, body = ProjectView)))]
 pub(super) async fn delete_project(
     State(context): Context,
@@ -213,34 +216,23 @@ pub(super) async fn delete_project(
     let project = context.project(&name)?;
     context.may_change_all(&project.members)?;
     let view = context.project_view(&name, &project);
-    if project.release.is_open() {
-        // Mark the release as failed first, so that the release controller does not recreate the
-        // deleted resources.
-        let observed = ObservedRelease {
-            name: ReleaseOwner::Project(name.clone()),
-            project: Arc::clone(&project),
-        };
-        context
-            .edit(observed.enter(Stage::Failed(release_problem("the project was removed"))))
-            .await?;
+    let preview = context.catalog.read().previews.0.get(&name).cloned();
+    let mut edits = Vec::new();
+    if let Some(preview) = preview {
+        // After a failed release, the preview has volumes but the project has no members.
+        preview
+            .components
+            .iter()
+            .try_for_each(|one| context.check_scope(one))?;
+        edits.push(previews::terminate(preview));
     }
-    let members = &project.members;
-    let names = context.catalog.read().removal_order(&members.components);
-    let edits = members
-        .sources
-        .iter()
-        .map(|name| sources::remove(name.clone(), WritePrecondition::Any));
-    for edit in edits.chain(
-        names
-            .into_iter()
-            .map(|name| components::remove(name, WritePrecondition::Any)),
-    ) {
+    edits.extend(projects::removal(&context.catalog.read(), &name, &project));
+    for edit in edits {
         match context.try_edit(edit).await {
             Ok(_) | Err(EditError::NotFound { .. }) => {}
             Err(error) => return Err(change::to_api_error(error)),
         }
     }
-    context.edit(projects::remove(name)).await?;
     Ok(Json(view))
 }
 
@@ -440,6 +432,9 @@ impl ApiContext {
             // Report volume conflicts only as warnings here, so that a migration can be previewed
             // while Docker Compose still runs the project.
             plan.warnings.extend(conflicts);
+            if let Some(preview) = target.preview.filter(|_| !query.dry_run) {
+                self.edit(previews::renew(preview)).await?;
+            }
             return Ok(plan);
         }
         if let Some(conflict) = conflicts.first() {
@@ -535,6 +530,11 @@ impl ApiContext {
             waiting,
             snapshots: snapshot_outcomes(release),
             operation: None,
+            expires_at: definitions
+                .previews
+                .0
+                .get(name)
+                .map(|one| rfc3339(one.expires)),
             restore_commands: definitions.restore_commands(project.reverted()),
             components,
             sources: sources.collect(),

@@ -1,5 +1,5 @@
-//! Volume API: lists the cluster's volumes with their components, and removes them. This is the
-//! only code that removes named or component-owned volumes.
+//! Volume API: lists the cluster's volumes with their components, and removes them. Apart from
+//! the removal of a preview, this is the only code that removes named or component-owned volumes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -112,6 +112,17 @@ impl CallingInstance {
         function: &Component,
     ) -> Result<Option<Token>, Denied> {
         let (caller, name) = (&self.component, &function.name);
+        if let Some(preview) = definitions.previews.of(caller)
+            && definitions.previews.of(name) != Some(preview)
+        {
+            return Err(Denied {
+                message: format!(
+                    "preview {preview} is isolated, so {caller} may not invoke {name}"
+                ),
+                hint: "name the preview's own function as ${COMPOSE_PROJECT_NAME}-SERVICE"
+                    .to_owned(),
+            });
+        }
         let tokens = self
             .restricted_by(definitions, name)
             .ok_or_else(|| Denied {

@@ -14,6 +14,7 @@ use crate::model::source::Trigger;
 use crate::model::{Component, Source};
 use crate::registry::edit::EditError;
 use crate::registry::rows::authors::Input;
+use crate::registry::rows::previews::Preview;
 use crate::registry::rows::releases::{ProjectSnapshot, SettingRow, SnapshotKind, dropped_sources};
 use crate::registry::rows::settings::Setting;
 use crate::registry::rows::snapshot_policies::SnapshotPolicyRows;
@@ -34,6 +35,8 @@ pub(crate) struct Change<'a> {
     pub(super) filled: BTreeSet<String>,
     /// Components that are run, stopped or restarted.
     pub(super) operated: BTreeSet<ComponentName>,
+    /// The preview whose release begins.
+    pub(super) preview: Option<Preview>,
 }
 
 impl<'a> Change<'a> {
@@ -48,6 +51,7 @@ impl<'a> Change<'a> {
             declared: Vec::new(),
             filled: BTreeSet::new(),
             operated: BTreeSet::new(),
+            preview: None,
         }
     }
 
@@ -135,6 +139,7 @@ impl<'a> Change<'a> {
 
     /// Adds the effects of a release that are not rows: its jobs and volume seeds.
     pub(super) fn begin_release(&mut self, target: &ProjectSnapshot) {
+        self.preview.clone_from(&target.preview);
         self.operated.extend(target.jobs.iter().cloned());
         for (volume, seed) in &target.seeds {
             let is_trusted = self
@@ -210,6 +215,7 @@ impl<'a> Change<'a> {
 
     pub(crate) fn check(&self) -> Result<(), Denied> {
         self.check_policy()?;
+        self.check_previews()?;
         self.check_inputs()
     }
 

@@ -37,12 +37,14 @@ pub(crate) fn visible_names(
             .push(author(definitions, &caller.name, alias));
     }
     let mut visible = Vec::new();
+    let preview = definitions.previews.of(&caller.name);
     for (network, joiners) in joined {
         for (member, alias) in definitions.network_members(network) {
             let token = author(definitions, member, alias);
-            let may_call = joiners
-                .iter()
-                .any(|one| one.is_none_or(|one| one.has(member.as_str())));
+            let may_call = definitions.previews.of(member) == preview
+                && joiners
+                    .iter()
+                    .any(|one| one.is_none_or(|one| one.has(member.as_str())));
             if may_call && token.is_none_or(|one| !is_privileged && one.has(caller.name.as_str())) {
                 visible.push((token.is_some(), member, alias));
             }

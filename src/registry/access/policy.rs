@@ -518,7 +518,7 @@ fn queue_access(source: &Source) -> Option<impl PartialEq> {
 }
 
 /// The fixed ports that a component opens on its node.
-fn host_ports(component: &Component) -> impl Iterator<Item = u16> {
+pub(super) fn host_ports(component: &Component) -> impl Iterator<Item = u16> {
     let published = component.workload.published_ports().iter();
     component
         .declared_ports()
@@ -536,7 +536,7 @@ fn address(source: &Source) -> Option<Resource> {
 }
 
 /// Whether the host pattern matches `host`. A source without a host claims no specific host.
-fn covers(pattern: Option<&str>, host: Option<&str>) -> bool {
+pub(super) fn covers(pattern: Option<&str>, host: Option<&str>) -> bool {
     let domain = pattern.and_then(|pattern| pattern.strip_prefix('*'));
     pattern == host
         || domain

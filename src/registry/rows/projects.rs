@@ -8,11 +8,13 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
-use super::{Definitions, ReleaseRows, Rows, SettingRows, json_row, revisions, values};
+use super::{
+    Definitions, ReleaseRows, Rows, SettingRows, components, json_row, revisions, sources, values,
+};
 use crate::base::id::{ComponentName, NameError, ProjectName};
 use crate::base::time::Wall;
 use crate::crdt::row::ROW_MAX;
-use crate::crdt::{Kind, Register, Write};
+use crate::crdt::{Kind, Register, Write, WritePrecondition};
 use crate::deploy::Revision;
 use crate::deploy::release::{
     Project, ProjectResources, Release, ReleaseFailure, RollbackSkipReason, Stage,
@@ -265,6 +267,9 @@ impl From<BeginRelease> for Edit {
             let mut writes = old
                 .map(|row| ReleaseRows::write(row, None))
                 .collect::<Result<Vec<_>, _>>()?;
+            if let Some(preview) = &target.preview {
+                writes.push(preview.write(definitions)?);
+            }
             for (volume, update) in &target.policies {
                 let old = definitions.snapshot_policies.get(volume);
                 if let Some(write) = definitions.snapshot_policies.updated(volume, update)?
@@ -471,6 +476,35 @@ pub(super) fn roll_back(
         Some(json_row(&project)),
     )
     .map(Some)
+}
+
+/// The edits that remove a project and its members, in order. Some members may not exist.
+pub(crate) fn removal(
+    definitions: &Definitions,
+    name: &ProjectName,
+    project: &Arc<Project>,
+) -> Vec<Edit> {
+    let (mut edits, members) = (Vec::new(), &project.members);
+    if project.release.is_open() {
+        // Mark the release as failed first, so that the release controller does not recreate the
+        // deleted resources.
+        let observed = ObservedRelease {
+            name: ReleaseOwner::Project(name.clone()),
+            project: Arc::clone(project),
+        };
+        edits.push(observed.enter(Stage::Failed(ReleaseFailure {
+            component: None,
+            text: "the project was removed".to_owned(),
+        })));
+    }
+    for name in &members.sources {
+        edits.push(sources::remove(name.clone(), WritePrecondition::Any));
+    }
+    for name in definitions.removal_order(&members.components) {
+        edits.push(components::remove(name, WritePrecondition::Any));
+    }
+    edits.push(remove(name.clone()));
+    edits
 }
 
 /// Removes a project's rows but not its members.

@@ -9,6 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::previews::Preview;
 use super::{Definitions, Rows};
 use crate::base::id::{CallId, ComponentName, SourceName};
 use crate::crdt::{Kind, Register, Row, Write};
@@ -70,6 +71,9 @@ pub(crate) struct ProjectSnapshot {
     /// Whether to remove project components absent from this snapshot.
     pub(crate) prune: bool,
     pub(crate) host: Option<String>,
+    /// Set in the targets of a preview. Its row is written when the release begins.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) preview: Option<Preview>,
     /// The names of the variables and env files that the client provided.
     pub(crate) inputs: BTreeSet<String>,
     /// Call ID with which the client can interrupt the `before` job. Single-component releases

@@ -79,7 +79,7 @@ impl VolumeClaimRows {
     }
 
     /// The nodes that have claimed a volume of this name.
-    pub(super) fn claimants(&self, volume: &str) -> BTreeSet<NodeId> {
+    pub(crate) fn claimants(&self, volume: &str) -> BTreeSet<NodeId> {
         let claims = self.0.values().filter(|claim| claim.volume == volume);
         claims.map(|claim| claim.node).collect()
     }

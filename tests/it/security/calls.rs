@@ -96,6 +96,15 @@ fn function_invokes_only_what_its_author_may() {
         &["status=403", "another user"],
     );
 
+    let preview = json!({"preview_ttl_seconds": 3600, "components": {"bank--pr-app": {"definition": function("own", &[])}}});
+    assert_eq!(
+        call(&node, &admin, "PUT projects/bank--pr", &preview).0,
+        200
+    );
+    node.until("a preview cannot invoke production", || {
+        invoke(&node, "bank--pr-app", "bank", SYNC).contains("is isolated")
+    });
+
     // A dependency that an admin declared survives the token's next deployment.
     let mut granted = function("own", &["shop-root"]);
     put(&node, &admin, "shop-pay", &granted);

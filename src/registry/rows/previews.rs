@@ -1,0 +1,119 @@
+//! Previews: temporary projects that are removed with their data. A row outlives its project until
+//! the volumes are gone, which keeps their names reserved.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Definitions, Rows, decode_siblings, json_row};
+use crate::base::id::{ComponentName, ProjectName};
+use crate::base::time::Wall;
+use crate::crdt::{Kind, Register, Write};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Preview {
+    pub(crate) name: ProjectName,
+    pub(crate) expires: Wall,
+    /// Whether the removal has begun, after which the preview cannot be renewed.
+    pub(crate) is_terminating: bool,
+    /// The components of all its releases.
+    pub(crate) components: BTreeSet<ComponentName>,
+    /// The named volumes of all its releases. None of them existed before the preview.
+    pub(crate) volumes: BTreeSet<String>,
+}
+
+impl Preview {
+    /// Whether a volume or network name has the prefix that Compose gives to this project's.
+    pub(crate) fn is_prefix_of(&self, name: &str) -> bool {
+        name.strip_prefix(self.name.as_str())
+            .is_some_and(|rest| rest.starts_with('_'))
+    }
+
+    /// Its volumes, including those that images declare.
+    pub(crate) fn all_volumes<'a>(
+        &'a self,
+        definitions: &'a Definitions,
+    ) -> impl Iterator<Item = &'a String> {
+        let declared = self
+            .components
+            .iter()
+            .flat_map(|name| definitions.image_volumes.of(name));
+        self.volumes
+            .iter()
+            .chain(declared.map(|volume| &volume.source))
+    }
+
+    /// The write that creates or renews the preview.
+    pub(super) fn write(&self, definitions: &Definitions) -> Result<Write, EditError> {
+        let mut new = self.clone();
+        if let Some(old) = definitions.previews.0.get(&self.name) {
+            if old.is_terminating {
+                return Err(EditError::Conflict);
+            }
+            new.components.extend(old.components.iter().cloned());
+            new.volumes.extend(old.volumes.iter().cloned());
+        }
+        PreviewRows::write(&self.name, Some(json_row(&new)))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct PreviewRows(pub(crate) BTreeMap<ProjectName, Preview>);
+
+impl Rows for PreviewRows {
+    const KIND: Kind = Kind(46);
+    type Name = ProjectName;
+    type Value = Preview;
+
+    fn read(_: &ProjectName, register: &Register) -> Option<Preview> {
+        decode_siblings::<Preview>(register).reduce(|mut all, one| {
+            all.expires = all.expires.max(one.expires);
+            all.is_terminating |= one.is_terminating;
+            all.components.extend(one.components);
+            all.volumes.extend(one.volumes);
+            all
+        })
+    }
+
+    fn set(definitions: &mut Definitions, name: ProjectName, preview: Option<Preview>) {
+        super::set(&mut definitions.previews.0, name, preview);
+    }
+}
+
+impl PreviewRows {
+    /// The name of the preview that a component belongs to.
+    pub(crate) fn of(&self, component: &ComponentName) -> Option<&ProjectName> {
+        self.0
+            .values()
+            .find(|one| one.components.contains(component))
+            .map(|one| &one.name)
+    }
+}
+
+pub(crate) fn renew(preview: Preview) -> Edit {
+    Edit::new(move |definitions, _| Ok(EditOutcome::of([preview.write(definitions)?])))
+}
+
+/// Begins the removal. Fails with a conflict if the preview was renewed since it was read.
+pub(crate) fn terminate(mut preview: Preview) -> Edit {
+    Edit::new(move |definitions, _| {
+        if definitions.previews.0.get(&preview.name) != Some(&preview) {
+            return Err(EditError::Conflict);
+        }
+        preview.is_terminating = true;
+        Ok(EditOutcome::of([PreviewRows::write(
+            &preview.name,
+            Some(json_row(&preview)),
+        )?]))
+    })
+}
+
+/// Deletes the row, unless it has changed since it was read.
+pub(crate) fn remove(preview: Preview) -> Edit {
+    Edit::new(move |definitions, _| {
+        let is_same = definitions.previews.0.get(&preview.name) == Some(&preview);
+        let write = is_same.then(|| PreviewRows::write(&preview.name, None));
+        Ok(EditOutcome::of(write.transpose()?))
+    })
+}
