@@ -27,6 +27,7 @@ mod options;
 mod package;
 mod permissions;
 mod ports;
+mod preview;
 mod proxy_labels;
 mod service;
 mod snapshots;
@@ -45,6 +46,7 @@ pub use inputs::check_inputs;
 pub use mounts::LOCAL_SUFFIX;
 pub use package::is_env_file;
 pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
+pub use preview::{Preview, Withheld};
 pub use tree::{Listing, LocalTree};
 pub use variables::read_env_file;
 
@@ -71,6 +73,8 @@ pub struct Options {
     /// Env files to load instead of the `.env` next to the first compose file.
     pub env_files: Vec<PathBuf>,
     pub name: Option<String>,
+    /// Loads the preview of this name instead of the project itself.
+    pub preview: Option<String>,
     pub profiles: Vec<String>,
     /// The shell environment, which takes precedence over env files.
     pub environment: BTreeMap<String, String>,
@@ -83,6 +87,7 @@ pub struct Options {
 pub struct ComposeFiles {
     /// The name of the project.
     pub name: String,
+    pub preview: Option<Preview>,
     /// The project directory, which contains the first compose file.
     pub dir: PathBuf,
     /// Translation reads nothing outside the project directory that this does not cover.
@@ -110,6 +115,7 @@ pub struct Project {
     pub folders: BTreeMap<String, LocalTree>,
     /// Everything that needs consent. Files and builds that lack it are omitted from the project.
     pub permissions: BTreeSet<Permission>,
+    pub withheld: Withheld,
 }
 
 impl ComposeFiles {
@@ -169,10 +175,21 @@ impl ComposeFiles {
         let in_file = root
             .get("name")
             .map(|name| variables.interpolated(name, diagnostics));
-        let name = (options.name.as_deref())
+        let mut name = (options.name.as_deref())
             .or_else(|| variables.get("COMPOSE_PROJECT_NAME"))
             .or_else(|| in_file.as_ref()?.text())
             .map_or_else(|| project_name_from_dir(&dir), str::to_owned);
+        let preview = options.preview.as_ref().map(|preview| {
+            let full = format!("{name}{}{preview}", ProjectSpec::PREVIEW_SEPARATOR);
+            let env_files = options.env_files.iter();
+            Preview {
+                project: std::mem::replace(&mut name, full),
+                name: preview.replace('_', "-"),
+                env_files: env_files
+                    .filter_map(|file| options.working_dir.join(file).canonicalize().ok())
+                    .collect(),
+            }
+        });
         if let Err(error) = check_name(&name) {
             diagnostics.fail(format!(
                 "the name of the project, {name:?}, {error}; choose one with --project-name"
@@ -191,6 +208,7 @@ impl ComposeFiles {
         let variables = variables.with("COMPOSE_PROJECT_NAME", &name);
         (!diagnostics.has_errors()).then_some(Self {
             name,
+            preview,
             dir,
             consent: Consent::default(),
             traefik_files: Vec::new(),

@@ -102,6 +102,9 @@ impl Loader<'_> {
 
     /// Reads the env files of an included project. The including project's variables take precedence.
     fn included_variables(&mut self, entry: &Node, dir: &Path) -> Option<BTreeMap<String, String>> {
+        if self.files.preview.is_some() {
+            return Some(BTreeMap::new());
+        }
         let mut paths: Vec<_> = entry
             .list("env_file")
             .iter()

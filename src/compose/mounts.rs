@@ -270,7 +270,7 @@ fn plain(text: &str) -> String {
     }
 }
 
-fn is_external(volume: &Node) -> bool {
+pub(super) fn is_external(volume: &Node) -> bool {
     volume.is_on("external") || volume.get("external.name").is_some()
 }
 
@@ -442,7 +442,21 @@ impl MountTranslator<'_> {
     fn local(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str, path: &Path) {
         let (diagnostics, node) = (service.diagnostics, mount.node);
         let nested = self.nested(path).into_iter();
+        let mut withheld = self.project.withheld.clone();
+        withheld.untracked = withheld.is_preview && self.volumes.contains_key(path);
+        if withheld.contains(path) {
+            diagnostics.warn(
+                node,
+                format!("{source} may contain secrets, so it is empty in a preview"),
+            );
+        } else if withheld.untracked {
+            diagnostics.note(
+                node,
+                format!("{source} is writable, so a preview omits the files that Git ignores"),
+            );
+        }
         let tree = LocalTree {
+            withheld,
             project_dir: self.files.dir.clone(),
             path: path.to_owned(),
             mount_points: nested
@@ -576,6 +590,7 @@ impl MountTranslator<'_> {
                     project_dir: self.files.dir.clone(),
                     path,
                     mount_points: BTreeMap::new(),
+                    withheld: self.project.withheld.clone(),
                 };
                 return self.send(service, declared, &tree, &target);
             }
@@ -587,7 +602,12 @@ impl MountTranslator<'_> {
                     .diagnostics
                     .input(name, value, Some(&declared.location));
                 value.map(Vec::from).ok_or_else(|| {
-                    format!("variable {name} has no value; set it in .env or in the shell")
+                    let place = if self.files.preview.is_some() {
+                        "the preview's --env-file"
+                    } else {
+                        ".env or in the shell"
+                    };
+                    format!("variable {name} has no value; set it in {place}")
                 })
             }
             (_, _, Some(text)) => {

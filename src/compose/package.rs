@@ -14,7 +14,7 @@ use tar::{EntryType, Header};
 use super::service::Service;
 use super::tree::{MAELIGNORE, Rules, at};
 use super::yaml::Node;
-use super::{Blob, ComposeFiles, LocalTree};
+use super::{Blob, ComposeFiles, LocalTree, Withheld};
 use crate::model::blob::CONTENT_ENTRY;
 use crate::model::units::round_bytes;
 
@@ -34,7 +34,7 @@ pub fn is_env_file(name: &str) -> bool {
 
 impl Service<'_> {
     /// Adds the code and layers to the definition, and returns their archives.
-    pub(super) fn read_packages(&mut self, files: &ComposeFiles) -> Vec<Blob> {
+    pub(super) fn read_packages(&mut self, files: &ComposeFiles, withheld: &Withheld) -> Vec<Blob> {
         let env_files = self
             .node
             .list("env_file")
@@ -57,6 +57,7 @@ impl Service<'_> {
             paths.retain(|path| self.may_read(path, &files.dir));
             let mut package = Package {
                 excluded: env_files.clone(),
+                withheld: withheld.clone(),
                 ..Package::default()
             };
             if key == "code" && self.node.get("build").is_some() {
@@ -119,6 +120,8 @@ struct Package {
     size: u64,
     /// Local paths to omit.
     excluded: BTreeSet<PathBuf>,
+    /// Omitted even if `.maelignore` includes them.
+    withheld: Withheld,
     /// What was omitted without being listed in `.maelignore`.
     omitted: BTreeSet<String>,
 }
@@ -157,6 +160,7 @@ impl Package {
             path: root.to_owned(),
             project_dir: root.to_owned(),
             mount_points: BTreeMap::new(),
+            withheld: Withheld::default(),
         };
         let above = |name: &'static str| Rules::above(name, &tree).0;
         let mut open = vec![(PathBuf::new(), above(MAELIGNORE), above(".gitignore"))];
@@ -179,7 +183,7 @@ impl Package {
                     || is_private(&name)
                     || self.excluded.contains(&path)
                     || (found.is_dir() && path.join("pyvenv.cfg").exists());
-                if is_omitted && verdict.is_none() {
+                if (is_omitted && verdict.is_none()) || self.withheld.contains(&path) {
                     self.omitted.insert(name.display().to_string());
                     continue;
                 }

@@ -348,7 +348,18 @@ impl Service<'_> {
         let own = BTreeMap::from_iter(node.get("environment").map(Node::pairs).unwrap_or_default());
         if let Some(list) = node.get("env_file") {
             let lookup = |name: &str| files.variables.get(name).or_else(|| own.get(name)?.text());
-            self.environment = self.read_env_files(list.items(), &lookup, files);
+            if files.preview.is_some() {
+                self.diagnostics.note(
+                    list,
+                    "in a preview, the variables of --env-file replace env_file",
+                );
+                let all = files.variables.of_preview().into_iter();
+                self.environment = all
+                    .take_while(|(name, value)| self.diagnostics.charge(name.len() + value.len()))
+                    .collect();
+            } else {
+                self.environment = self.read_env_files(list.items(), &lookup, files);
+            }
             // A copy of `.env.example` has the names of the secrets, but no values.
             for (name, value) in &self.environment {
                 if !own.contains_key(name) && (value.is_empty() || is_secret(name, value)) {

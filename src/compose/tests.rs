@@ -10,12 +10,17 @@ use crate::base::reference;
 use crate::model::blob::Manifest;
 
 mod loader;
+mod preview;
 
 /// Translates the given files in a temporary directory. Returns the project and its diagnostics.
 pub(super) fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
     let dir = tempfile::tempdir().expect("a folder");
+    read_in(dir.path(), files, Options::default())
+}
+
+fn read_in(dir: &Path, files: &[(&str, &str)], options: Options) -> (Option<Project>, String) {
     for (name, text) in files {
-        let path = dir.path().join(name);
+        let path = dir.join(name);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("folders");
         std::fs::write(path, text).expect("written");
     }
@@ -24,8 +29,8 @@ pub(super) fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {
         environment: ["FROM_SHELL", "MAEL_TOKEN"]
             .map(|name| (name.to_owned(), "shell".to_owned()))
             .into(),
-        working_dir: dir.path().to_owned(),
-        ..Options::default()
+        working_dir: dir.to_owned(),
+        ..options
     };
     let diagnostics = Diagnostics::default();
     let project = ComposeFiles::open(&options, &diagnostics)

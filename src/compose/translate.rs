@@ -37,7 +37,18 @@ impl ComposeFiles {
         self.root = root;
         let mut project = self.translate_root(host, builds, diagnostics)?;
         project.permissions.extend(permissions);
-        Some(project)
+        if let Some(preview) = &self.preview {
+            preview.finish(self, &mut project, builds, diagnostics);
+        }
+        (!diagnostics.has_errors()).then_some(project)
+    }
+
+    pub(super) fn host_or_default(&self, project: &Project) -> String {
+        project
+            .spec
+            .host
+            .clone()
+            .unwrap_or_else(|| format!("{}.localhost", self.name.replace('_', "-")))
     }
 
     fn translate_root(
@@ -77,12 +88,18 @@ impl ComposeFiles {
             .or_else(|| top.get_text("x-maelstrom.host"))
             .map(str::to_owned);
         let mut services = self.services(diagnostics)?;
+        if let Some(preview) = &self.preview {
+            project.withheld = preview.isolate(self, &mut top, &services);
+        }
         let mut proxies = Proxies::extract(&mut services, &self.dir);
         for path in &self.traefik_files {
             proxies.read_traefik_file(path, diagnostics);
         }
         for service in &mut services {
             let build = service.read_image(self, &top, builds);
+            if builds && build.is_some() {
+                project.withheld.check_build(service, self);
+            }
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
             project.builds.extend(build.map(|build| (image, build)));
             service.read(self);
@@ -91,7 +108,9 @@ impl ComposeFiles {
                     .texts
                     .extend(source.get_text("sqs.endpoint").map(str::to_owned));
             }
-            project.blobs.extend(service.read_packages(self));
+            project
+                .blobs
+                .extend(service.read_packages(self, &project.withheld));
         }
         mounts::translate(&mut services, self, &top, &mut project);
         project.spec.snapshot_policies = snapshots::policies(&self.name, &top, diagnostics);
@@ -120,8 +139,7 @@ impl ComposeFiles {
             }
         };
         let runs = Vec::from_iter(services.iter().zip(&roles).map(runs));
-        let fallback = format!("{}.localhost", self.name.replace('_', "-"));
-        let host = project.spec.host.clone().unwrap_or(fallback);
+        let host = self.host_or_default(&project);
         if infers {
             let host = parse_host(&host)
                 .map_err(|error| diagnostics.fail(format!("the host name {error}")))

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use ignore::gitignore::Gitignore;
 use tar::{EntryType, Header, HeaderMode};
 
+use super::Withheld;
 use super::blob::{Blob, sha256};
 use crate::base::wire;
 use crate::model::blob::{CONTENT_ENTRY, VOLUMES};
@@ -23,6 +24,7 @@ pub(super) const MAELIGNORE: &str = ".maelignore";
 pub struct LocalTree {
     pub path: PathBuf,
     pub project_dir: PathBuf,
+    pub withheld: Withheld,
     /// The nested paths that are mounted separately, each with whether it is a file.
     pub mount_points: BTreeMap<PathBuf, bool>,
 }
@@ -140,6 +142,10 @@ impl LocalTree {
         let Listing { items, index } = listing;
         let (own, is_excluded) = Rules::above(MAELIGNORE, self);
         let (git, is_untracked) = Rules::above(".gitignore", self);
+        let is_withheld = |path: &Path, is_untracked: bool| {
+            self.withheld.contains(path) || (self.withheld.untracked && is_untracked)
+        };
+        let is_excluded = is_excluded || is_withheld(&self.path, is_untracked);
         index.excluded.extend(is_excluded.then(OsString::new));
         index.untracked.extend(is_untracked.then(OsString::new));
         let mut open = Vec::new();
@@ -163,11 +169,12 @@ impl LocalTree {
                 if is_special || name.ends_with(".git") || self.mount_points.contains_key(&path) {
                     continue;
                 }
-                if own.exclude(&path, kind.is_dir()) {
+                let is_untracked = git.exclude(&path, kind.is_dir());
+                if own.exclude(&path, kind.is_dir()) || is_withheld(&path, is_untracked) {
                     index.excluded.insert(name.into());
                     continue;
                 }
-                if git.exclude(&path, kind.is_dir()) {
+                if is_untracked {
                     index.untracked.insert(name.clone().into());
                 }
                 if kind.is_dir() {

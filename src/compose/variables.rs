@@ -9,6 +9,7 @@ use std::rc::Rc;
 use super::Options;
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
 use super::permissions::escapes;
+use super::preview::SHELL_VARIABLES;
 use super::service::is_secret;
 use super::yaml::{Node, Value, read_text};
 
@@ -38,6 +39,9 @@ impl Variables {
         let mut environment = options.environment.clone();
         // A file could otherwise pass the caller's credentials to its own containers.
         environment.remove("MAEL_TOKEN");
+        if options.preview.is_some() {
+            environment.retain(|name, _| SHELL_VARIABLES.contains(&name.as_str()));
+        }
         let shell = |name: &str| environment.get(name).map(String::as_str);
         let mut names = options.env_files.clone();
         if names.is_empty() {
@@ -46,6 +50,7 @@ impl Variables {
         }
         let mut base = options.working_dir.as_path();
         let is_disabled = options.generated.is_some()
+            || options.preview.is_some()
             || matches!(
                 shell("COMPOSE_DISABLE_ENV_FILE"),
                 Some("1" | "true" | "True" | "TRUE")
@@ -75,6 +80,13 @@ impl Variables {
         }
         all.extend(environment);
         Self(all)
+    }
+
+    /// The variables of a preview's env files.
+    pub(super) fn of_preview(&self) -> BTreeMap<String, String> {
+        let mut all = self.0.clone();
+        all.retain(|name, _| !SHELL_VARIABLES.contains(&name.as_str()));
+        all
     }
 
     pub(super) fn with(mut self, name: &str, value: &str) -> Self {

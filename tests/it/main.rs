@@ -54,6 +54,7 @@ mod netns;
 mod outages;
 mod placement;
 mod ports;
+mod previews;
 mod projects;
 mod proxy;
 mod restarts;

@@ -3,6 +3,7 @@
 //! Parses the file and uploads its artifacts. The node computes and executes the plan.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use maelstrom::admin::ErrorCode;
 use maelstrom::admin::api::{ProjectPlan, ReleaseQuery};
@@ -11,6 +12,7 @@ use maelstrom::compose::{AllowRule, ComposeFiles, Consent, Diagnostics, Options,
 use maelstrom::model::seed::OnConflict;
 
 use super::project::{self, ConfirmArgs};
+use crate::cli;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::wait::WaitOptions;
@@ -32,6 +34,7 @@ Examples:
   maelctl apply --host shop.example.com
   maelctl apply -f compose.yaml -f compose.prod.yaml --env-file prod.env --yes
   maelctl apply --prune --profile workers
+  maelctl apply --preview pr-12 --ttl 48h --env-file preview.env
 ";
 
 const AFTER_HELP: &str = "\
@@ -55,6 +58,10 @@ pub(crate) struct ComposeArgs {
     /// Environment file for variable interpolation [default: .env next to the Compose file]
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
+    /// Select a preview: a temporary, isolated copy of the project, named PROJECT--NAME and served
+    /// at NAME.HOST. It takes variables and secrets only from --env-file
+    #[arg(long, value_name = "NAME", value_parser = cli::name)]
+    preview: Option<String>,
     /// Compose profile to enable
     #[arg(long = "profile", value_name = "NAME")]
     profiles: Vec<String>,
@@ -95,6 +102,9 @@ struct PlanArgs {
     /// omit the flag [default: PROJECT.localhost]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
+    /// Time from this deployment until the preview is deleted with its volumes
+    #[arg(long, value_name = "DURATION", requires = "preview", default_value = "48h", value_parser = cli::duration)]
+    ttl: Duration,
     /// YAML configuration file of a Traefik outside the project, which defines the middlewares and
     /// entry points that labels refer to (repeatable)
     #[arg(long, value_name = "FILE")]
@@ -140,7 +150,7 @@ pub(crate) struct ApplyArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl delete\n  maelctl delete -f shop/compose.yaml --yes\n",
-    after_help = "The project's volumes are kept. To delete a volume, run `maelctl volume rm`."
+    after_help = "The project's volumes are kept, unless it is a preview. To delete a volume, run `maelctl volume rm`."
 )]
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
@@ -180,6 +190,7 @@ impl ComposeArgs {
             generated: self.generated,
             env_files: self.env_files,
             name: self.project_name,
+            preview: self.preview,
             profiles: self.profiles,
             environment: crate::input::environment(),
             working_dir: self
@@ -218,10 +229,20 @@ impl PlanArgs {
             Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => Ok(None),
             view => view.map(Some),
         };
-        let host = self
+        let mut host = self
             .host
             .or_else(|| files.host())
             .or_else(|| before.as_ref().ok()?.as_ref()?.host.clone());
+        if let Some(preview) = &files.preview {
+            context.print_status("note: a preview ignores .env, the shell and secret files; set its variables with --env-file");
+            if host.is_none() {
+                host = client
+                    .project(&preview.project)
+                    .await
+                    .ok()
+                    .and_then(|view| view.host);
+            }
+        }
         files.traefik_files = self.traefik_config;
         files.consent = Consent {
             rules: with_environment(self.allow)?,
@@ -260,6 +281,7 @@ impl PlanArgs {
                 build
             }
         };
+        project.spec.preview_ttl_seconds = files.preview.is_some().then_some(self.ttl.as_secs());
         let inputs = check_inputs(
             &project.spec,
             required,
@@ -322,7 +344,8 @@ pub(crate) async fn apply(args: ApplyArgs, context: &Context) -> Result<(), Fail
     let is_changed = args.confirm.plan(&plan, context)?;
     // Upload even if nothing changed: the nodes that stored an image may be gone.
     artifacts.send(context).await?;
-    if !is_changed {
+    // Deploying an unchanged preview renews it.
+    if !is_changed && artifacts.spec.preview_ttl_seconds.is_none() {
         return project::unchanged(&plan, context).await;
     }
     let query = ReleaseQuery {
@@ -335,6 +358,9 @@ pub(crate) async fn apply(args: ApplyArgs, context: &Context) -> Result<(), Fail
         .client
         .release(&plan.name, Some(&artifacts.spec), &query)
         .await?;
+    if !is_changed {
+        return project::unchanged(&plan, context).await;
+    }
     project::begun(
         &plan,
         &started,

@@ -61,7 +61,7 @@ pub(crate) enum ProjectCommand {
         before_help = "Examples:\n  maelctl project undo shop\n  maelctl project undo shop --to 3\n"
     )]
     Undo(RollbackArgs),
-    /// Remove a project and its resources, but keep its volumes
+    /// Remove a project and its resources, but keep its volumes unless it is a preview
     #[command(
         aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl project rm shop\n"
@@ -226,6 +226,9 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("STATE", |project| &project.state)
         .column("AGE", |project| context.ago(&project.began_at))
         .column("COMPONENTS", |project| project.components.len())
+        .column("EXPIRES", |project| {
+            optional(project.expires_at.as_ref().map(|at| context.until(at)))
+        })
         .column("URL", |project| {
             optional(project.sources.values().find(|one| one.starts_with("http")))
         });
@@ -269,6 +272,7 @@ fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
             ),
         )
         .field("state", view.state)
+        .field("expires", optional(view.expires_at.as_ref()))
         .field("problem", problem(view))
         .field("kept", lines(&view.kept))
         .field("snapshots", lines(&view.snapshots))
@@ -329,6 +333,18 @@ pub(super) async fn remove(
     context: &Context,
 ) -> Result<(), Failure> {
     let view = context.client.project(name).await?;
+    if view.expires_at.is_some() {
+        confirm.confirm(
+            &format!("Remove preview {name} and delete its volumes?"),
+            context,
+        )?;
+        let view = context.client.remove_project(name).await?;
+        return context.show(
+            &view,
+            name,
+            format!("preview {name} removed; its volumes are being deleted"),
+        );
+    }
     let components = Vec::from_iter(view.components.into_keys());
     confirm.confirm(
         &format!("Remove project {name} with {}?", components.join(", ")),
@@ -350,9 +366,19 @@ pub(super) async fn remove(
     context.show(&view, name, format!("project {name} removed"))
 }
 
+fn print_expiry(view: &ProjectView, context: &Context) {
+    if let Some(at) = &view.expires_at {
+        context.print_status(&format!(
+            "preview {} and its volumes will be deleted at {at}",
+            view.name
+        ));
+    }
+}
+
 /// Prints the result for an empty plan.
 pub(super) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(), Failure> {
     let view = context.client.project(&plan.name).await?;
+    print_expiry(&view, context);
     warn_about_queues(&view, context).await;
     context.show(
         &view,
@@ -544,6 +570,7 @@ async fn url_lines(view: &ProjectView, context: &Context) -> String {
 /// Prints the outcome of a release: the project's URLs, or the log tail of the failed component.
 async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let ProjectView { name, number, .. } = view;
+    print_expiry(view, context);
     if view.state == ReleaseState::Done {
         warn_about_queues(view, context).await;
         return context.show(

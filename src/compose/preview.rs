@@ -1,0 +1,277 @@
+//! Gives a preview its own names, and keeps production's local secrets out of it. The node, which
+//! cannot tell where a value came from, enforces the rest of the isolation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use ignore::gitignore::GitignoreBuilder;
+use serde_json::Value as Json;
+
+use super::diagnostics::Diagnostics;
+use super::mounts::is_external;
+use super::service::Service;
+use super::yaml::{Node, Value, read_text};
+use super::{ComposeFiles, Project, is_env_file};
+use crate::base::hash::hash64;
+use crate::model::Component;
+
+/// The shell variables that a preview keeps, because they only locate the project.
+pub(super) const SHELL_VARIABLES: [&str; 5] = [
+    "COMPOSE_FILE",
+    "COMPOSE_PROFILES",
+    "COMPOSE_PROJECT_NAME",
+    "HOME",
+    "PWD",
+];
+
+/// The identity of a preview.
+#[derive(Debug)]
+pub struct Preview {
+    /// The name of the project that it copies.
+    pub project: String,
+    pub(super) name: String,
+    /// The canonical paths of the `--env-file` flags.
+    pub(super) env_files: BTreeSet<PathBuf>,
+}
+
+/// The local files that are not uploaded. Empty except for a preview.
+#[derive(Debug, Clone, Default)]
+pub struct Withheld {
+    pub(super) is_preview: bool,
+    /// Whether this includes what Git ignores, which in a writable mount is data.
+    pub(super) untracked: bool,
+    /// The canonical paths of the env files and secrets that the project names.
+    files: BTreeSet<PathBuf>,
+    /// Uploads are stored unencrypted, so the files of `--env-file` are withheld too.
+    own_env_files: BTreeSet<PathBuf>,
+}
+
+impl Withheld {
+    pub(super) fn contains(&self, path: &Path) -> bool {
+        self.is_preview
+            && (is_env_file(&path.file_name().unwrap_or_default().to_string_lossy())
+                || path.canonicalize().is_ok_and(|path| {
+                    self.files.contains(&path) || self.own_env_files.contains(&path)
+                }))
+    }
+
+    /// Reports the files that a build could copy into its image.
+    pub(super) fn check_build(&self, service: &Service<'_>, files: &ComposeFiles) {
+        let Some(build) = service.node.get("build").filter(|_| self.is_preview) else {
+            return;
+        };
+        // The build that `deploy` generates copies only the list of dependencies.
+        if service.extension("code").is_some() && build.get("dockerfile_inline").is_some() {
+            return;
+        }
+        let context = build.text().or_else(|| build.get_text("context"));
+        let Ok(dir) = files.local_path(context.unwrap_or(".")).canonicalize() else {
+            return;
+        };
+        let mut rules = GitignoreBuilder::new(&dir);
+        for line in read_text(&dir.join(".dockerignore"))
+            .unwrap_or_default()
+            .lines()
+        {
+            // Unlike Git, Docker anchors every pattern at the root.
+            let (negation, pattern) = line
+                .strip_prefix('!')
+                .map_or(("", line), |rest| ("!", rest));
+            let pattern = pattern.trim().trim_start_matches("./").trim_matches('/');
+            if !pattern.is_empty() {
+                let _ = rules.add_line(None, &format!("{negation}/{pattern}"));
+            }
+        }
+        let rules = rules.build();
+        for path in self
+            .files
+            .iter()
+            .filter_map(|path| path.strip_prefix(&dir).ok())
+        {
+            if !rules
+                .as_ref()
+                .is_ok_and(|rules| rules.matched_path_or_any_parents(path, false).is_ignore())
+            {
+                let text = format!(
+                    "the build could copy {} into the preview; list it in .dockerignore",
+                    path.display()
+                );
+                service.diagnostics.error(build, text);
+            }
+        }
+    }
+}
+
+/// The variable that provides a secret to a preview.
+fn variable_of(secret: &str) -> String {
+    secret.to_ascii_uppercase().replace(['-', '.'], "_")
+}
+
+impl Preview {
+    /// Rewrites the top-level keys that would be shared with production.
+    pub(super) fn isolate(
+        &self,
+        files: &ComposeFiles,
+        top: &mut Node,
+        services: &[Service<'_>],
+    ) -> Withheld {
+        for key in ["volumes.*", "networks.*"] {
+            top.visit(key, &mut |one| {
+                if !is_external(one) {
+                    one.take("name");
+                }
+            });
+        }
+        let env_files = services.iter().flat_map(|one| one.node.list("env_file"));
+        let env_files = env_files.filter_map(|one| one.get("path").unwrap_or(one).text());
+        let mut paths =
+            Vec::from_iter(env_files.chain([".env"]).map(|path| files.local_path(path)));
+        for (name, secret) in top
+            .get_mut("secrets")
+            .into_iter()
+            .flat_map(Node::entries_mut)
+        {
+            if let Some(file) = secret.take("file") {
+                paths.extend(file.text().map(|path| files.local_path(path)));
+                secret.insert("environment", file.with(Value::Text(variable_of(name))));
+            }
+        }
+        let paths = paths.iter().filter_map(|path| path.canonicalize().ok());
+        Withheld {
+            is_preview: true,
+            untracked: false,
+            files: paths
+                .filter(|path| !self.env_files.contains(path))
+                .collect(),
+            own_env_files: self.env_files.clone(),
+        }
+    }
+
+    /// Gives the translated project its own hosts, image tags and settings.
+    pub(super) fn finish(
+        &self,
+        files: &ComposeFiles,
+        project: &mut Project,
+        builds: bool,
+        diagnostics: &Diagnostics,
+    ) {
+        let host = files.host_or_default(project).to_ascii_lowercase();
+        self.rename_hosts(project, &host);
+        if builds {
+            rename_images(&files.name, project);
+        }
+        for (name, one) in &mut project.spec.components {
+            let Ok(Ok(component)) = name
+                .parse()
+                .map(|name| Component::parse(&name, &one.definition))
+            else {
+                continue;
+            };
+            let routes = project
+                .spec
+                .sources
+                .values()
+                .filter(|doc| doc["component"] == **name);
+            let logins =
+                routes.flat_map(|doc| [&doc["http"]["basic_auth"], &doc["http"]["bearer_auth"]]);
+            let named = component.cfg.iter().map(|one| one.name.as_str());
+            for setting in named.chain(logins.filter_map(Json::as_str)) {
+                one.secrets.entry(setting.to_owned()).or_default();
+            }
+            for (setting, value) in one.secrets.iter_mut().filter(|(_, value)| value.is_none()) {
+                let variable = variable_of(setting);
+                match files.variables.get(&variable) {
+                    Some(text) if diagnostics.charge(text.len()) => *value = Some(BASE64_STANDARD.encode(text)),
+                    Some(_) => return,
+                    None => diagnostics.fail(format!("a preview does not inherit the setting {setting}; set {variable} in its --env-file")),
+                }
+            }
+        }
+    }
+
+    /// Moves all routes to one new domain, so that one wildcard DNS record covers every preview.
+    fn rename_hosts(&self, project: &mut Project, host: &str) {
+        let host_of = |http: &Json| {
+            Some(
+                http["host"]
+                    .as_str()?
+                    .trim_end_matches('.')
+                    .to_ascii_lowercase(),
+            )
+        };
+        let hosts = BTreeSet::from_iter(
+            project
+                .spec
+                .sources
+                .values()
+                .filter_map(|doc| host_of(&doc["http"])),
+        );
+        let shortest = hosts
+            .iter()
+            .map(|one| one.trim_start_matches("*."))
+            .min_by_key(|one| one.len());
+        let old = shortest
+            .filter(|_| hosts.iter().all(|one| subdomain(one, host).is_none()))
+            .unwrap_or(host);
+        let new = match &project.spec.host {
+            Some(_) => format!("{}.{host}", self.name),
+            None if old == host => {
+                format!("{}.{}.localhost", self.name, self.project.replace('_', "-"))
+            }
+            None => format!("{}.{old}", self.name),
+        };
+        let renamed = BTreeMap::from_iter(hosts.iter().map(|one| {
+            let start = subdomain(one, old).map_or_else(|| format!("{one}."), str::to_owned);
+            (one.clone(), format!("{start}{new}"))
+        }));
+        let rename = |value: &mut Json| {
+            let text = value.as_str().unwrap_or_default().to_ascii_lowercase();
+            let (scheme, host) = text.split_at(text.rfind('/').map_or(0, |at| at + 1));
+            if let Some(host) = renamed.get(host) {
+                *value = format!("{scheme}{host}").into();
+            }
+        };
+        for http in project
+            .spec
+            .sources
+            .values_mut()
+            .filter_map(|doc| doc.get_mut("http"))
+        {
+            http["host"] = host_of(http)
+                .and_then(|one| renamed.get(&one))
+                .unwrap_or(&new)
+                .as_str()
+                .into();
+            http.get_mut("redirect").into_iter().for_each(rename);
+            http.get_mut("cors")
+                .and_then(Json::as_array_mut)
+                .into_iter()
+                .flatten()
+                .for_each(rename);
+        }
+    }
+}
+
+/// The part of `host` before `domain`, including its dot.
+fn subdomain<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
+    host.strip_suffix(domain)
+        .filter(|start| start.is_empty() || start.ends_with('.'))
+}
+
+/// A build must not move a tag that production deploys.
+fn rename_images(name: &str, project: &mut Project) {
+    for (image, build) in std::mem::take(&mut project.builds) {
+        let image = image.trim_end_matches(":latest");
+        let tag = format!("{name}:{:016x}", hash64(image.as_bytes()));
+        for one in project.spec.components.values_mut() {
+            if one.definition["image"]
+                .as_str()
+                .is_some_and(|used| used.trim_end_matches(":latest") == image)
+            {
+                one.definition["image"] = tag.as_str().into();
+            }
+        }
+        project.builds.insert(tag, build);
+    }
+}

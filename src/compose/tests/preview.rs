@@ -1,0 +1,130 @@
+//! Tests of the translation of previews.
+
+use super::*;
+
+const FILE: &str = "include: [sub/compose.yaml]
+volumes: {data: {name: LIVE}}
+networks: {default: {name: LIVE}}
+secrets: {db-password: {file: password.txt}, shared: {external: true}}
+services:
+  web:
+    image: registry.example/live
+    build: .
+    env_file: settings
+    environment: [A=$A, FROM_SHELL]
+    secrets: [db-password, shared]
+    volumes: ['data:/data', './uploads:/uploads', './sub:/sub:ro', './password.txt:/p:ro']
+    x-maelstrom:
+      http: {host: shop.example, port: 80}
+      sources: {www: {http: {host: www.shop.example, redirect: shop.example}}}
+  admin:
+    image: registry.example/live:latest
+    expose: [80]
+    labels: ['traefik.http.routers.a.rule=Host(`backoffice.example`)']
+";
+
+#[test]
+fn preview_inherits_no_local_secret_or_name() {
+    let mut files = vec![
+        ("compose.yaml", FILE),
+        ("Dockerfile", "FROM scratch"),
+        (
+            "sub/compose.yaml",
+            "services: {sub: {image: sub, environment: [A]}}",
+        ),
+        (".gitignore", "*.db"),
+        ("preview.env", "DB_PASSWORD=own\nSHARED=own"),
+    ];
+    files.extend(
+        [
+            ".env",
+            "sub/.env",
+            "settings",
+            "password.txt",
+            "uploads/app.db",
+        ]
+        .map(|name| (name, "A=LIVE")),
+    );
+    let options = Options {
+        preview: Some("pr".to_owned()),
+        env_files: vec!["preview.env".into()],
+        ..Options::default()
+    };
+    let dir = tempfile::tempdir().expect("a directory");
+    let (project, text) = read_in(dir.path(), &files, options.clone());
+    assert!(
+        project.is_none() && text.contains("could copy password.txt"),
+        "{text}"
+    );
+
+    files.push((".dockerignore", ".env\n./settings\n*.txt"));
+    let (project, text) = read_in(dir.path(), &files, options);
+    let project = project.expect(&text);
+    let mut sent = serde_json::to_vec(&project.spec).unwrap();
+    for blob in &project.blobs {
+        std::io::copy(&mut blob.open().unwrap(), &mut sent).unwrap();
+    }
+    let sent = String::from_utf8_lossy(&sent);
+    for leak in ["LIVE", "FROM_SHELL", "registry.example"] {
+        assert!(!sent.contains(leak), "{leak} is in {sent}");
+    }
+    assert!(
+        project.folders["p--pr_uploads"]
+            .list()
+            .unwrap()
+            .files()
+            .is_empty()
+    );
+    for secret in ["secrets.db-password", "shared", "DB_PASSWORD"] {
+        assert_eq!(
+            project.spec.components["p--pr-web"].secrets[secret].as_deref(),
+            Some("b3du")
+        );
+    }
+    let sources = &project.spec.sources;
+    let hosts = BTreeSet::from_iter(
+        sources
+            .values()
+            .filter_map(|one| one["http"]["host"].as_str()),
+    );
+    assert_eq!(
+        hosts,
+        BTreeSet::from([
+            "pr.shop.example",
+            "www.pr.shop.example",
+            "backoffice.example.pr.shop.example"
+        ])
+    );
+    assert_eq!(
+        sources["p--pr-web-www"]["http"]["redirect"],
+        "pr.shop.example"
+    );
+}
+
+#[test]
+fn preview_is_a_subdomain_of_the_default_host_and_does_not_upload_its_env_file() {
+    let file = "services: {web: {image: web, ports: ['80:80'], volumes: ['./app:/app']}}";
+    let options = Options {
+        preview: Some("pr".to_owned()),
+        env_files: vec!["app/vars".into()],
+        ..Options::default()
+    };
+    let dir = tempfile::tempdir().expect("a directory");
+    let (project, text) = read_in(
+        dir.path(),
+        &[("compose.yaml", file), ("app/vars", "A=1")],
+        options,
+    );
+    let project = project.expect(&text);
+    assert_eq!(
+        project.spec.sources["p--pr-web"]["http"]["host"],
+        "pr.p.localhost"
+    );
+    assert!(
+        project.folders["p--pr_app"]
+            .list()
+            .unwrap()
+            .files()
+            .is_empty()
+    );
+}
