@@ -66,6 +66,8 @@ fn queue_service_is_reached_by_name_from_every_node_without_the_node_credentials
         read("handled").contains("third")
     });
 
+    laptop.expect(0, node, "queue send shop-consumer.async fourth");
+
     let signatures = read("signatures");
     assert_has(
         &signatures,

@@ -1,6 +1,6 @@
 //! `maelctl queue send`: sends one message to a queue.
 
-use maelstrom::admin::api::{MESSAGE_MAX, SendMessageQuery};
+use maelstrom::admin::api::{InvokeRequest, MESSAGE_MAX, SendMessageQuery};
 
 use super::QueueSelector;
 use crate::context::Context;
@@ -26,6 +26,20 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         "-" => crate::input::read("-", MESSAGE_MAX)?,
         _ => args.body.into_bytes(),
     };
+    if let Some(component) = queue.strip_suffix(".async") {
+        if args.group.is_some() {
+            return Err(Failure::usage("--group works only with SQS queues"));
+        }
+        let event = InvokeRequest {
+            method: http::Method::POST,
+            path: "/".to_owned(),
+            body: body.into(),
+            ..InvokeRequest::default()
+        };
+        let queued = context.client.enqueue(component, &event, None).await?;
+        let text = format!("event {} added to queue {queue}", queued.id);
+        return context.show(&queued, &queued.id, text);
+    }
     let query = SendMessageQuery {
         source,
         group: args.group,
