@@ -81,6 +81,10 @@ fn a_command_runs_in_its_uploaded_directory_without_secrets_or_ignored_files() {
     files.sort_unstable();
     assert_eq!(files, ["./dist/a", "./node_modules/b.log", "./server"]);
     assert_has(&exec("env"), &["PRICE=$HOME", "API_TOKEN=secret"]);
+    assert_has(
+        &laptop.expect(1, node, "deploy site --command ./server"),
+        &["--env-file is missing"],
+    );
 
     // The printed file describes the same project.
     laptop.write("site/.maelignore", "notes\n!dist\n.*ignore\ncompose.yaml");

@@ -223,6 +223,7 @@ impl PlanArgs {
         context: &Context,
     ) -> Result<(LocalArtifacts, ReleaseQuery, ProjectPlan), Failure> {
         let diagnostics = Diagnostics::default();
+        let has_no_inputs = self.which.generated.is_some() && self.which.env_files.is_empty();
         let mut files = self.which.open(&diagnostics, context)?;
         let (name, client) = (&files.name.clone(), &context.client);
         let before = match client.project(name).await {
@@ -257,6 +258,9 @@ impl PlanArgs {
         // useful even if no node is reachable.
         let mut required = before?.map(|view| view.inputs).unwrap_or_default();
         required.retain(|name| !self.unset.contains(name));
+        if has_no_inputs && !required.is_empty() {
+            return Err(deploy::missing_env_file(&required));
+        }
         let builds = match mode {
             Mode::Apply => {
                 while consent::obtain(&project.permissions, &mut files.consent, context).await? {

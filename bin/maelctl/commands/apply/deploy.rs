@@ -1,6 +1,6 @@
 //! `maelctl deploy`: generates a Compose file for a directory or zip file, and applies it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -285,6 +285,13 @@ fn check_build_context(dir: &Path) -> Result<(), Failure> {
     .hint(
         "nothing was changed; add each name to .dockerignore, or write !NAME there to include it",
     ))
+}
+
+/// The error for a forgotten `--env-file`, which would remove the secrets of the running version.
+pub(super) fn missing_env_file(inputs: &BTreeSet<String>) -> Failure {
+    let names = Vec::from_iter(inputs.iter().map(String::as_str)).join(",");
+    Failure::new(Exit::Failure, "an earlier release had an env file, but --env-file is missing")
+        .hint(format!("nothing was changed; add --env-file, or deploy without its variables by adding `--unset {names}`"))
 }
 
 /// The sorted names in a directory. Packaging reports one that is unreadable.

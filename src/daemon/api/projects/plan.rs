@@ -443,6 +443,11 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
                 value(&before, &path),
                 value(&after, &path)
             ));
+        } else if path
+            .strip_prefix("env.")
+            .is_some_and(|name| !new.env.contains_key(name))
+        {
+            all.push(format!("{path}: removed"));
         } else if path != "volumes" || files.is_empty() {
             all.push(path);
         }
