@@ -99,6 +99,8 @@ pub struct ComposeFiles {
     /// The merged files. Translation resolves `include` and `extends`, which may need consent.
     root: Node,
     variables: Variables,
+    /// The env files that the caller named, which are never packaged as code.
+    env_files: BTreeSet<PathBuf>,
     profiles: BTreeSet<String>,
 }
 
@@ -215,6 +217,11 @@ impl ComposeFiles {
             documents,
             root,
             variables,
+            env_files: options
+                .env_files
+                .iter()
+                .map(|file| mounts::normal(&options.working_dir.join(file)))
+                .collect(),
             profiles,
         })
     }

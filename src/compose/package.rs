@@ -56,7 +56,7 @@ impl Service<'_> {
             let mut paths = Vec::from_iter(paths.into_iter().map(|path| files.local_path(path)));
             paths.retain(|path| self.may_read(path, &files.dir));
             let mut package = Package {
-                excluded: env_files.clone(),
+                excluded: &env_files | &files.env_files,
                 withheld: withheld.clone(),
                 ..Package::default()
             };
