@@ -6,12 +6,14 @@ import argparse
 import asyncio
 import contextlib
 import itertools
+import json
 import re
 import statistics
 import sys
 import tempfile
 import time
 from pathlib import Path
+from urllib.request import urlopen
 
 sys.path.insert(0, str(Path(__file__).parent.parent / 'browser'))
 from cluster import Cluster
@@ -68,7 +70,7 @@ async def state_size(cluster):
 
 
 async def is_empty(cluster):
-    queues = await cluster.list('queue', 'ls')
+    queues = json.load(await asyncio.to_thread(urlopen, f'http://127.0.0.1:{cluster.api}/v1/queues'))['items']
     return queues and not any(queues[0][field] for field in ('messages', 'in_flight', 'delayed'))
 
 
