@@ -176,6 +176,12 @@ impl Route {
         self.host == other.host && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
+    fn has_policy(&self) -> bool {
+        POLICY_FIELDS
+            .iter()
+            .any(|field| self.http.get(field).is_some())
+    }
+
     fn is_stricter_than(&self, other: &Self) -> bool {
         POLICY_FIELDS.iter().any(|field| {
             self.http
@@ -365,7 +371,17 @@ impl Proxies {
                     );
                     service.diagnostics.error(&route.at, text);
                 }
-                sources.extend([service.label_source(route)]);
+                // The replaced proxies do not pass a policy on to longer prefixes.
+                let mut route = (*route).clone();
+                if route.method().is_none()
+                    && !route.has_policy()
+                    && routes
+                        .iter()
+                        .any(|one| one.covers(&route) && one.has_policy())
+                {
+                    route.http["allow"] = json!(["0.0.0.0/0", "::/0"]);
+                }
+                sources.extend([service.label_source(&route)]);
             }
         }
         sources

@@ -213,3 +213,14 @@ fn headers_middleware_sets_response_headers() {
     );
     assert!(!read(&[("compose.yaml", &file)]).1.contains("warning"));
 }
+
+#[test]
+fn open_router_below_a_protected_one_stays_open() {
+    let file = labeled(&[
+        "R.a.rule=Host(`a`)",
+        "R.a.middlewares=m",
+        "M.m.ipallowlist.sourcerange=10.0.0.0/8",
+        "R.b.rule=Host(`a`) && PathPrefix(`/hooks`)",
+    ]);
+    assert_eq!(routes(&file)[1]["allow"], json!(["0.0.0.0/0", "::/0"]));
+}

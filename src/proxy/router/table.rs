@@ -331,7 +331,8 @@ impl Table {
 
     /// Returns the other routes whose access policies apply to a request for `target`:
     ///
-    /// - The prefix route that would serve it if there were no templates.
+    /// - The prefix route that would serve it if there were no templates and, unless that one
+    ///   restricts access, the nearest prefix above it that does.
     /// - Prefixes under which an application [could resolve](pattern::may_cover) the path, or
     ///   `//x/admin` and `/%61dmin` would bypass the policy of `/admin`.
     /// - Templates that match the request, or could after such resolution.
@@ -375,10 +376,35 @@ impl Table {
             routes.extend(policies.find(path).into_iter().filter(applies).cloned());
             None::<()>
         });
+        let inherited = enclosing.and_then(|(at, route)| self.inherited_policy(at, route));
+        routes.extend(inherited.cloned());
         let enclosing = enclosing.filter(|(_, route)| route.guards.is_some());
         routes.extend(enclosing.map(|(_, route)| Arc::clone(route)));
         routes.retain(|route| route.source != target.source);
         routes
+    }
+
+    /// The route whose restrictions a prefix route inherits, like a nested `location` in nginx.
+    fn inherited_policy(&self, at: u32, route: &RouteTarget) -> Option<&Arc<RouteTarget>> {
+        let restricts = |one: &RouteTarget| {
+            one.guards
+                .as_deref()
+                .is_some_and(AccessPolicy::restricts_access)
+        };
+        if restricts(route) {
+            return None;
+        }
+        let mut prefix = route.prefix.as_str();
+        loop {
+            let parent = self.longest_prefix(at, &prefix[..=prefix.rfind('/')?])?;
+            if restricts(parent) {
+                return Some(parent);
+            }
+            if parent.prefix.len() >= prefix.len() {
+                return None;
+            }
+            prefix = &parent.prefix;
+        }
     }
 
     /// Whether a route that names exactly this host matches a `GET` of the path.
@@ -783,9 +809,13 @@ mod tests {
     }
 
     #[test]
-    fn a_template_never_bypasses_an_access_policy() {
+    fn a_more_specific_route_never_bypasses_an_access_policy() {
         for (routes, protected, open) in [
-            ("!/,GET /a/{id},/pub,/pub/{id}", "GET /a/1", "GET /pub/1"),
+            (
+                "/,!/a,GET /a/{id},/a/b,/a/b/c/d,/a/b/{id},/ab",
+                "GET /a/1,GET /a/b,GET /a/b/1,GET /a/b/c/d/e",
+                "GET /ab",
+            ),
             (
                 "!/admin,/{x}/secret,GET /admin/a",
                 "GET /admin/secret,GET /%41dmin/secret,GET /admin/a",
@@ -818,6 +848,14 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn only_its_own_restriction_exempts_a_prefix_from_the_policy_of_the_root() {
+        let table = table(&numbered(&["!/", "GET /a/{id}", "/b", "!/own"]));
+        assert!(is_protected(&table, "GET /a/1") && is_protected(&table, "GET /b"));
+        let own = table.lookup("GET", "h", "/own").expect("a route");
+        assert!(table.other_policies(own, None, "h", "/own").is_empty());
     }
 
     #[test]

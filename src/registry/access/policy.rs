@@ -395,6 +395,22 @@ impl Change<'_> {
         let same = on_host
             .iter()
             .filter(|(http, _)| http.host == new.host && http.has_same_pattern(new));
+        // Routes below a prefix inherit its policy, so its forward auth would see their requests.
+        let is_new_policy = new.template_method().is_none()
+            && new.guards.restricts_access()
+            && same.clone().all(|(http, _)| http.guards != new.guards);
+        let inherits = |http: &Http| {
+            http.host == new.host
+                && is_below(&http.path, &new.path)
+                && (http.template_method().is_some() || !http.guards.restricts_access())
+        };
+        if is_new_policy
+            && on_host
+                .iter()
+                .any(|(http, is_own)| !is_own && inherits(http))
+        {
+            return false;
+        }
         if let Some(is_own) = same.map(|(_, is_own)| *is_own).min() {
             return is_own;
         }

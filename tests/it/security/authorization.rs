@@ -75,6 +75,10 @@ fn token_cannot_overlap_the_routes_of_another_owner_with_a_template() {
             &format!("{shop} es put shop-new -c shop --http-host a.test --http-path {route}"),
         );
     }
+    // The routes of bank would inherit the policy of `/`.
+    let root = format!("{shop} es put shop -c shop --http-host a.test");
+    expect(DENIED, &node, &format!("{root} --forward-auth shop/spy"));
+    expect(0, &node, &format!("{root} --compress"));
 }
 
 #[test]
