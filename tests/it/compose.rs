@@ -28,8 +28,11 @@ pub(crate) fn laptop() -> Workstation {
     // Serialize image builds across tests, so that later builds hit the build cache and the tags
     // keep pointing to the same images.
     let _lock = crate::support::sample::lock(&samples);
+    // The legacy builder's cache lookup for `FROM scratch` reads every image without a parent, and
+    // fails if another test removes one meanwhile, so a failed build is retried.
     run("cd image; cp \"$(command -v busybox)\" busybox; cc -O2 -static -w -o tcp tcp.c; cp tcp proxy
-         for target in db cache web; do docker build -q --target $target -t sample-$target:1 .; done");
+         build() { docker build -q --target $1 -t sample-$1:1 .; }
+         for target in db cache web; do build $target || build $target || build $target; done");
     laptop
 }
 
