@@ -1,5 +1,5 @@
 //! Foundations without domain logic: identifiers, time, randomness, hashing and the wire codec. With the feature
-//! `daemon`, also the system clock, blocking file IO, connection handling and task supervision.
+//! `daemon`, also the system clock, blocking file IO, connection handling, task supervision and the data plane's threads.
 
 pub mod hash;
 pub mod id;
@@ -27,3 +27,5 @@ pub(crate) mod reference;
 pub(crate) mod tcp_table;
 #[cfg(feature = "daemon")]
 pub mod telemetry;
+#[cfg(feature = "daemon")]
+pub mod workers;

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::base::clock::Clock;
-use crate::base::telemetry;
+use crate::base::{telemetry, workers};
 pub(crate) use descriptors::{DescriptorClass, proxied_connections_max};
 pub use quota::{ClientKey, Quota, QuotaPermit};
 pub use slots::{ActiveRequest, ConnectionActivity, ConnectionSlot, ConnectionSlots};
@@ -56,6 +56,7 @@ pub struct Limits {
 #[derive(Debug)]
 pub struct Connections {
     limits: Limits,
+    is_data_plane: bool,
     /// Cancelled when no more connections are accepted.
     stop: CancellationToken,
     /// Cancelled to close connections gracefully: after their next response, or when idle.
@@ -73,8 +74,18 @@ impl Connections {
     /// Creates the connection tracker of a server. Canceling `stop` ends the accept loop and begins
     /// graceful shutdown, if it has not begun already.
     pub fn new(limits: Limits, stop: CancellationToken) -> Arc<Self> {
+        Self::build(limits, stop, false)
+    }
+
+    /// As [`Self::new`], for a server whose connections run on the [`workers`].
+    pub fn data_plane(limits: Limits, stop: CancellationToken) -> Arc<Self> {
+        Self::build(limits, stop, true)
+    }
+
+    fn build(limits: Limits, stop: CancellationToken, is_data_plane: bool) -> Arc<Self> {
         Arc::new(Self {
             limits,
+            is_data_plane,
             closing: stop.child_token(),
             stop,
             early: TaskTracker::new(),
@@ -121,7 +132,12 @@ impl Connections {
         let served = async move {
             kill.run_until_cancelled(connection).await;
         };
-        telemetry::spawn("connection", tracker.track_future(served));
+        let served = tracker.track_future(served);
+        if self.is_data_plane {
+            workers::spawn("connection", served);
+        } else {
+            telemetry::spawn("connection", served);
+        }
     }
 
     /// Returns the token that is canceled when graceful shutdown begins.

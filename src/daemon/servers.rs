@@ -184,6 +184,13 @@ async fn proxy_connection(
     instance: Option<InstanceId>,
 ) -> Result<(), Failure> {
     let component = live.0.name.clone();
+    // Registers the socket with this worker's reactor.
+    let client = client.into_std().and_then(TcpStream::from_std);
+    let client = client.map_err(|error| Failure::Upstream {
+        component: component.clone(),
+        sent: false,
+        reason: error.to_string(),
+    })?;
     let destination = proxy::tcp::Destination {
         component,
         instance,

@@ -60,7 +60,7 @@ pub struct Options {
     pub connect_timeout: Duration,
     /// Idle timeout of pooled connections. They are closed after one to two such periods.
     pub idle_timeout: Duration,
-    /// Maximum idle connections per instance; more are rarely needed outside bursts.
+    /// Maximum idle connections per instance and worker; more are rarely needed outside bursts.
     pub idle_per_instance: usize,
     /// Maximum instances tried per request.
     pub tries: u32,

@@ -41,6 +41,7 @@ use crate::base::connections::{
     DescriptorClass, Limits,
 };
 use crate::base::id::{ComponentName, InstanceId};
+use crate::base::workers::WorkerStream;
 use crate::model::failure::Failure;
 use crate::proxy::components::ComponentLookup;
 use crate::proxy::deferred::Enqueue;
@@ -158,7 +159,7 @@ impl HttpSource {
             linger: options.linger,
             drain: options.drain,
         };
-        let connections = Connections::new(limits, shutdown);
+        let connections = Connections::data_plane(limits, shutdown);
         let shared = Arc::new(Server {
             routes: Routes::Table(table),
             edge: Some(ClientLimits {
@@ -222,6 +223,7 @@ impl MeshRoute {
             options,
             connections,
         });
+        let stream = WorkerStream::new(stream);
         connection::serve(&server, stream, connection_info, ListenerRole::Http).await;
     }
 }
@@ -371,7 +373,7 @@ async fn serve_tcp(server: Arc<Server>, stream: TcpStream, client: SocketAddr, p
                 Scheme::Http
             },
         };
-        connection::serve(&server, stream, connection_info, port).await;
+        connection::serve(&server, WorkerStream::new(stream), connection_info, port).await;
     }
 }
 

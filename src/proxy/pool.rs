@@ -1,7 +1,8 @@
-//! Upstream connection pool: per instance, a LIFO stack of idle HTTP/1.1 connections and one shared
-//! HTTP/2 connection if supported.
+//! Upstream connection pool: per instance and worker, a LIFO stack of idle HTTP/1.1 connections and
+//! one multiplexed HTTP/2 connection if supported.
 //!
-//! Per-instance pools are created lazily.
+//! A worker takes another's idle connection before it opens a new one. An instance thus never has more
+//! connections than it had concurrent requests, which servers with a thread per connection rely on.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -16,8 +17,8 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 
 use crate::base::id::InstanceId;
-use crate::base::telemetry;
 use crate::base::time::Mono;
+use crate::base::{telemetry, workers};
 use crate::proxy::body::Payload;
 use crate::proxy::upstream::{ConnectError, Upstream, UpstreamAddress};
 use crate::proxy::upstream_tls;
@@ -32,11 +33,11 @@ type PoolKey = (InstanceId, Option<u16>, Option<HeaderValue>);
 /// All connections to instances.
 ///
 /// The map of instances is immutable and copied when an instance is first used or removed. So a
-/// request only takes the lock of its own instance, for a push or a pop.
+/// request only takes the lock of its own shard, for a push or a pop.
 #[derive(Debug)]
 pub struct Pool {
     instances: ArcSwap<BTreeMap<PoolKey, Arc<InstancePool>>>,
-    /// Maximum idle connections per instance.
+    /// Maximum idle connections per instance and worker.
     capacity: usize,
 }
 
@@ -44,7 +45,7 @@ pub struct Pool {
 #[derive(Debug)]
 pub(crate) struct InstancePool {
     capacity: usize,
-    state: Mutex<PoolState>,
+    shards: Box<[Shard]>,
     /// How long a connection may be idle, in nanoseconds: [`IDLE_MAX`], or less if the instance
     /// closes idle connections sooner.
     idle_max: AtomicU64,
@@ -52,6 +53,13 @@ pub(crate) struct InstancePool {
     guards: AtomicUsize,
     /// Whether the instance has served a connection while another one was idle.
     is_parallel: AtomicBool,
+}
+
+/// The connections of one worker, on their own cache lines.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Shard {
+    state: Mutex<PoolState>,
     shared: tokio::sync::Mutex<Option<http2::SendRequest<Payload>>>,
 }
 
@@ -72,7 +80,7 @@ struct IdleConnection {
 }
 
 impl Pool {
-    /// An empty pool that keeps up to `capacity` idle connections per instance.
+    /// An empty pool that keeps up to `capacity` idle connections per instance and worker.
     pub fn new(capacity: usize) -> Self {
         Self {
             instances: ArcSwap::default(),
@@ -92,11 +100,12 @@ impl Pool {
         }
         let fresh = Arc::new(InstancePool {
             capacity: self.capacity,
-            state: Mutex::default(),
+            shards: (0..workers::count().max(1))
+                .map(|_| Shard::default())
+                .collect(),
             idle_max: AtomicU64::new(nanos(IDLE_MAX)),
             guards: AtomicUsize::new(0),
             is_parallel: AtomicBool::new(false),
-            shared: tokio::sync::Mutex::default(),
         });
         self.instances.rcu(|instances| {
             let mut instances = BTreeMap::clone(instances);
@@ -124,7 +133,7 @@ impl Pool {
             instances
         });
         let removed = before.iter().filter(|(key, _)| which(key));
-        removed.for_each(|(_, pool)| pool.close());
+        removed.for_each(|(_, pool)| pool.shards.iter().for_each(Shard::close));
     }
 
     /// Closes an instance's idle connections and disables pooling until the guard is dropped. On
@@ -152,11 +161,7 @@ impl Pool {
 
     /// The number of idle connections of all instances.
     pub fn idle(&self) -> usize {
-        self.instances
-            .load()
-            .values()
-            .map(|pool| pool.state.lock().idle.len())
-            .sum()
+        self.instances.load().values().map(|pool| pool.idle()).sum()
     }
 }
 
@@ -174,10 +179,8 @@ fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-impl InstancePool {
-    /// Takes an idle connection that the instance has probably not closed yet.
-    pub(crate) fn check_out(&self, now: Mono) -> Option<Box<Upstream>> {
-        let idle_max = Duration::from_nanos(self.idle_max.load(Ordering::Relaxed));
+impl Shard {
+    fn check_out(&self, now: Mono, idle_max: Duration) -> Option<Box<Upstream>> {
         let mut state = self.state.lock();
         let found = state.idle.pop()?.upstream;
         if now.since(found.answered) <= idle_max {
@@ -188,47 +191,6 @@ impl InstancePool {
         drop(state);
         drop((found, old));
         None
-    }
-
-    /// Records the instance's observed or advertised keep-alive timeout. Connections are reused for
-    /// up to half of it.
-    pub(crate) fn closes_after(&self, idle_time: Duration) {
-        self.idle_max
-            .fetch_min(nanos(idle_time / 2), Ordering::Relaxed);
-    }
-
-    /// Closes idle connections and disables pooling until the guard is dropped. See
-    /// [`Pool::pause`].
-    pub(crate) fn pause(self: &Arc<Self>) -> PoolPauseGuard {
-        self.guards.fetch_add(1, Ordering::AcqRel);
-        let idle = std::mem::take(&mut self.state.lock().idle);
-        drop(idle);
-        PoolPauseGuard(Arc::clone(self))
-    }
-
-    /// Whether the instance may handle connections serially; assumed until disproven.
-    pub(crate) fn may_be_serial(&self) -> bool {
-        !self.is_parallel.load(Ordering::Relaxed)
-    }
-
-    /// Call when a new connection gets a response. Marks the instance as able to serve connections
-    /// concurrently if another connection is open and idle.
-    pub(crate) fn learn(&self) {
-        if self.may_be_serial() && !self.state.lock().idle.is_empty() {
-            self.is_parallel.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns a connection to the pool if it is reusable.
-    pub(crate) fn check_in(&self, mut upstream: Box<Upstream>) {
-        if self.guards.load(Ordering::Acquire) > 0 || !upstream.settle() {
-            return;
-        }
-        let mut state = self.state.lock();
-        if !state.closed && state.idle.len() < self.capacity {
-            let since = state.sweep;
-            state.idle.push(IdleConnection { upstream, since });
-        }
     }
 
     fn close(&self) {
@@ -242,8 +204,8 @@ impl InstancePool {
         }
     }
 
-    /// Closes expired connections. Returns whether the pool is empty and unused.
-    fn sweep(self: &Arc<Self>) -> bool {
+    /// Closes expired connections. Returns whether the shard is empty.
+    fn sweep(&self) -> bool {
         let mut state = self.state.lock();
         let now = state.sweep;
         state.sweep += 1;
@@ -256,13 +218,92 @@ impl InstancePool {
         let empty = state.idle.is_empty();
         drop(state);
         drop(old);
-        // A strong count of 1 means that only the map holds this pool; the sweep does not clone the
-        // map's entries.
         let shared = self
             .shared
             .try_lock()
             .is_ok_and(|shared| shared.as_ref().is_none_or(|sender| sender.is_closed()));
-        empty && shared && Arc::strong_count(self) == 1
+        empty && shared
+    }
+}
+
+impl InstancePool {
+    /// Takes an idle connection that the instance has probably not closed yet.
+    pub(crate) fn check_out(&self, now: Mono) -> Option<Box<Upstream>> {
+        let idle_max = Duration::from_nanos(self.idle_max.load(Ordering::Relaxed));
+        let (before, from_own) = self.shards.split_at(self.shard_index());
+        from_own
+            .iter()
+            .chain(before)
+            .find_map(|shard| shard.check_out(now, idle_max))
+    }
+
+    /// Threads of the control plane use the first shard.
+    fn shard_index(&self) -> usize {
+        workers::current()
+            .filter(|index| *index < self.shards.len())
+            .unwrap_or(0)
+    }
+
+    fn shard(&self) -> &Shard {
+        &self.shards[self.shard_index()]
+    }
+
+    fn idle(&self) -> usize {
+        self.shards
+            .iter()
+            .map(|shard| shard.state.lock().idle.len())
+            .sum()
+    }
+
+    /// Records the instance's observed or advertised keep-alive timeout. Connections are reused for
+    /// up to half of it.
+    pub(crate) fn closes_after(&self, idle_time: Duration) {
+        self.idle_max
+            .fetch_min(nanos(idle_time / 2), Ordering::Relaxed);
+    }
+
+    /// Closes idle connections and disables pooling until the guard is dropped. See
+    /// [`Pool::pause`].
+    pub(crate) fn pause(self: &Arc<Self>) -> PoolPauseGuard {
+        self.guards.fetch_add(1, Ordering::AcqRel);
+        for shard in &self.shards {
+            let idle = std::mem::take(&mut shard.state.lock().idle);
+            drop(idle);
+        }
+        PoolPauseGuard(Arc::clone(self))
+    }
+
+    /// Whether the instance may handle connections serially; assumed until disproven.
+    pub(crate) fn may_be_serial(&self) -> bool {
+        !self.is_parallel.load(Ordering::Relaxed)
+    }
+
+    /// Call when a new connection gets a response. Marks the instance as able to serve connections
+    /// concurrently if another connection is open and idle.
+    pub(crate) fn learn(&self) {
+        if self.may_be_serial() && self.idle() > 0 {
+            self.is_parallel.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns a connection to the pool if it is reusable.
+    pub(crate) fn check_in(&self, mut upstream: Box<Upstream>) {
+        if self.guards.load(Ordering::Acquire) > 0 || !upstream.settle() {
+            return;
+        }
+        let mut state = self.shard().state.lock();
+        if !state.closed && state.idle.len() < self.capacity {
+            let since = state.sweep;
+            state.idle.push(IdleConnection { upstream, since });
+        }
+    }
+
+    /// Closes expired connections. Returns whether the pool is empty and unused.
+    fn sweep(self: &Arc<Self>) -> bool {
+        let in_use = self.shards.iter().filter(|shard| !shard.sweep()).count();
+        // A strong count of 1 means that only the map holds this pool; the sweep does not clone the
+        // map's entries.
+        in_use == 0 && Arc::strong_count(self) == 1
     }
 
     /// The shared HTTP/2 connection, opened if there is none. Concurrent callers wait for the same
@@ -273,7 +314,7 @@ impl InstancePool {
         tls: Option<&HeaderValue>,
         limit: Duration,
     ) -> Result<http2::SendRequest<Payload>, ConnectError> {
-        let mut shared = self.shared.lock().await;
+        let mut shared = self.shard().shared.lock().await;
         if let Some(sender) = shared.as_ref()
             && !sender.is_closed()
         {

@@ -12,18 +12,18 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
+use crate::base::workers::WorkerStream;
 use crate::proxy::upstream::{ConnectError, UpstreamAddress, dial};
 
 /// Tells the instance's node to use TLS, with this server name. Clients cannot set or remove a
 /// reserved header.
 pub(super) const HEADER: HeaderName = HeaderName::from_static("maelstrom-upstream-tls");
 
-pub(crate) type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub(crate) type MaybeTlsStream = Either<WorkerStream, Box<TlsStream<WorkerStream>>>;
 
 /// Connects to an instance, over TLS if `tls` holds the value of [`HEADER`]. `limit` covers only
 /// the TCP connection: a busy server delays the handshake as it would a response, so the request's
@@ -34,7 +34,7 @@ pub(super) async fn connect(
     alpn: &str,
     limit: Duration,
 ) -> Result<MaybeTlsStream, ConnectError> {
-    let stream = dial(to, limit).await?;
+    let stream = WorkerStream::local(dial(to, limit).await?);
     let Some(host) = tls else {
         return Ok(Either::Left(stream));
     };
@@ -47,7 +47,7 @@ pub(super) async fn connect(
 }
 
 async fn handshake(
-    stream: TcpStream,
+    stream: WorkerStream,
     name: ServerName<'static>,
     alpn: &str,
 ) -> io::Result<MaybeTlsStream> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::Poll;
+use std::task::{Poll, Waker};
 
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -36,10 +36,11 @@ impl ConnectionActivity {
 
     /// Runs `work`, returning `None` if the connection is evicted first.
     pub async fn unless_closed<F: Future>(&self, mut work: Pin<&mut F>) -> Option<F::Output> {
-        // The connection task's waker never changes, so register it once.
-        let mut is_registered = false;
+        // The waker changes only when the task migrates to another worker.
+        let mut registered = Waker::noop().clone();
         std::future::poll_fn(|cx| {
-            if !std::mem::replace(&mut is_registered, true) {
+            if !registered.will_wake(cx.waker()) {
+                registered.clone_from(cx.waker());
                 self.waker.register(cx.waker());
             }
             if self.is_closed.load(Ordering::Acquire) {

@@ -15,7 +15,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
 
 use super::listeners::handover::{receive_message, send_message};
-use crate::base::telemetry;
+use crate::base::workers;
 use crate::daemon::agent::Services;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::tcp::{Connection, RESUME_TIMEOUT, TcpConnections};
@@ -69,7 +69,7 @@ pub(super) async fn adopt(predecessor: Option<OwnedFd>, services: &Services) {
             .component()
             .and_then(|name| services.catalog.live(&name));
         let forwarder = Arc::clone(&services.forwarder);
-        telemetry::spawn("inherited connection", async move {
+        workers::spawn("inherited connection", async move {
             if let Err(failure) = forwarder.serve_connection(connection, live).await {
                 tracing::debug!(%failure, "an inherited connection was reset");
             }

@@ -13,6 +13,7 @@ use sd_notify::NotifyState;
 use super::signals::SignalAction;
 use super::systemd::notify_systemd;
 use crate::base::telemetry::{self, TaskFailure, TracingError};
+use crate::base::workers;
 use crate::daemon::config::Config;
 use crate::daemon::lifecycle::listeners::Sockets;
 use crate::daemon::{Daemon, DaemonError, Signals};
@@ -63,6 +64,7 @@ pub fn serve(config: Config) -> Result<(), ServeError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
+    workers::start(runtime.metrics().num_workers())?;
     let result = runtime.block_on(async {
         // Pinned outside `select!`, which would otherwise drop the daemon before the handler runs.
         let mut running = Box::pin(run(config));

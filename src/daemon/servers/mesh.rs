@@ -32,7 +32,7 @@ use crate::admin::server as admin;
 use crate::base::clock::Clock;
 use crate::base::connections::{Connections, Limits, Server};
 use crate::base::id::{ComponentName, InstanceId};
-use crate::base::telemetry;
+use crate::base::workers;
 use crate::daemon::agent::Services;
 use crate::model::component::Kind;
 use crate::proxy::components::ComponentLookup as _;
@@ -66,8 +66,8 @@ pub(crate) struct MeshServer {
 #[derive(Debug)]
 struct MeshState {
     services: Arc<Services>,
-    /// Handle to the main runtime, which serves accepted connections.
-    workers: Handle,
+    /// The main runtime. Accepted sockets move to it, because a caller's thread ends with its instance.
+    runtime: Handle,
     invoke_api: Router,
     options: ingress::Options,
     connection_limit: Arc<Semaphore>,
@@ -118,10 +118,10 @@ impl MeshServer {
             linger: options.linger,
             drain,
         };
-        let requests = Connections::new(limits, stop.clone());
+        let requests = Connections::data_plane(limits, stop.clone());
         let shared = Arc::new(MeshState {
             services,
-            workers: Handle::current(),
+            runtime: Handle::current(),
             invoke_api,
             options,
             connection_limit: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
@@ -203,7 +203,7 @@ impl MeshState {
             // Clear `SO_LINGER`, which the stream inherits from the listener and which could make
             // `close` block.
             tcp::set_reset(&stream, false);
-            let _workers = self.workers.enter();
+            let _runtime = self.runtime.enter();
             let Ok(stream) = stream.into_std().and_then(TcpStream::from_std) else {
                 return;
             };
@@ -309,7 +309,7 @@ impl MeshState {
         }
         let revisions = policy.revisions(callee);
         let caller = caller.clone();
-        telemetry::spawn("call", async move {
+        workers::spawn("call", async move {
             let result = super::proxy_connection(
                 &this.services.forwarder,
                 stream,

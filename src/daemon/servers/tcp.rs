@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{accept, proxy_connection};
-use crate::base::telemetry;
+use crate::base::{telemetry, workers};
 use crate::daemon::agent::Services;
 use crate::daemon::lifecycle::listeners::SourcePorts;
 use crate::model::Source;
@@ -123,7 +123,7 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
             return reset();
         };
         let (services, has_logged) = (Arc::clone(&services), Arc::clone(&has_logged));
-        telemetry::spawn("tcp connection", async move {
+        workers::spawn("tcp connection", async move {
             let (forwarder, revisions) = (&services.forwarder, AllowedRevisions::Any);
             let result =
                 proxy_connection(forwarder, stream, live, port, revisions, preamble, None).await;

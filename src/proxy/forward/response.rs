@@ -9,7 +9,7 @@ use hyper::upgrade::OnUpgrade;
 
 use super::{Forwarder, Timing};
 use crate::base::id::{ComponentName, InstanceId};
-use crate::base::telemetry;
+use crate::base::workers;
 use crate::model::failure::Failure;
 use crate::proxy::admission::Permit;
 use crate::proxy::body::Body;
@@ -77,7 +77,7 @@ impl Forwarder {
             (BodySource::Body(peer_body), _) => Body::from_peer(peer_body),
             (BodySource::Switched(stream), Some(client)) => {
                 let tunnels = Arc::clone(&self.tunnels);
-                telemetry::spawn("tunnel", async move {
+                workers::spawn("tunnel", async move {
                     tunnels.run_hop(client, stream, None).await
                 });
                 Body::empty()
@@ -110,7 +110,7 @@ impl Forwarder {
             (None, _) => self.body(body, link, permit, is_events),
             (Some(instance), Some(client)) => {
                 let tunnels = Arc::clone(&self.tunnels);
-                telemetry::spawn("tunnel", async move {
+                workers::spawn("tunnel", async move {
                     tunnels.run(client, instance, permit).await;
                     drop(link);
                 });

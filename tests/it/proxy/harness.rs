@@ -370,6 +370,7 @@ impl ProxyHarness {
             listeners.push((ListenerRole::Https, listener));
             options.tls = Some(server);
         }
+        maelstrom::base::workers::start(2).expect("threads");
         let source = HttpSource::serve(
             listeners,
             Arc::clone(&table),

@@ -278,7 +278,7 @@ impl CallerSockets {
                 let exposed = {
                     // Run the query on the main runtime, so that the Docker client does not pool a
                     // connection tied to this thread's runtime.
-                    let _workers = self.shared.workers.enter();
+                    let _runtime = self.shared.runtime.enter();
                     telemetry::spawn("ports", async move { runtime.exposed_ports(&image).await })
                 };
                 ports.extend(exposed.await.unwrap_or_default());

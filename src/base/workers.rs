@@ -1,0 +1,233 @@
+//! The threads of the data plane: one single-threaded runtime per core, as in nginx and Envoy.
+//!
+//! A connection, its upstream connection and their timers share a thread, so a request needs no
+//! cross-thread wakeup. The control plane has a separate runtime, so it never queues behind requests.
+//!
+//! A task starts on the worker with the fewest tasks. That says nothing about its later load, so a
+//! busy task migrates if another worker is clearly less busy, and its [`WorkerStream`]s follow it.
+
+mod balance;
+mod stream;
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::runtime::{Builder, Handle};
+
+use crate::base::clock::Clock;
+use crate::base::telemetry;
+use balance::{Balancer, Load, POLLS_PER_SAMPLE};
+pub use stream::WorkerStream;
+
+/// tokio makes a system call whenever a new timer is the earliest one. A periodic timer that is
+/// shorter than the timeouts of a request avoids that.
+const TICK: Duration = Duration::from_millis(800);
+
+static WORKERS: OnceLock<Workers> = OnceLock::new();
+
+thread_local! {
+    static CURRENT: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+/// Starts the workers of this process, unless they are running already.
+///
+/// Threads inherit the network namespace of their creator, so they are not started on demand.
+///
+/// # Errors
+/// A thread or its runtime cannot be created.
+pub fn start(count: usize) -> io::Result<()> {
+    if WORKERS.get().is_none() {
+        // If two callers race, the threads of the loser stay idle.
+        let _ = WORKERS.set(Workers::start(count)?);
+    }
+    Ok(())
+}
+
+/// The number of workers; zero before [`start`].
+pub fn count() -> usize {
+    WORKERS.get().map_or(0, |workers| workers.threads.len())
+}
+
+/// The index of the calling worker, or `None` on any other thread.
+pub fn current() -> Option<usize> {
+    CURRENT.get()
+}
+
+/// Spawns a long-lived task on a worker, or on the current runtime before [`start`]. The task's waker
+/// changes when it migrates. Tasks that it starts with [`telemetry::spawn`] stay where they began.
+pub fn spawn(name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
+    let future = Box::pin(future);
+    match WORKERS.get() {
+        Some(workers) => workers.spawn(name, future),
+        None => drop(telemetry::spawn(name, future)),
+    }
+}
+
+type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+struct Workers {
+    threads: Vec<Worker>,
+    balancer: Mutex<Balancer>,
+    clock: Clock,
+}
+
+struct Worker {
+    runtime: Handle,
+    tasks: AtomicUsize,
+}
+
+/// Counts a task of a worker until dropped.
+struct TaskCount(&'static AtomicUsize);
+
+impl Drop for TaskCount {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Worker {
+    fn start(index: usize) -> io::Result<Self> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let worker = Self {
+            runtime: runtime.handle().clone(),
+            tasks: AtomicUsize::new(0),
+        };
+        let thread = std::thread::Builder::new().name(format!("proxy-{index}"));
+        thread.spawn(move || {
+            CURRENT.set(Some(index));
+            runtime.block_on(async {
+                loop {
+                    tokio::time::sleep(TICK).await;
+                }
+            })
+        })?;
+        Ok(worker)
+    }
+}
+
+impl Workers {
+    fn start(count: usize) -> io::Result<Self> {
+        let count = count.max(1);
+        Ok(Self {
+            threads: (0..count).map(Worker::start).collect::<io::Result<_>>()?,
+            balancer: Mutex::new(Balancer::new(count)),
+            clock: Clock::new(),
+        })
+    }
+
+    fn spawn(&'static self, name: &'static str, task: Task) {
+        let tasks = |index: &usize| self.threads[*index].tasks.load(Ordering::Relaxed);
+        let index = (0..self.threads.len()).min_by_key(tasks).unwrap_or(0);
+        self.spawn_on(index, name, task, Load::default());
+    }
+
+    fn spawn_on(&'static self, index: usize, name: &'static str, mut task: Task, mut load: Load) {
+        let worker = &self.threads[index];
+        worker.tasks.fetch_add(1, Ordering::Relaxed);
+        let count = TaskCount(&worker.tasks);
+        let _runtime = worker.runtime.enter();
+        telemetry::spawn(name, async move {
+            let (_count, mut polls) = (count, 0);
+            let destination = poll_fn(|cx| {
+                polls = (polls + 1) % POLLS_PER_SAMPLE;
+                if polls == 0 {
+                    let mut balancer = self.balancer.lock();
+                    if let Some(other) = balancer.sample(self.clock.mono(), index, &mut load) {
+                        return Poll::Ready(Some(other));
+                    }
+                }
+                task.as_mut().poll(cx).map(|()| None)
+            });
+            if let Some(other) = destination.await {
+                self.spawn_on(other, name, task, load);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    const DEADLINE: Duration = Duration::from_secs(60);
+
+    fn workers() -> &'static Workers {
+        Box::leak(Box::new(Workers::start(2).expect("threads")))
+    }
+
+    /// Returns a client, and a task that responds to each of its bytes with the current worker.
+    async fn connection() -> (TcpStream, Task) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let client = TcpStream::connect(address).await.expect("a connection");
+        let mut server = WorkerStream::new(listener.accept().await.expect("a client").0);
+        let task = async move {
+            while server.read_u8().await.is_ok() {
+                for _ in 0..POLLS_PER_SAMPLE {
+                    tokio::task::yield_now().await;
+                }
+                let worker = current().expect("a worker") as u8;
+                server.write_u8(worker).await.expect("a write");
+            }
+        };
+        (client, Box::pin(task))
+    }
+
+    async fn worker_of(client: &mut TcpStream) -> u8 {
+        client.write_u8(0).await.expect("a write");
+        client.read_u8().await.expect("a response")
+    }
+
+    #[tokio::test]
+    async fn new_connections_use_every_worker() {
+        let (workers, mut clients) = (workers(), Vec::new());
+        for expected in [0, 1, 0, 1] {
+            let (mut client, task) = connection().await;
+            workers.spawn("test", task);
+            assert_eq!(worker_of(&mut client).await, expected);
+            clients.push(client);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_busy_connection_migrates_with_its_socket() {
+        let workers = workers();
+        let ((mut one, first), (mut other, second)) = (connection().await, connection().await);
+        for task in [first, second] {
+            workers.spawn_on(0, "test", task, Load::default());
+        }
+        let test = async {
+            let migrated = loop {
+                if worker_of(&mut one).await == 1 {
+                    break &mut one;
+                }
+                if worker_of(&mut other).await == 1 {
+                    break &mut other;
+                }
+            };
+            worker_of(migrated).await;
+            // A blocked thread reports no readiness for the sockets that remain registered with it.
+            let ((_unblock, blocked), (started, has_started)) =
+                (std::sync::mpsc::sync_channel::<()>(0), oneshot::channel());
+            let block = async move {
+                started.send(()).expect("a receiver");
+                blocked.recv().ok();
+            };
+            workers.spawn_on(0, "test", Box::pin(block), Load::default());
+            has_started.await.expect("a sender");
+            assert_eq!(worker_of(migrated).await, 1);
+        };
+        tokio::time::timeout(DEADLINE, test).await.expect("in time");
+    }
+}
