@@ -28,4 +28,6 @@ pub(crate) mod tcp_table;
 #[cfg(feature = "daemon")]
 pub mod telemetry;
 #[cfg(feature = "daemon")]
+pub(crate) mod wake;
+#[cfg(feature = "daemon")]
 pub mod workers;

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::base::clock::Clock;
+use crate::base::wake::poll_on_wake;
 use crate::base::{telemetry, workers};
 pub(crate) use descriptors::{DescriptorClass, proxied_connections_max};
 pub use quota::{ClientKey, Quota, QuotaPermit};
@@ -130,7 +131,11 @@ impl Connections {
         // Boxed to avoid copying the large future several times while spawning it.
         let (kill, connection) = (self.kill.clone(), Box::pin(connection));
         let served = async move {
-            kill.run_until_cancelled(connection).await;
+            tokio::select! {
+                biased;
+                () = poll_on_wake(kill.cancelled()) => {}
+                () = connection => {}
+            }
         };
         let served = tracker.track_future(served);
         if self.is_data_plane {

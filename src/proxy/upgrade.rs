@@ -9,6 +9,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio_util::sync::CancellationToken;
 
+use crate::base::wake::poll_on_wake;
 use crate::proxy::admission::Permit;
 use crate::proxy::hop::PeerStream;
 use crate::proxy::long_lived::LongLivedTracker;
@@ -79,8 +80,8 @@ impl Tunnels {
                 Ok((sent, received)) => tracing::debug!(sent, received, "tunnel closed"),
                 Err(error) => tracing::debug!(%error, "tunnel failed"),
             },
-            () = self.closing.cancelled() => tracing::debug!("tunnel closed: the node is stopping"),
-            () = stopping => tracing::debug!("tunnel closed: its instance is stopping"),
+            () = poll_on_wake(self.closing.cancelled()) => tracing::debug!("tunnel closed: the node is stopping"),
+            () = poll_on_wake(stopping) => tracing::debug!("tunnel closed: its instance is stopping"),
         }
     }
 }

@@ -9,6 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest};
 use super::Forwarder;
 use super::connect::{AcceptedConnection, TcpUpstream, UpstreamConnection};
 use crate::base::id::InstanceId;
+use crate::base::wake::poll_on_wake;
 use crate::model::failure::Failure;
 use crate::proxy::PeerStream;
 use crate::proxy::admission::Permit;
@@ -159,9 +160,9 @@ impl Forwarder {
         let result = tokio::select! {
             biased;
             // First, because a busy copy uses up the task's cooperative budget.
-            () = self.tcp.reached(Stage::Suspended) => return None,
+            () = poll_on_wake(self.tcp.reached(Stage::Suspended)) => return None,
             result = copied => result,
-            never = hold_permit => match never {},
+            never = poll_on_wake(hold_permit) => match never {},
         };
         if let (Err(_), Route::Remote { tunnel, .. }) = (&result, route)
             && tunnel.abort().await

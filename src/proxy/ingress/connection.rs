@@ -16,11 +16,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 use tokio_util::either::Either;
+use tokio_util::sync::CancellationToken;
 
 use super::stream::{self, ClientStream, ClientStreamState, Stream};
 use super::{ListenerRole, Routes, Server, request};
 use crate::base::connections::ConnectionActivity;
 use crate::base::telemetry;
+use crate::base::wake::poll_on_wake;
 use crate::proxy::headers::FIELDS_MAX;
 use crate::proxy::{Body, ConnectionInfo, Origin};
 
@@ -47,6 +49,8 @@ pub(super) struct Connection {
     pub(super) redirects: bool,
     /// Stream state that records raw HTTP/1 request heads; `None` for HTTP/2.
     pub(super) head: Option<Arc<ClientStreamState>>,
+    /// A child of the server's token, whose lock all workers would contend for.
+    closing: CancellationToken,
 }
 
 /// Serves a connection until it closes or is evicted from its connection slot.
@@ -118,6 +122,7 @@ pub(super) async fn serve<S: Stream>(
         is_trusted,
         redirects: port == ListenerRole::Redirect,
         head,
+        closing: server.connections.closing().child_token(),
     });
     let service = service_fn(|request| {
         let (active, connection) = (usage.begin(), Arc::clone(&connection));
@@ -125,7 +130,7 @@ pub(super) async fn serve<S: Stream>(
             let mut response = request::handle_request(&connection, request).await;
             let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
             let is_last = |head: &Arc<ClientStreamState>| {
-                connection.server.connections.closing().is_cancelled() || head.should_end()
+                connection.closing.is_cancelled() || head.should_end()
             };
             if !switched && connection.head.as_ref().is_some_and(is_last) {
                 response
@@ -208,7 +213,7 @@ async fn serve_http2(
     tokio::select! {
         biased;
         result = connection.as_mut() => result,
-        () = end => {
+        () = poll_on_wake(end) => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
@@ -238,7 +243,7 @@ async fn serve_http1(
     tokio::select! {
         biased;
         result = connection.as_mut() => result,
-        slow = wait_for_shutdown_or_timeout(server, activity) => {
+        slow = poll_on_wake(wait_for_shutdown_or_timeout(server, activity)) => {
             if slow {
                 return Ok(());
             }
