@@ -133,6 +133,8 @@ impl<'a> Delivery<'a> {
     }
 
     /// Delivers the event, retrying as far as the sender and `dispatch` allow.
+    ///
+    /// Everything but the local attempt is boxed, because each request copies this future's memory.
     pub(super) async fn run<C: ProtocolSender>(
         &mut self,
         sender: &mut C,
@@ -149,7 +151,7 @@ impl<'a> Delivery<'a> {
                 match balanced.or_else(|| self.next_step(dispatch)) {
                     Some(DispatchAction::Forward(node)) => {
                         let instance = dispatch.instance().cloned();
-                        let attempt = sender.try_peer(self, node, instance, event).await;
+                        let attempt = Box::pin(sender.try_peer(self, node, instance, event)).await;
                         if self.endpoints.waiting() > 0 {
                             self.admission.freed(&self.component.name);
                         }
@@ -171,7 +173,7 @@ impl<'a> Delivery<'a> {
                         self.forwarding = None;
                         let instance = dispatch.instance().cloned();
                         let admitted = self.wait(instance, must_not_forward, waits_for_memory);
-                        match admitted.await {
+                        match Box::pin(admitted).await {
                             Ok(AdmissionOutcome::Permit(granted)) => permit = Some(granted),
                             Ok(AdmissionOutcome::Redirect(guard)) => {
                                 self.forwarding = Some(guard);

@@ -37,30 +37,16 @@ impl HttpSender<'_> {
         &mut self,
         component: &Component,
         permit: &Permit,
-        request: Request<Payload>,
+        mut request: Request<Payload>,
     ) -> Result<(Response<Incoming>, UpstreamHandle), AttemptError> {
         if self.is_grpc {
-            return self.over_http2(permit, request).await;
+            return Box::pin(self.over_http2(permit, request)).await;
         }
         let limit = if permit.endpoint().in_flight() > component.concurrency.get() {
             OVERLOAD_CONNECT_TIMEOUT
         } else {
             self.forwarder.options.connect_timeout
         };
-        self.over_http1(permit, request, limit).await
-    }
-
-    fn destination(&self, permit: &Permit) -> UpstreamAddress {
-        UpstreamAddress::new(permit.endpoint().address, self.port)
-    }
-
-    /// Sends the request over HTTP/1.1. `limit` is the connect timeout.
-    async fn over_http1(
-        &mut self,
-        permit: &Permit,
-        mut request: Request<Payload>,
-        limit: Duration,
-    ) -> Result<(Response<Incoming>, UpstreamHandle), AttemptError> {
         let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let instance = &permit.endpoint().instance;
         let pool = self
@@ -81,9 +67,9 @@ impl HttpSender<'_> {
             let opened = match waiting.take() {
                 Some(upstream) => Ok(upstream),
                 None if self.is_upgrade => {
-                    Upstream::open_to_upgrade(to, self.tls.as_deref(), limit).await
+                    Box::pin(Upstream::open_to_upgrade(to, self.tls.as_deref(), limit)).await
                 }
-                None => Upstream::open(to, self.tls.as_deref(), limit).await,
+                None => Box::pin(Upstream::open(to, self.tls.as_deref(), limit)).await,
             };
             let mut upstream = match opened {
                 Ok(upstream) => upstream,
@@ -158,6 +144,10 @@ impl HttpSender<'_> {
                 }
             }
         }
+    }
+
+    fn destination(&self, permit: &Permit) -> UpstreamAddress {
+        UpstreamAddress::new(permit.endpoint().address, self.port)
     }
 
     async fn over_http2(

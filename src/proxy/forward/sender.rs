@@ -2,7 +2,7 @@
 //!
 //! Acquires no permits, and does not choose the instance or the peer.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -182,9 +182,10 @@ impl ProtocolSender for HttpSender<'_> {
             delivery.is_balanced,
         );
         self.orphan_start = (attempt.start()).filter(|_| component.has_adaptive_concurrency());
-        let exchange = self.exchange(component, &permit, request);
-        let result =
-            await_response(permit.endpoint(), exchange, limit, is_replayable, is_event).await;
+        let result = {
+            let exchange = pin!(self.exchange(component, &permit, request));
+            await_response(permit.endpoint(), exchange, limit, is_replayable, is_event).await
+        };
         attempt.end(self.outcome(&result));
         let is_good = matches!(&result, Ok(Ok((answer, _))) if answer.status().is_success());
         // Decide whether to fail without a retry if an operator terminated the instance. Client
@@ -339,12 +340,12 @@ impl ProtocolSender for HttpSender<'_> {
 /// instance is abandoned.
 async fn await_response<T>(
     endpoint: &Endpoint,
-    exchange: impl Future<Output = Result<T, AttemptError>>,
+    mut exchange: Pin<&mut impl Future<Output = Result<T, AttemptError>>>,
     limit: Duration,
     is_replayable: bool,
     is_event: bool,
 ) -> Result<Result<T, AttemptError>, Elapsed> {
-    let (mut exchange, mut left) = (pin!(exchange), limit);
+    let mut left = limit;
     while left > SLOW_POLL_INTERVAL {
         match tokio::time::timeout(SLOW_POLL_INTERVAL, exchange.as_mut()).await {
             Ok(result) => return Ok(result),

@@ -62,7 +62,7 @@ impl Forwarder {
             return files.keep(response, request);
         }
         let found = match request() {
-            Some(request) => files.find(&request).await,
+            Some(request) => Box::pin(files.find(&request)).await,
             None => None,
         };
         found.unwrap_or(response)
