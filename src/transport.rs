@@ -3,12 +3,15 @@
 //! Probes are datagrams, other messages get a stream each, and forwarded requests use separate data
 //! connections. Each pair of nodes shares one control connection. Inbound messages are delivered
 //! through one bounded queue. Payloads are opaque, and membership is up to the daemon.
+//!
+//! Control connections run on the runtime that started the transport. Each data connection is
+//! pinned to a worker of the data plane, which also serves its inbound streams.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,6 +31,7 @@ mod probe;
 mod relay;
 mod report;
 mod settings;
+mod socket;
 mod table;
 pub mod token;
 pub mod trust;
@@ -78,10 +82,15 @@ impl fmt::Debug for Transport {
     }
 }
 
+type StreamHandler = dyn Fn(DataStream) + Send + Sync;
+
 struct Inner {
     node: NodeId,
     local: SocketAddr,
     endpoint: quinn::Endpoint,
+    reader: Weak<socket::SocketReader>,
+    reader_task: tokio::task::JoinHandle<()>,
+    control_plane: tokio::runtime::Handle,
     trust: Mutex<TlsIdentity>,
     configs: Mutex<QuicConfigs>,
     hello: Mutex<Hello>,
@@ -97,6 +106,7 @@ struct Inner {
     data_dials: Mutex<BTreeMap<(NodeId, ConnectionKind), Arc<data::DialState>>>,
     data_streams: mpsc::Sender<(NodeId, DataStream)>,
     data_arrived: tokio::sync::Mutex<mpsc::Receiver<(NodeId, DataStream)>>,
+    data_handler: OnceLock<Weak<StreamHandler>>,
     peer_streams: TaskTracker,
     joins: mpsc::Sender<join::JoinRequest>,
     joins_arrived: tokio::sync::Mutex<mpsc::Receiver<join::JoinRequest>>,
@@ -193,12 +203,10 @@ impl Transport {
         let clock: Arc<dyn Fn() -> Wall + Send + Sync> = Arc::new(clock);
         let configs = QuicConfigs::new(&trust, &clock)?;
         settings::enlarge_buffers(&socket);
-        let runtime = Arc::new(quinn::TokioRuntime);
-        let endpoint = quinn::Endpoint::new(
+        let (endpoint, reader) = socket::endpoint(
             settings::endpoint(&trust.reset_key()),
-            Some(configs.server.clone()),
+            configs.server.clone(),
             socket,
-            runtime,
         )?;
         let local = endpoint.local_addr()?;
         if hello.address.port() == 0 {
@@ -211,6 +219,9 @@ impl Transport {
             node: hello.node,
             local,
             endpoint,
+            reader: Arc::downgrade(&reader),
+            reader_task: telemetry::spawn("peer socket", reader.run()),
+            control_plane: tokio::runtime::Handle::current(),
             trust: Mutex::new(trust),
             configs: Mutex::new(configs),
             table: Mutex::new(PeerTable::new(hello.node)),
@@ -227,6 +238,7 @@ impl Transport {
             data_dials: Mutex::new(BTreeMap::new()),
             data_streams,
             data_arrived: tokio::sync::Mutex::new(data_arrived),
+            data_handler: OnceLock::new(),
             peer_streams: TaskTracker::new(),
             joins,
             joins_arrived: tokio::sync::Mutex::new(joins_arrived),
@@ -524,6 +536,16 @@ impl Transport {
         self.0.data_arrived.lock().await.recv().await
     }
 
+    /// Passes every inbound stream to `handler`, on the thread of its connection, instead of
+    /// queueing it for [`Transport::accept_data`].
+    pub async fn serve_data(&self, handler: impl Fn(DataStream) + Send + Sync + 'static) {
+        let handler: Arc<StreamHandler> = Arc::new(handler);
+        self.0.data_handler.get_or_init(|| Arc::downgrade(&handler));
+        while let Some((_, early)) = self.accept_data().await {
+            handler(early);
+        }
+    }
+
     /// Waits for the next join request.
     pub async fn accept_join(&self) -> Option<join::JoinRequest> {
         self.0.joins_arrived.lock().await.recv().await
@@ -569,6 +591,7 @@ impl Transport {
                 .endpoint
                 .rebind(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?)?;
         }
+        self.0.reader_task.abort();
         Ok(())
     }
 

@@ -60,6 +60,19 @@ pub fn current() -> Option<usize> {
     CURRENT.get()
 }
 
+/// The runtime for a group of tasks that must share a thread: the calling worker's, or else each
+/// worker's in turn. The current runtime before [`start`].
+pub fn runtime() -> Handle {
+    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    match WORKERS.get() {
+        Some(workers) if current().is_none() => {
+            let index = NEXT.fetch_add(1, Ordering::Relaxed) % workers.threads.len();
+            workers.threads[index].runtime.clone()
+        }
+        Some(_) | None => Handle::current(),
+    }
+}
+
 /// Spawns a long-lived task on a worker, or on the current runtime before [`start`]. The task's waker
 /// changes when it migrates. Tasks that it starts with [`telemetry::spawn`] stay where they began.
 pub fn spawn(name: &'static str, future: impl Future<Output = ()> + Send + 'static) {

@@ -3,21 +3,23 @@
 
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio_util::io::{InspectReader, InspectWriter};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::close::DialError;
 use super::hello::PeerConnection;
 use super::usage::{self, LinkActivity};
 use super::{ConnectionKind, Inner, relay, settings};
 use crate::base::id::NodeId;
-use crate::base::telemetry;
+use crate::base::{telemetry, workers};
 use crate::gossip::relay_policy::RelayPolicy;
 
 /// A bidirectional stream.
@@ -79,6 +81,22 @@ pub(super) struct DataLink {
 
 /// Opens a request stream, directly or via a relay.
 pub(super) async fn open(
+    inner: &Arc<Inner>,
+    node: NodeId,
+    address: SocketAddr,
+    deadline: Duration,
+) -> Result<DataStream, DialError> {
+    if let Some((connection, usage)) = find(inner, node, ConnectionKind::Data)
+        && !usage.is_silent()
+        && let Some(Ok(halves)) = connection.open_bi().now_or_never()
+    {
+        return Ok(DataStream::new(halves, &usage));
+    }
+    // Boxed, or every request would allocate and copy the state of a dial and a relay search.
+    Box::pin(open_slow(inner, node, address, deadline)).await
+}
+
+async fn open_slow(
     inner: &Arc<Inner>,
     node: NodeId,
     address: SocketAddr,
@@ -247,11 +265,20 @@ async fn dial(
         .current(node)
         .map(|link| link.connection.remote_address());
     let config = inner.configs.lock().client(kind);
-    let (connection, _) = inner
-        .connect(config, proven.unwrap_or(address), Some(node))
-        .await?;
-    let usage = register(inner, kind, connection.clone());
-    Ok((connection, usage))
+    let inner = Arc::clone(inner);
+    let connect = async move {
+        let address = proven.unwrap_or(address);
+        let (connection, _) = inner.connect(config, address, Some(node)).await?;
+        let usage = register(&inner, kind, connection.clone());
+        Ok((connection, usage))
+    };
+    // A connection stays on the runtime that dialed it.
+    let task = {
+        let worker = workers::runtime();
+        let _runtime = worker.enter();
+        AbortOnDropHandle::new(telemetry::spawn("peer data dial", connect))
+    };
+    task.await.unwrap_or(Err(DialError::Stopping))
 }
 
 /// Returns the latest connection of `kind` to a node. Skips the liveness check to avoid contending
@@ -297,7 +324,11 @@ pub(super) fn register(
     });
     telemetry::spawn(
         "peer data usage",
-        usage::monitor(connection.clone(), Arc::clone(&usage)),
+        usage::monitor(
+            connection.clone(),
+            Arc::clone(&usage),
+            Weak::clone(&inner.reader),
+        ),
     );
     let (inner, own) = (Arc::clone(inner), Arc::clone(&usage));
     telemetry::spawn("peer data", async move {
@@ -311,6 +342,8 @@ pub(super) fn register(
             }
             if kind == ConnectionKind::Relay {
                 relay::serve(&inner, node, stream);
+            } else if let Some(handler) = inner.data_handler.get().and_then(Weak::upgrade) {
+                handler(stream);
             } else if inner.data_streams.send((node, stream)).await.is_err() {
                 break;
             }

@@ -15,10 +15,10 @@ use super::hello::{self, PeerConnection, PeerInfo};
 use super::link::{self, Link};
 use super::table::DialWatch;
 use super::trust::{ALPN_DATA, ALPN_JOIN, ALPN_RELAY, SERVER_NAME};
-use super::{ConnectionKind, Inner, Transport, TransportEvent, data, join};
+use super::{ConnectionKind, Inner, Transport, TransportEvent, data, join, settings};
 use crate::base::connections::Quota;
 use crate::base::id::NodeId;
-use crate::base::telemetry;
+use crate::base::{telemetry, workers};
 
 /// The time limit for a background dial, and for an accepted connection until its hello is
 /// complete. A handshake takes two round trips; a lost first packet is sent again after 0.3 s, then
@@ -99,6 +99,8 @@ impl Inner {
         }
         let (sender, receiver) = watch::channel(None);
         peer.dial = Some(receiver.clone());
+        // The caller may be a request on a worker.
+        let _runtime = self.control_plane.enter();
         telemetry::spawn(
             "peer dial",
             Arc::clone(self).dial_in_background(node, address, sender),
@@ -332,6 +334,8 @@ impl Inner {
                 continue;
             }
             let inner = Arc::clone(&self);
+            let worker = settings::is_data_cid(&incoming.orig_dst_cid()).then(workers::runtime);
+            let _runtime = worker.as_ref().map(tokio::runtime::Handle::enter);
             telemetry::spawn("peer accept", async move {
                 let from = incoming.remote_address();
                 let accepted =

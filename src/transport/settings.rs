@@ -74,6 +74,10 @@ const SOCKET_BUFFER: usize = 4 << 20;
 /// depends on it.
 const ID_LENGTH: usize = 8;
 
+/// Prefix of the initial connection ID of data and relay connections. The accepting side must choose
+/// a connection's thread before it knows the protocol. It is a hint and grants nothing.
+const DATA_CID_PREFIX: &[u8] = b"data";
+
 /// Capacity of the cache that deduplicates log lines. The oldest entry is evicted first.
 const LOG_LINES_MAX: usize = 256;
 
@@ -113,6 +117,9 @@ impl QuicConfigs {
         data.transport_config(Arc::clone(&streams));
         let mut relay = quinn::ClientConfig::new(trust.client(ALPN_RELAY, clock)?);
         relay.transport_config(streams);
+        for config in [&mut data, &mut relay] {
+            config.initial_dst_cid_provider(Arc::new(data_cid));
+        }
         Ok(Self {
             server,
             control,
@@ -129,6 +136,15 @@ impl QuicConfigs {
             ConnectionKind::Relay => self.relay.clone(),
         }
     }
+}
+
+fn data_cid() -> ConnectionId {
+    let random = RandomCidGenerator(SystemRandom::new()).generate_cid();
+    ConnectionId::new(&[DATA_CID_PREFIX, &random[..]].concat())
+}
+
+pub(super) fn is_data_cid(id: &ConnectionId) -> bool {
+    id.starts_with(DATA_CID_PREFIX)
 }
 
 fn transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {

@@ -207,6 +207,54 @@ async fn stream_limit_does_not_mark_peer_unreachable() {
     assert_eq!(open(TEST_TIMEOUT).await.err(), None);
 }
 
+/// The worker dials both connections, takes over the socket, and then never yields again.
+#[tokio::test]
+async fn blocked_worker_does_not_hold_back_gossip() {
+    let ((one, mut events), (two, _two)) = (node(1), node(2));
+    let (blocking, is_blocked) = tokio::sync::oneshot::channel();
+    let (_unblock, blocked) = std::sync::mpsc::sync_channel::<()>(0);
+    let (client, at) = (one.clone(), two.local_addr());
+    let download = async move {
+        client.0.link(NodeId(2), at).await.expect("connected");
+        let opened = client.open_data(NodeId(2), at, TEST_TIMEOUT).await;
+        let (mut receive, mut send) = opened.expect("a stream").into_halves();
+        send.write_u8(0).await.expect("written");
+        let reader = client.0.reader.upgrade().expect("a reader");
+        while !*reader.is_leased.borrow() {
+            receive.read_exact(&mut [0; 4096]).await.expect("read");
+        }
+        blocking.send(()).expect("a receiver");
+        blocked.recv().ok();
+    };
+    std::thread::spawn(move || {
+        let mut worker = tokio::runtime::Builder::new_current_thread();
+        worker
+            .enable_all()
+            .build()
+            .expect("a runtime")
+            .block_on(download);
+    });
+    let server = two.clone();
+    telemetry::spawn("download", async move {
+        let (_, _receive, mut send, _) = accept(&server).await;
+        while send.write_all(&[0; 4096]).await.is_ok() {}
+    });
+    telemetry::spawn("echo", async move {
+        while let Some(event) = events.recv().await {
+            if let TransportEvent::Call { bytes, reply, .. } = event {
+                reply.send(bytes);
+            }
+        }
+    });
+    let is_blocked = tokio::time::timeout(TEST_TIMEOUT, is_blocked).await;
+    is_blocked.expect("in time").expect("a lease");
+    for _ in 0..10 {
+        let ping = Bytes::from_static(b"ping");
+        let response = two.call(NodeId(1), one.local_addr(), ping.clone(), TEST_TIMEOUT);
+        assert_eq!(response.await, Ok(ping));
+    }
+}
+
 /// Returns an address with no listener.
 fn unused_address() -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("loopback");

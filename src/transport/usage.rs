@@ -3,17 +3,24 @@
 //! A power loss or broken network path does not close the connection. Detecting it here spares
 //! requests the wait for membership to converge. Only counts streams; `data.rs` opens them.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::close::CloseCode;
 use super::hello::PeerConnection;
 use super::settings::DATA_IDLE;
+use super::socket::SocketReader;
+use crate::base::telemetry;
 
 /// Liveness check interval for a connection in use.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Datagrams per [`CHECK_INTERVAL`] from which a connection's thread reads the socket itself. Below
+/// that, the control plane's fallback timer would cost more wake-ups than are saved.
+const BUSY_DATAGRAMS: u64 = 40;
 
 /// Unanswered probes after which the peer is considered unresponsive. QUIC sends two per probe
 /// timeout (RTT plus 25 ms, doubling each time): after about 30, 90, 190 and 400 ms on a LAN. At 20
@@ -60,10 +67,15 @@ fn counts(connection: &PeerConnection) -> (u64, u64) {
 
 /// Detects an unresponsive peer while the connection is in use, and closes the connection when
 /// idle. Returns once it is closed.
-pub(super) async fn monitor(connection: PeerConnection, usage: Arc<LinkActivity>) {
+pub(super) async fn monitor(
+    connection: PeerConnection,
+    usage: Arc<LinkActivity>,
+    reader: Weak<SocketReader>,
+) {
+    let mut lease: Option<AbortOnDropHandle<()>> = None;
     let (mut received, mut probes) = counts(&connection);
     loop {
-        if Arc::strong_count(&usage) <= BASE_REFERENCES && !usage.is_silent() {
+        if Arc::strong_count(&usage) <= BASE_REFERENCES && !usage.is_silent() && lease.is_none() {
             tokio::select! {
                 _ = connection.closed() => return,
                 () = usage.opened.notified() => {}
@@ -79,6 +91,14 @@ pub(super) async fn monitor(connection: PeerConnection, usage: Arc<LinkActivity>
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
         let now = counts(&connection);
+        if now.0 - received < BUSY_DATAGRAMS {
+            lease = None;
+        } else if lease.as_ref().is_none_or(AbortOnDropHandle::is_finished)
+            && let Some(reader) = reader.upgrade()
+        {
+            let task = telemetry::spawn("peer socket", reader.lease());
+            lease = Some(AbortOnDropHandle::new(task));
+        }
         if now.0 != received {
             (received, probes) = now;
         }

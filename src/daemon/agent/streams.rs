@@ -24,6 +24,7 @@ use crate::proxy::{
 use crate::registry::catalog::Catalog;
 use crate::runtime::exec::Pipes;
 use crate::runtime::logs::LogStore;
+use crate::transport::DataStream;
 
 use futures_util::future::BoxFuture;
 use tokio_util::task::TaskTracker;
@@ -89,8 +90,9 @@ pub(crate) struct PeerStreamServer {
 
 /// Serves peer requests until the transport closes. `requests` tracks those in flight.
 pub(crate) async fn serve(cluster: Cluster, server: Arc<PeerStreamServer>, requests: TaskTracker) {
-    while let Some((_, stream)) = cluster.transport.accept_data().await {
-        let server = Arc::clone(&server);
+    let control_plane = tokio::runtime::Handle::current();
+    let handler = move |stream: DataStream| {
+        let (server, control_plane) = (Arc::clone(&server), control_plane.clone());
         // Boxed to avoid copying the large future several times while spawning it.
         let request = Box::pin(async move {
             let abandoned = stream.abandoned();
@@ -102,6 +104,7 @@ pub(crate) async fn serve(cluster: Cluster, server: Arc<PeerStreamServer>, reque
                 .await;
             match unfinished {
                 Some(StreamHandoff::Rpc(rpc)) => {
+                    let _runtime = control_plane.enter();
                     telemetry::spawn("peer stream", handle_stream_request(server, rpc));
                 }
                 Some(StreamHandoff::Connection(accepted, peer)) => {
@@ -113,7 +116,8 @@ pub(crate) async fn serve(cluster: Cluster, server: Arc<PeerStreamServer>, reque
             }
         });
         telemetry::spawn("peer request", requests.track_future(request));
-    }
+    };
+    cluster.transport.serve_data(handler).await;
 }
 
 /// Serves a peer stream that starts with a `StreamRequest`: logs, exec, a volume move or a blob
