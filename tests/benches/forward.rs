@@ -45,10 +45,10 @@ const HOST: &str = "bench.localhost";
 /// Enough connections to saturate the nodes. The all-nodes test opens this many to each.
 const CONNECTIONS: usize = 32;
 /// Requests per sample: `SERIAL_REQUESTS` on one connection for latency, `CONCURRENT_REQUESTS` on many for CPU time.
-const SERIAL_REQUESTS: u64 = 3_000;
-const CONCURRENT_REQUESTS: u64 = 15_000;
+const SERIAL_REQUESTS: u64 = 2_000;
+const CONCURRENT_REQUESTS: u64 = 20_000;
 /// The size of the large body in bytes.
-const LARGE_BODY_BYTES: u64 = 1 << 30;
+const LARGE_BODY_BYTES: u64 = 256 << 20;
 const SOCKETS: usize = 2_000;
 /// WebSocket idle time; long enough to expose an idle timeout on inter-node streams.
 const IDLE_TIME: Duration = Duration::from_secs(5);
@@ -71,7 +71,7 @@ fn main() -> ExitCode {
 
 fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
     let requests = number(arguments, "--requests", 100_000)?;
-    let rounds = number(arguments, "--rounds", 5)?;
+    let rounds = number(arguments, "--rounds", 9)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -92,7 +92,7 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
     let has_relay = cut.is_ok();
     runtime.block_on(harness.rounds(peers.as_ref().ok(), has_relay, rounds, &mut lines));
     drop(cut);
-    harness.large_bodies(&mut lines)?;
+    harness.large_bodies(rounds, &mut lines)?;
     let is_open = runtime.block_on(harness.sockets(&mut lines));
     lines.print();
     let is_right = is_whole && is_open && peers.is_ok() && has_relay;
@@ -236,14 +236,14 @@ impl Harness {
             eprintln!("round {round} of {rounds}");
         }
         println!(
-            "\n{:<16} {:>9} {:>9} {:>11} {:>11} {:>9} {:>12}",
-            "way", "p50 us", "p99 us", "busy p50 us", "busy p99 us", "req/s", "cpu us/req"
+            "\n| Path | 1 connection, p50 / p99 µs | {CONNECTIONS} connections, p50 / p99 µs \
+             | Requests/s | CPU per request, µs |\n| --- | ---: | ---: | ---: | ---: |"
         );
         for route in &routes {
             let [p50, p99, busy50, busy99, rps, cpu] =
                 std::array::from_fn(|column| route.median(column));
             println!(
-                "{:<16} {p50:>9.0} {p99:>9.0} {busy50:>11.0} {busy99:>11.0} {rps:>9.0} {cpu:>12.1}",
+                "| {} | {p50:.0} / {p99:.0} | {busy50:.0} / {busy99:.0} | {rps:.0} | {cpu:.1} |",
                 route.name
             );
         }
@@ -295,16 +295,23 @@ impl Harness {
         }
     }
 
-    /// Sends one large body in each direction through one hop, and measures memory.
-    fn large_bodies(&self, lines: &mut MetricLines) -> anyhow::Result<()> {
+    /// Sends a large body per round and direction through one hop, and measures memory.
+    fn large_bodies(&self, rounds: u64, lines: &mut MetricLines) -> anyhow::Result<()> {
         let pids = [self.pid(self.home), self.pid(self.away())];
         let before = pids.map(bench::rss_mib);
         pids.into_iter().for_each(bench::reset_peak);
-        for (name, is_up) in [("up", true), ("down", false)] {
-            let started_at = Instant::now();
-            self.large(is_up).with_context(|| format!("1 GiB {name}"))?;
-            let rate = LARGE_BODY_BYTES as f64 / 1e6 / started_at.elapsed().as_secs_f64();
-            println!("1 GiB {name}: {rate:.0} MB/s");
+        let mut directions = [("up", true, Vec::new()), ("down", false, Vec::new())];
+        for _ in 0..rounds {
+            for (name, is_up, rates) in &mut directions {
+                let started_at = Instant::now();
+                self.large(*is_up)
+                    .with_context(|| format!("large body {name}"))?;
+                rates.push(LARGE_BODY_BYTES as f64 / 1e6 / started_at.elapsed().as_secs_f64());
+            }
+        }
+        for (name, _, rates) in directions {
+            println!("large body {name}: {rates:.0?} MB/s");
+            let rate = median(rates.into_iter());
             lines.put(&format!("forward.large_{name}_mb_s"), rate, 0);
         }
         let growth = [0, 1].map(|at| bench::peak_mib(pids[at]) - before[at]);
