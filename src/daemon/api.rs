@@ -15,6 +15,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Uri};
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
+#[cfg(test)]
 use utoipa_axum::routes;
 
 use crate::admin::api::{API_VERSION, ApiError, ErrorCode, List, VersionView};
@@ -155,6 +156,26 @@ const STREAM_QUEUE_CAPACITY: usize = 16;
     components(schemas(ApiError))
 )]
 struct OpenApiDocument;
+
+/// Like `utoipa_axum::routes!`, but without operations and schemas, which take megabytes to
+/// build. Only the tests need them, to generate the `docs/openapi.json` that the daemon serves.
+#[cfg(not(test))]
+macro_rules! routes {
+    ($($($handler:ident)::+),+) => {{
+        let mut paths = utoipa::openapi::Paths::new();
+        let mut router = axum::routing::MethodRouter::new();
+        $(
+            let path = utoipa_axum::routes!(@path [path()] of $($handler)::+);
+            paths.paths.entry(path).or_default();
+            let methods = utoipa_axum::routes!(@path [methods()] of $($handler)::+);
+            for method in &methods {
+                let filter = utoipa_axum::PathItemExt::to_method_filter(method);
+                router = router.on(filter, $($handler)::+);
+            }
+        )+
+        (Vec::new(), paths, router)
+    }};
+}
 
 /// Builds the route table.
 fn routes() -> OpenApiRouter<Arc<ApiContext>> {
