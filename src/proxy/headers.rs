@@ -76,8 +76,8 @@ impl IdentityHeaders {
 }
 
 /// Maximum headers per message. hyper's default of 100 is too few for some applications' cookies.
-/// hyper initializes every slot per message, at 20 instructions each.
-pub const FIELDS_MAX: usize = 320;
+/// Unused slots cost no instructions; see `profile.release.package.hyper` in Cargo.toml.
+pub const FIELDS_MAX: usize = 512;
 
 /// Maximum headers added to a request, for preallocation.
 const ADDED_HEADERS_MAX: usize = 10;

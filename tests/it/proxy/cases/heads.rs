@@ -306,7 +306,7 @@ async fn a_request_without_host_reaches_the_instance_with_the_address_that_it_wa
 async fn header_names_keep_their_case_and_hundreds_of_them_pass() {
     let instance = scripted(|_, mut client: Client| async move {
         let head = client.until("\r\n\r\n").await;
-        let cookies = "Set-Cookie: a=1\r\n".repeat(300);
+        let cookies = "Set-Cookie: a=1\r\n".repeat(500);
         let response = format!(
             "HTTP/1.1 200 OK\r\nX-API-Version: 3\r\n{cookies}Content-Length: {}\r\n\r\n{head}",
             head.len()
@@ -316,7 +316,7 @@ async fn header_names_keep_their_case_and_hundreds_of_them_pass() {
     })
     .await;
     let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-    let more = (0..300)
+    let more = (0..500)
         .map(|number| format!("X-N{number}: 1\r\n"))
         .collect::<String>();
     let response = harness
@@ -326,9 +326,9 @@ async fn header_names_keep_their_case_and_hundreds_of_them_pass() {
         .await;
     assert_eq!(
         response.to_lowercase().matches("set-cookie: a=1").count(),
-        300
+        500
     );
-    assert_eq!(response.to_lowercase().matches("\r\nx-n").count(), 300);
+    assert_eq!(response.to_lowercase().matches("\r\nx-n").count(), 500);
     // Skip the case check for forwarded requests, because header names are lowercased between
     // nodes.
     if TOPOLOGY != Topology::Hop {
