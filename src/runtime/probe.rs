@@ -24,6 +24,10 @@ const BACKOFF_INITIAL: Duration = Duration::from_micros(500);
 /// Maximum retry delay; bounds how late readiness is detected.
 const BACKOFF_MAX: Duration = Duration::from_millis(20);
 
+/// While the port is closed, the retry delay is at most the elapsed time divided by this. Such
+/// probes cost the instance nothing, and every delay adds to the cold start.
+const CLOSED_PORT_DIVISOR: u32 = 64;
+
 /// The instance to check.
 #[derive(Debug, Clone)]
 pub struct ProbeTarget {
@@ -109,13 +113,14 @@ pub async fn wait_ready(
         }
         if matches!(error.seen, AttemptError::Refused) {
             closed_until = time;
+            delay = delay.min(BACKOFF_INITIAL.max(time / CLOSED_PORT_DIVISOR));
         } else if time >= closed_until + warn_after && !has_warned {
             has_warned = true;
             on_warning(&error);
         }
         last = Some(error.seen);
         sleep(delay).await;
-        // Back off by 25 %: the delay is 5 ms after 50 ms, and reaches its cap after 100 ms.
+        // Back off by 25 %: with an open port, the delay reaches its cap after 100 ms.
         delay = BACKOFF_MAX.min(delay + delay / 4);
     }
 }
