@@ -94,6 +94,8 @@ pub struct Activation {
     trial: BakeState,
     /// Retry time of a start that was deferred until other starts finish.
     next_start: Option<Mono>,
+    /// See [`ActivationInput::ReserveId`].
+    reserved_id: Option<(InstanceId, String)>,
     removed: bool,
     draining: bool,
     /// Time of the last log entry about an oversized request.
@@ -137,6 +139,7 @@ impl Activation {
             next_usage_sample: Mono(0),
             starts: StartBackoff::default(),
             next_start: None,
+            reserved_id: None,
             removed: false,
             draining: false,
             too_large_at: None,
@@ -477,6 +480,7 @@ impl Activation {
             }
             ActivationInput::SetTarget(target) => self.set_target(target),
             ActivationInput::LeaseExtended(until) => self.singleton_lease = Some(until),
+            ActivationInput::ReserveId(next) => self.reserved_id = next,
             ActivationInput::TooLarge => self.too_large(now.mono, out),
             ActivationInput::PeerCapacity(free) => self.forward_waiting(free, now.mono, out),
             ActivationInput::ForwardEnded => self.forwarded = self.forwarded.saturating_sub(1),

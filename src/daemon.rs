@@ -233,6 +233,10 @@ impl Daemon {
     /// Shuts down everything except the external servers: stops or detaches the instances, leaves
     /// the cluster and closes the store.
     async fn end(&mut self, instances: OnShutdown, has_successor: bool) {
+        let parked = self.node.services.runtime.parked();
+        if let Some(parked) = &parked {
+            parked.close();
+        }
         self.node.services.sessions.close().await;
         let scope = if instances == OnShutdown::Stop {
             stop_order::stop_in_order(&self.node.services).await;
@@ -261,6 +265,10 @@ impl Daemon {
                 .tcp()
                 .close(FINAL_DRAIN_TIMEOUT)
                 .await;
+        }
+        // A successor removes the remaining ones, and must not be kept waiting.
+        if let Some(parked) = parked.filter(|_| !has_successor) {
+            parked.removed().await;
         }
         // Detach from the instances that keep running, so that the next daemon can adopt them.
         self.node.services.runtime.detach();

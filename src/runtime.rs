@@ -496,6 +496,11 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns the handle for parking containers. `None` if parking is unsupported.
+    fn parked(&self) -> Option<docker::ParkedContainers> {
+        None
+    }
+
     /// Removes a tag, and with it the image if nothing else refers to it.
     fn remove_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), RuntimeError>> {
         let _ = name;

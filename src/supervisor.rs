@@ -1,6 +1,7 @@
 //! Parent process of job and function instances. Translates the node's HTTP requests to stdio or
 //! the Lambda Runtime API. For any instance that uses the service mesh, it first sets up the mesh
-//! names; for a service or worker it then execs the command.
+//! names; for a service or worker it then execs the command. In a parked container, it waits at the
+//! [`gate`] before it runs anything.
 //!
 //! Shipped as a small standalone binary, because it runs inside containers and survives daemon
 //! restarts. It therefore depends on no other module except the `session` frames and `file_copy`.
@@ -10,6 +11,7 @@ mod clock;
 pub mod dns;
 pub mod exec;
 mod function;
+pub mod gate;
 mod job;
 mod log;
 mod mounts;
@@ -66,8 +68,18 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     ExitCode::from(code)
 }
 
-fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
-    let settings = Settings::from_environment()?;
+fn supervise(mut command: Vec<OsString>) -> Result<u8, SupervisorError> {
+    let is_parked = command
+        .first()
+        .is_some_and(|first| first == gate::PARKED_ARG);
+    if is_parked {
+        command.remove(0);
+    }
+    let settings = match Settings::from_environment() {
+        // A parked service without service names needs no settings in its environment.
+        Err(SupervisorError::NoSettings) if is_parked => Settings::parse(br#"{"kind":"exec"}"#),
+        settings => settings,
+    }?;
     if command.is_empty() {
         return Err(SupervisorError::NoCommand);
     }
@@ -85,6 +97,9 @@ fn supervise(command: Vec<OsString>) -> Result<u8, SupervisorError> {
     }
     if let Some(calls) = &settings.calls {
         prepare_mesh(calls, settings.kind)?;
+    }
+    if is_parked && !gate::wait() {
+        return Ok(SUPERVISOR_ERROR_CODE);
     }
     if settings.kind == SupervisorMode::Exec {
         if let Some(user) = &settings.user {

@@ -113,6 +113,9 @@ pub enum ActivationInput {
     ForwardEnded,
     /// An event was rejected because its body exceeds the component's limit.
     TooLarge,
+    /// Sets or clears the ID for the next instance, if that has this fingerprint. The runtime has a
+    /// parked container with this ID.
+    ReserveId(Option<(InstanceId, String)>),
     /// An operator requested termination of this instance.
     Terminate(InstanceId),
     /// The component's volumes were restored, so earlier start failures no longer apply.

@@ -127,7 +127,10 @@ impl Activation {
                 self.next_start = Some(now.mono.after(START_SLOT_DURATION));
                 return;
             }
-            let id = InstanceId::new(&self.component.name, rng.next_u64());
+            let id = match self.reserved_id.take() {
+                Some((id, fingerprint)) if fingerprint == self.fingerprint => id,
+                Some(_) | None => InstanceId::new(&self.component.name, rng.next_u64()),
+            };
             if self.instances.contains_key(&id) {
                 continue;
             }

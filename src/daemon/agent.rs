@@ -11,6 +11,7 @@ pub(crate) mod host_ports;
 pub(crate) mod instance_worker;
 pub(crate) mod memory;
 pub(crate) mod moves;
+mod recently_used;
 pub(crate) mod runtime_events;
 pub(crate) mod sessions;
 pub(crate) mod source_logs;

@@ -198,6 +198,11 @@ pub struct Config {
     #[arg(long, env = "MAEL_MEMORY", value_name = "SIZE")]
     #[arg(value_parser = memory)]
     pub memory: Option<u64>,
+    /// Maximum number of parked containers, which shorten the cold starts of recently used
+    /// components. They are also limited to 2% of the node's memory. Set to 0 to disable parking
+    #[arg(long, env = "MAEL_PARKED_CONTAINERS", value_name = "COUNT")]
+    #[arg(default_value = "100")]
+    pub parked_containers: u16,
     /// Node label for placement constraints, such as zone=a (repeatable)
     #[arg(long = "label", env = "MAEL_LABELS", value_name = "KEY=VALUE")]
     #[arg(value_delimiter = ',', value_parser = label)]

@@ -34,6 +34,7 @@ mod global_jobs;
 mod http_client;
 mod labels;
 mod offsite;
+mod parking;
 mod previews;
 mod release;
 mod rollout;
@@ -77,6 +78,9 @@ pub(crate) fn start(
         services,
     )));
     runner.spawn(snapshots::support::SupportController(Arc::clone(services)));
+    if let Some(parking) = parking::ParkingController::new(services, config) {
+        runner.spawn(parking);
+    }
     if config.https.is_some() {
         runner.spawn(acme::AcmeController::new(services, config));
     }

@@ -47,6 +47,7 @@ mod login;
 mod marker;
 mod network;
 mod parent;
+mod parking;
 mod pull;
 mod quiesce;
 mod retry;
@@ -63,6 +64,7 @@ pub use copier::{PendingImport, VolumeCopier};
 pub use create::{
     LABEL_CLUSTER, LABEL_COMPONENT, LABEL_INSTANCE, LABEL_NODE, LABEL_PORT, LABEL_VERSION,
 };
+pub use parking::ParkedContainers;
 pub use quiesce::run_thaw_watchdog;
 
 use client::{CallError, Client, LONG_TIMEOUT};
@@ -85,6 +87,7 @@ struct Shared {
     logs: Arc<LogStore>,
     events: mpsc::Sender<RuntimeEvent>,
     table: ContainerTable,
+    pool: parking::Pool,
     pulls: ImagePuller,
     images: ImageCache,
     files: InstanceFiles,
@@ -157,6 +160,7 @@ impl DockerRuntime {
             logs,
             events,
             table: ContainerTable::default(),
+            pool: parking::Pool::default(),
             pulls: ImagePuller::default(),
             images: ImageCache::default(),
             files: InstanceFiles::new(&owner),
@@ -352,6 +356,13 @@ impl Runtime for DockerRuntime {
 
     fn copier(&self) -> Option<VolumeCopier> {
         Some(VolumeCopier(Arc::clone(&self.0)))
+    }
+
+    fn parked(&self) -> Option<ParkedContainers> {
+        self.0
+            .client
+            .is_local()
+            .then(|| ParkedContainers(Arc::clone(&self.0)))
     }
 
     fn remove_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), RuntimeError>> {

@@ -33,6 +33,9 @@ const NAMED_SETTINGS_DIR: &str = "named";
 /// supervisor connects to the daemon.
 const MESH_DIR: &str = "calls";
 
+/// Subdirectory for the socket on which a parked container waits.
+const GATE_DIR: &str = "gate";
+
 /// The user that needs read access to the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FileAccess {
@@ -234,6 +237,25 @@ impl InstanceFiles {
             );
         }
         Ok(all)
+    }
+
+    /// Returns the directory for the socket of a parked container.
+    pub(super) fn gate_dir(&self, id: &InstanceId) -> io::Result<PathBuf> {
+        let root = self.root.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        check_root(root)?;
+        Ok(root.join(id.as_str()).join(GATE_DIR))
+    }
+
+    /// Creates [`Self::gate_dir`]. Call it after [`Self::write_files`], which would remove it.
+    pub(super) fn create_gate_dir(&self, id: &InstanceId) -> io::Result<PathBuf> {
+        let root = self.root.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        let _changing = self.changing.lock();
+        create_root(root)?;
+        fs::set_permissions(root, fs::Permissions::from_mode(0o700))?;
+        let dir = self.gate_dir(id)?;
+        fs::create_dir_all(&dir)?;
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
+        Ok(dir)
     }
 
     /// Returns the locations of files previously written by [`Self::write_files`].

@@ -131,7 +131,11 @@ impl Default for FunctionSettings {
 impl Settings {
     pub(super) fn from_environment() -> Result<Self, SupervisorError> {
         let text = std::env::var_os(VARIABLE).ok_or(SupervisorError::NoSettings)?;
-        serde_json::from_slice(text.as_encoded_bytes()).map_err(SupervisorError::Settings)
+        Self::parse(text.as_encoded_bytes())
+    }
+
+    pub(super) fn parse(json: &[u8]) -> Result<Self, SupervisorError> {
+        serde_json::from_slice(json).map_err(SupervisorError::Settings)
     }
 
     /// Writes the exit code file atomically.

@@ -17,6 +17,7 @@ use super::declared_ports::DeclaredPorts;
 use super::fencing::FencingWatchdogs;
 use super::host_ports::{self, HostPorts};
 use super::moves::VolumeMover;
+use super::recently_used::RecentlyUsed;
 use super::task::Message;
 use super::volume_guard::VolumeGuard;
 use crate::activation::{ActivationInput, EffectError};
@@ -158,6 +159,7 @@ pub(crate) struct WorkerContext {
     pub(crate) audited_writer: AuditedWriter,
     pub(crate) event_log: Arc<EventLog>,
     pub(crate) host_ports: Arc<HostPorts>,
+    pub(crate) recently_used: Arc<RecentlyUsed>,
     pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) moves: Arc<VolumeMover>,
     pub(crate) volume_guard: Arc<VolumeGuard>,
@@ -335,6 +337,11 @@ impl WorkerContext {
         self.forwarder.pool().forget(id);
         self.watchdogs.end(id);
         self.host_ports.forget(id);
+        self.recently_used.record_stop(&id.component());
+        // A start can fail before it claims its container.
+        if let Some(parked) = self.runtime.parked() {
+            parked.discard(id);
+        }
     }
 
     /// Signals `done` once all given workers have finished their commands.
@@ -526,8 +533,15 @@ impl InstanceTask {
             }
             started = &mut starting => started,
         };
+        let parked = self.worker_context.runtime.parked();
         let started = match started {
             Ok(Ok(started)) => started,
+            Ok(Err(_)) if parked.is_some_and(|parked| parked.was_discarded(&self.id)) => {
+                // Not a failure: nothing ran, and the node task starts another instance at once.
+                return self
+                    .report(ActivationInput::Stopped(self.id.clone(), Ok(())))
+                    .await;
+            }
             Ok(Err(error)) if !error.undeclared.is_empty() => {
                 let declared = self
                     .worker_context
@@ -584,6 +598,9 @@ impl InstanceTask {
         let ready = self.until_ready(component, address, limit);
         match self.abandoned.run_until_cancelled(ready).await {
             Some(Ok(())) => {
+                self.worker_context
+                    .recently_used
+                    .record_ready(component.name.clone());
                 self.report(ActivationInput::Ready(self.id.clone())).await;
                 let (context, id) = (Arc::clone(&self.worker_context), self.id.clone());
                 let component = Arc::clone(component);

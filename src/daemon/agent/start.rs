@@ -21,6 +21,7 @@ use super::host_ports::HostPorts;
 use super::instance_worker::WorkerContext;
 use super::memory;
 use super::moves::VolumeMover;
+use super::recently_used::RecentlyUsed;
 use super::runtime_events::{self, OpenRuntime};
 use super::sessions::ExecSessions;
 use super::source_logs::SourceLogs;
@@ -94,6 +95,7 @@ pub(crate) struct Services {
     pub(crate) cron_store: Arc<CronStore>,
     pub(crate) queue_statuses: Arc<QueueStatuses>,
     pub(crate) host_ports: Arc<HostPorts>,
+    pub(crate) recently_used: Arc<RecentlyUsed>,
     /// Bind errors of `tcp` event sources on this node.
     pub(crate) tcp_problems: Mutex<BTreeMap<SourceName, String>>,
     /// The last error of each controller.
@@ -216,6 +218,7 @@ pub(crate) fn start(
         deploys: Arc::default(),
         stopping: shutdown.sources.clone(),
         host_ports: Arc::default(),
+        recently_used: Arc::new(RecentlyUsed::new(clock)),
         tcp_problems: Mutex::default(),
         me,
         clock,
@@ -420,6 +423,7 @@ impl Services {
             event_log: Arc::clone(&self.event_log),
             audited_writer: self.audited_writer(),
             host_ports: Arc::clone(&self.host_ports),
+            recently_used: Arc::clone(&self.recently_used),
             blobs: Arc::clone(&self.blobs),
             moves: Arc::clone(&self.moves),
             volume_guard: Arc::clone(&self.volume_guard),

@@ -1,4 +1,4 @@
-//! Adopts this node's running containers and removes exited ones.
+//! Adopts this node's running containers and removes exited and parked ones.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::create::{LABEL_CLUSTER, LABEL_NODE, LABEL_PORT, LABEL_VERSION};
 use super::events::{instance_of, is_running, list, list_labelled};
 use super::instance::{FreezeState, Instance};
 use super::termination::{remove_with_retries, report};
-use super::{Shared, capture, create};
+use super::{Shared, capture, create, parking};
 use crate::base::id::InstanceId;
 use crate::base::time::Wall;
 use crate::runtime::{AdoptedInstance, RunningInstance};
@@ -35,7 +35,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             );
             continue;
         };
-        if !is_running(&listed) {
+        if !is_running(&listed) || parking::is_unclaimed(shared, &id) {
             if !shared.table.contains(&id) {
                 exited.push(id.clone());
                 clear(shared, id, container);

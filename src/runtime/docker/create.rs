@@ -24,6 +24,7 @@ use crate::model::component::{
 use crate::model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL};
 use crate::model::failure::Phase;
 use crate::runtime::mesh_names::qualified_hostname;
+use crate::supervisor::gate::{GATE_DIR, PARKED_ARG};
 
 /// The label with the id of the node that started a container.
 pub const LABEL_NODE: &str = "maelstrom.node";
@@ -38,6 +39,8 @@ pub const LABEL_VERSION: &str = "maelstrom.version";
 /// The label with the port inside the container, so that an adopted container can be reached
 /// without its definition.
 pub const LABEL_PORT: &str = "maelstrom.port";
+/// The label of a container that was created parked. Labels are immutable, so it outlasts the claim.
+const LABEL_PARKED: &str = "maelstrom.parked";
 
 /// Placeholder address for a container that exited before it was assigned an IP address. Loopback
 /// port 1 (tcpmux) is unused, so connections fail fast until the exit event arrives.
@@ -52,6 +55,9 @@ const EXTENSIONS: &str = "/opt/extensions";
 
 /// In-container mount path of the supervisor binary for jobs and functions.
 pub(super) const SUPERVISOR: &str = "/run/maelstrom/supervisor";
+
+/// Its mount path in a container that needs it only while parked; see [`GATE_DIR`].
+const GATE_SUPERVISOR: &str = "/dev/.maelstrom/supervisor";
 
 /// In-container mount point of the directory with the daemon's service mesh socket, to which the
 /// supervisor connects.
@@ -354,26 +360,12 @@ pub(super) fn add_supervisor(
     body: &mut ContainerCreateBody,
     binary: &Path,
     spec: &InstanceSpec,
-    metadata: ImageMetadata,
+    metadata: &ImageMetadata,
     port: u16,
     mesh_config: Option<Value>,
 ) {
     let component = &*spec.component;
-    // As in Docker, overriding the entrypoint also discards the image's command. AWS Lambda images
-    // take the handler as their command.
-    let handler = component.handler.iter().cloned().collect::<Vec<_>>();
-    let own_command = body
-        .cmd
-        .take()
-        .or_else(|| Some(handler).filter(|words| !words.is_empty()));
-    let own_entrypoint = body.entrypoint.take();
-    let command = match &own_entrypoint {
-        Some(words) if !words.is_empty() => own_command.unwrap_or_default(),
-        Some(_) | None => own_command.unwrap_or(metadata.command),
-    };
-    let entrypoint = own_entrypoint.unwrap_or(metadata.entrypoint);
-    body.entrypoint = Some(vec![SUPERVISOR.to_owned()]);
-    body.cmd = Some(entrypoint.into_iter().chain(command).collect());
+    wrap_command(body, SUPERVISOR, component, metadata);
     let launch_options = supervisor::LaunchOptions {
         listen: (Ipv4Addr::UNSPECIFIED, port).into(),
         is_listening: false,
@@ -405,6 +397,59 @@ pub(super) fn add_supervisor(
             .extend(names);
     }
     mount_supervisor(body, binary);
+}
+
+/// Makes `wrapper` the entrypoint, with the container's full command line as its arguments.
+fn wrap_command(
+    body: &mut ContainerCreateBody,
+    wrapper: &str,
+    component: &Component,
+    metadata: &ImageMetadata,
+) {
+    // As in Docker, overriding the entrypoint also discards the image's command. AWS Lambda images
+    // take the handler as their command.
+    let handler = component.handler.iter().cloned().collect::<Vec<_>>();
+    let own_command = body
+        .cmd
+        .take()
+        .or_else(|| Some(handler).filter(|words| !words.is_empty()));
+    let own_entrypoint = body.entrypoint.take();
+    let command = match &own_entrypoint {
+        Some(words) if !words.is_empty() => own_command.unwrap_or_default(),
+        Some(_) | None => own_command.unwrap_or_else(|| metadata.command.clone()),
+    };
+    let entrypoint = own_entrypoint.unwrap_or_else(|| metadata.entrypoint.clone());
+    body.entrypoint = Some(vec![wrapper.to_owned()]);
+    body.cmd = Some(entrypoint.into_iter().chain(command).collect());
+}
+
+/// Makes a container wait on the socket in `dir` before it runs its command.
+pub(super) fn add_gate(
+    body: &mut ContainerCreateBody,
+    binary: &Path,
+    dir: &Path,
+    component: &Component,
+    metadata: &ImageMetadata,
+) {
+    let mut mounts = vec![read_only(dir, GATE_DIR)];
+    if !matches!(body.entrypoint.as_deref(), Some([program]) if program == SUPERVISOR) {
+        wrap_command(body, GATE_SUPERVISOR, component, metadata);
+        mounts.push(read_only(binary, GATE_SUPERVISOR));
+    }
+    body.cmd
+        .get_or_insert_default()
+        .insert(0, PARKED_ARG.to_owned());
+    body.host_config
+        .get_or_insert_default()
+        .mounts
+        .get_or_insert_default()
+        .extend(mounts);
+    body.labels
+        .get_or_insert_default()
+        .insert(LABEL_PARKED.to_owned(), "true".to_owned());
+    // Docker would run the image's health check while the container is parked. The node runs that
+    // check itself and does not use Docker's result.
+    body.healthcheck.get_or_insert_default().test = Some(vec!["NONE".to_owned()]);
 }
 
 /// Mounts the supervisor, unless it is mounted already.

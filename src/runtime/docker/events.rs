@@ -9,12 +9,12 @@ use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State, Even
 use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use super::Shared;
 use super::client::{CallError, LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::create::{LABEL_INSTANCE, LABEL_VERSION, container_name, owner_filter};
 use super::instance::{FreezeState, Instance};
 use super::retry::RetryBackoff;
 use super::termination::{remove_with_retries, report};
+use super::{Shared, parking};
 use crate::base::clock::Clock;
 use crate::base::id::InstanceId;
 use crate::base::time::Backoff;
@@ -57,8 +57,9 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// Reports that Docker is unreachable. Returns false on daemon shutdown.
-async fn report_lost(shared: &Shared, reason: &str, error: CallError) -> bool {
+async fn report_lost(shared: &Arc<Shared>, reason: &str, error: CallError) -> bool {
     tracing::warn!(reason, "lost the connection to Docker");
+    parking::discard_all(shared);
     // Thaw all containers: on startup Docker kills them (unless live-restore is enabled) and would
     // hang on frozen ones. Survivors keep running until they are frozen again.
     for instance in shared.table.running() {
@@ -158,6 +159,11 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
     // Ignore events from an earlier container with the same name, which may still be undergoing
     // removal.
     if actor.id.is_none() || instance.container() != actor.id.as_deref() {
+        return;
+    }
+    // Each of these events makes a parked container unusable. Discarding it also makes it exit, so
+    // that `docker stop` does not wait for its timeout.
+    if parking::discard(shared, &instance.id) {
         return;
     }
     match event.action.as_deref() {

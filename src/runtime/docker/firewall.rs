@@ -29,8 +29,13 @@ pub(super) async fn block_metadata(bridge: &str, has_ipv6: bool) -> io::Result<(
 
 async fn run(program: &str, action: &str, bridge: &str, address: &str) -> io::Result<()> {
     let path = std::env::var("PATH").unwrap_or_default();
-    let mut command = Command::new(program);
-    command.env("PATH", format!("/usr/sbin:/sbin:{path}"));
+    let path = format!("/usr/sbin:/sbin:{path}");
+    // With a full path, std uses `posix_spawn` instead of forking the daemon during a cold start.
+    let found = std::env::split_paths(&path)
+        .map(|dir| dir.join(program))
+        .find(|file| file.is_file());
+    let mut command = Command::new(found.unwrap_or_else(|| program.into()));
+    command.env("PATH", path);
     command.args(["--wait", "10", "-t", "mangle", action, "PREROUTING"]);
     command.args(["-i", bridge, "-d", address]);
     // Google Cloud serves DNS at the same address.

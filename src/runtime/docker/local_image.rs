@@ -24,7 +24,7 @@ pub(super) async fn find(client: &Client, image: &Image) -> Option<Image> {
     })
 }
 
-async fn inspect(client: &Client, name: &str) -> Option<ImageInspect> {
+pub(super) async fn inspect(client: &Client, name: &str) -> Option<ImageInspect> {
     let call = client.call("inspect", SHORT_TIMEOUT, async |docker| {
         docker.inspect_image(name).await
     });

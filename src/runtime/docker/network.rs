@@ -32,6 +32,8 @@ const POLL_POLICY: (u32, Backoff) = (
 pub(super) struct PrivateNetwork {
     /// Serializes network creation.
     creation_lock: Mutex<()>,
+    /// Whether the shared network had IPv6 when it was last inspected.
+    has_ipv6: AtomicBool,
     has_warned: AtomicBool,
     has_warned_of_metadata: AtomicBool,
 }
@@ -87,7 +89,8 @@ impl PrivateNetwork {
         let why = match found.map(|network| network.options.unwrap_or_default()) {
             Ok(options) if is_same_kind && options.get(ICC).is_some_and(|icc| icc == "false") => {
                 if !is_internal {
-                    self.block_metadata(has_ipv6).await?;
+                    self.has_ipv6.store(has_ipv6, Ordering::Relaxed);
+                    self.block_metadata().await?;
                 }
                 return Ok(Some(name.to_owned()));
             }
@@ -112,7 +115,7 @@ impl PrivateNetwork {
     }
 
     /// Runs before every start, because a firewall reload removes the rule.
-    async fn block_metadata(&self, has_ipv6: bool) -> Result<(), CallError> {
+    pub(super) async fn block_metadata(&self) -> Result<(), CallError> {
         if !firewall::can_filter(INTERFACE.1) {
             if !self.has_warned_of_metadata.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
@@ -121,6 +124,7 @@ impl PrivateNetwork {
             }
             return Ok(());
         }
+        let has_ipv6 = self.has_ipv6.load(Ordering::Relaxed);
         let blocked = firewall::block_metadata(INTERFACE.1, has_ipv6).await;
         blocked.map_err(|error| CallError {
             status: None,

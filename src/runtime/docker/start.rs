@@ -2,7 +2,7 @@
 //! its address. The image is only pulled when Docker reports that it is missing.
 
 use std::io;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,9 +11,10 @@ use bollard::query_parameters::CreateContainerOptionsBuilder;
 use tokio::sync::oneshot;
 
 use super::client::{CallError, LONG_TIMEOUT};
+use super::image::ImageMetadata;
 use super::instance::Instance;
 use super::termination::{find_own, remove, remove_with_retries, report};
-use super::{Shared, VolumeCopier, capture, create, local_image, pull, volumes};
+use super::{Shared, VolumeCopier, capture, create, local_image, parking, pull, volumes};
 use crate::base::disk::on_disk;
 use crate::base::time::Wall;
 use crate::model::blob::{Artifact, Digest};
@@ -33,19 +34,31 @@ pub(super) async fn start(
     progress: ProgressCallback,
     mut reply: oneshot::Sender<Result<RunningInstance, RuntimeError>>,
 ) {
-    let Some(instance) = shared.table.insert(&spec.id) else {
-        let reason = format!("instance {} exists already", spec.id);
-        // Nothing to clean up if the receiver was dropped.
-        drop(reply.send(Err(RuntimeError::new(Phase::Start, reason))));
-        return;
+    let claimed = parking::claim(&shared, &spec, || reply.is_closed()).await;
+    let (instance, result) = match claimed {
+        Ok(Some((instance, address))) => {
+            progress(Progress::Creating);
+            (instance, Ok(address))
+        }
+        Ok(None) => {
+            let Some(instance) = shared.table.insert(&spec.id) else {
+                let reason = format!("instance {} exists already", spec.id);
+                // Nothing to clean up if the receiver was dropped.
+                return drop(reply.send(Err(RuntimeError::new(Phase::Start, reason))));
+            };
+            let launched = match prepare(&shared, &spec, &instance, &progress, &mut reply).await {
+                Ok(plan) => launch(&shared, &spec, &instance, plan, &progress, &mut reply).await,
+                Err(error) => Err(error),
+            };
+            (instance, launched.map(|(_, address)| address))
+        }
+        Err(error) => return drop(reply.send(Err(error))),
     };
-    let result = run(&shared, &spec, &instance, &progress, &mut reply).await;
     let undelivered = match result {
-        Ok((inspected, port)) => {
+        Ok(address) => {
             if let Some(Err(error)) = shared.memory.get().map(|bytes| shared.parent.limit(*bytes)) {
                 tracing::debug!(%error, "cannot limit the memory of all containers together");
             }
-            let address = create::address(&inspected, port);
             let handle = instance.container().unwrap_or_default().to_owned();
             if reply.send(Ok(RunningInstance { address, handle })).is_ok() {
                 if instance.set_started() {
@@ -104,7 +117,10 @@ fn write_instance_files(
 }
 
 /// Locates the supervisor binary to mount into job containers and service mesh clients.
-fn find_supervisor(shared: &Shared, spec: &InstanceSpec) -> Result<PathBuf, RuntimeError> {
+pub(super) fn find_supervisor(
+    shared: &Shared,
+    spec: &InstanceSpec,
+) -> Result<PathBuf, RuntimeError> {
     let reason = if !shared.client.is_local() {
         "Docker runs on another machine"
     } else if let Some(binary) = supervisor::installed() {
@@ -229,13 +245,24 @@ async fn add_files(
     Ok(())
 }
 
-async fn run(
+/// A container that is ready to be created.
+pub(super) struct ContainerPlan {
+    pub(super) body: ContainerCreateBody,
+    pub(super) metadata: ImageMetadata,
+    image: Image,
+    /// Whether the image has already been fetched for this start.
+    fetched: bool,
+    port: u16,
+}
+
+/// Provides an instance's image, network and files, and builds its create request.
+pub(super) async fn prepare(
     shared: &Arc<Shared>,
     spec: &InstanceSpec,
     instance: &Arc<Instance>,
     progress: &ProgressCallback,
     reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
-) -> Result<(ContainerInspectResponse, u16), RuntimeError> {
+) -> Result<ContainerPlan, RuntimeError> {
     let Workload::Image(image) = &spec.component.workload else {
         let reason = format!(
             "component {} is a program, but this node only runs images (--runtime docker)",
@@ -333,13 +360,38 @@ async fn run(
     let mesh_config = create::add_mesh_names(&mut body, spec, &settings_files, port);
     if is_supervised || mesh_config.is_some() {
         let binary = find_supervisor(shared, spec)?;
-        create::add_supervisor(&mut body, &binary, spec, metadata, port, mesh_config);
+        create::add_supervisor(&mut body, &binary, spec, &metadata, port, mesh_config);
     } else if image.container.read_only
         && let Ok(binary) = find_supervisor(shared, spec)
     {
         // Mount the supervisor for `maelctl exec`, which cannot copy it into a read-only container.
         create::mount_supervisor(&mut body, &binary);
     }
+    Ok(ContainerPlan {
+        body,
+        metadata,
+        image,
+        fetched,
+        port,
+    })
+}
+
+/// Creates and starts a container, and returns it with its listen address.
+pub(super) async fn launch(
+    shared: &Arc<Shared>,
+    spec: &InstanceSpec,
+    instance: &Arc<Instance>,
+    plan: ContainerPlan,
+    progress: &ProgressCallback,
+    reply: &mut oneshot::Sender<Result<RunningInstance, RuntimeError>>,
+) -> Result<(ContainerInspectResponse, SocketAddr), RuntimeError> {
+    let ContainerPlan {
+        mut body,
+        mut image,
+        mut fetched,
+        port,
+        ..
+    } = plan;
     progress(Progress::Creating);
     let container = loop {
         match create_container(shared, spec, &body).await {
@@ -363,7 +415,9 @@ async fn run(
     if reply.is_closed() {
         return Err(cancelled(spec));
     }
-    Ok((start_container(shared, instance, &container).await?, port))
+    let inspected = start_container(shared, instance, &container).await?;
+    let address = create::address(&inspected, port);
+    Ok((inspected, address))
 }
 
 /// Starts a container that exists, and begins to read its output.

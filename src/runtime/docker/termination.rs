@@ -15,7 +15,7 @@ use super::create::{LABEL_CLUSTER, LABEL_NODE, container_name};
 use super::instance::Instance;
 use super::retry::RetryBackoff;
 use super::signals::{self, SignalTargets};
-use super::{Shared, thaw};
+use super::{Shared, parking, thaw};
 use crate::base::id::InstanceId;
 use crate::base::time::Backoff;
 use crate::model::component::STOP_SIGNAL;
@@ -93,6 +93,9 @@ pub(super) async fn stop(
     signal: &str,
     grace: Duration,
 ) -> Result<(), RuntimeError> {
+    if parking::discard(shared, id) {
+        return Ok(());
+    }
     let Some(instance) = shared.table.get(id) else {
         return stop_unknown(shared, id, signal, grace).await;
     };
