@@ -261,3 +261,22 @@ fn harness_with_instances(
     ids.iter().for_each(|id| harness.up(id));
     (harness, ids)
 }
+
+#[test]
+fn a_reserved_id_is_used_once_and_only_for_its_fingerprint() {
+    let id: InstanceId = "api-parked".parse().expect("an ID");
+    for (fingerprint, is_used) in [("v1", true), ("v0", false)] {
+        let mut harness = Harness::new(|_| {});
+        harness.handle_input(ActivationInput::ReserveId(Some((
+            id.clone(),
+            fingerprint.into(),
+        ))));
+        assert_eq!(harness.starts(), []);
+        harness.wait(1);
+        let first = harness.starts().remove(0);
+        assert_eq!(first == id, is_used);
+        // A failed claim is retried without backoff.
+        harness.handle_input(ActivationInput::Stopped(first, Ok(())));
+        assert_ne!(harness.starts().remove(0), id);
+    }
+}

@@ -52,6 +52,7 @@ mod mesh;
 mod monitor;
 mod netns;
 mod outages;
+mod parking;
 mod placement;
 mod ports;
 mod previews;

@@ -27,6 +27,8 @@ use crate::support::contract::{
 use crate::support::daemon::free_port;
 use crate::support::image::{self, TestImage};
 
+mod parking;
+
 crate::contract_tests!(DockerFixture::new(), #[ignore = "requires Docker"]);
 
 struct DockerFixture {

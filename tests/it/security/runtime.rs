@@ -150,6 +150,22 @@ fn default_network_blocks_the_metadata_service_except_dns() {
             &[expected, "53 open"],
         );
     }
+
+    // A start restores the rule after a firewall reload, even in a container that was parked before.
+    crate::parking::until_parked(&node, "denied", 0);
+    let flush = || {
+        Command::new("iptables")
+            .args(["-t", "mangle", "-F"])
+            .status()
+    };
+    assert!(
+        network
+            .on(0, flush)
+            .expect("a namespace")
+            .expect("iptables")
+            .success()
+    );
+    assert_has(&expect(0, &node, "run denied"), &["80 blocked"]);
 }
 
 #[test]
