@@ -2,7 +2,7 @@
 
 Both proxies stand in front of the same backend. The attacker has 127.0.0.2, and the visitor 127.0.0.1. Turns are
 interleaved, and each figure is the median of the turns. Exits with 1 if a figure is beyond its limit.
-Usage: edge.py FOLDER_OF_THE_PROGRAMS [--turns N] [--only tls,memory,attacks]
+Usage: scripts/bench edge [--turns N] [--only tls,memory,attacks]
 """
 import argparse
 import contextlib
@@ -10,60 +10,22 @@ import math
 import multiprocessing
 import os
 import re
-import resource
 import socket
 import ssl
 import struct
 import subprocess
 import sys
-import tempfile
 import time
-from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-sys.path.insert(0, str(Path(__file__).parent.parent / 'browser'))
-from processes import free_ports
+from harness import Nginx, Node, create_certificate, workspace
 
 # Our figure divided by that of nginx.
 TLS_LIMIT, ATTACK_LIMIT = 1.1, 1.2
 # MiB for 200 slow readers, and MiB that 60 connections with unread HTTP/2 bodies leave behind.
 READERS_LIMIT, STREAMS_LIMIT = 40, 120
 GET = b'GET %s HTTP/1.1\r\nHost: localhost\r\n\r\n'
-
-NGINX = """{user} daemon off; master_process off; pid {name}.pid; error_log stderr crit;
-events {{ worker_connections 16000; }}
-http {{
-    access_log off; keepalive_requests 1000000000; client_max_body_size 64m;
-    client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path f; uwsgi_temp_path u; scgi_temp_path s;
-    {servers}
-}}"""
-BACKEND = 'server {{ listen 127.0.0.1:{0}; location / {{ return 200 "hello\\n"; }} location /big {{ root .; }} }}'
-PROXY = """upstream backend {{ server 127.0.0.1:{0}; keepalive 64; keepalive_requests 1000000000; }}
-server {{
-    listen 127.0.0.1:{1} backlog=4096; listen 127.0.0.1:{2} ssl http2 backlog=4096;
-    ssl_protocols TLSv1.3; ssl_certificate cert.pem; ssl_certificate_key key.pem;
-    location / {{
-        proxy_pass http://backend; proxy_http_version 1.1; proxy_set_header Connection '';
-        proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr;
-        proxy_set_header X-Forwarded-Proto $scheme;
-    }}
-}}"""
-
-
-@dataclass
-class Proxy:
-    pid: int
-    http: int
-    https: int
-
-    def cpu(self):
-        """Processor time so far, in microseconds."""
-        return sum(int(file.read_text().split()[0]) for file in Path(f'/proc/{self.pid}/task').glob('*/schedstat')) / 1e3
-
-    def rss(self):
-        """Resident memory, in MiB."""
-        return int(re.search(r'VmRSS:\s+(\d+)', Path(f'/proc/{self.pid}/status').read_text())[1]) / 1024
 
 
 def connect(port, source='127.0.0.2', protocol=None, window=None):
@@ -244,55 +206,23 @@ def memory(attack, proxy, limit):
 # ---- the stage ----
 
 def start(programs, stack):
-    def spawn(*command):
-        child = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL))
-        stack.callback(child.terminate)
-        return child.pid
-
-    def nginx(name, servers):
-        user = 'user root;' if os.geteuid() == 0 else ''
-        Path(f'{name}.conf').write_text(NGINX.format(user=user, name=name, servers=servers))
-        return ['nginx', '-p', os.getcwd(), '-c', f'{name}.conf', '-e', 'stderr']
-
-    def maelctl(*words):
-        return subprocess.run([programs / 'maelctl', '--node', f'unix:{os.getcwd()}/data/maelstrom.sock', *words],
-                              capture_output=True, text=True)
-
-    subprocess.run('openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -addext '
-                   'subjectAltName=DNS:localhost -keyout key.pem -out cert.pem'.split(), check=True, capture_output=True)
+    create_certificate()
     TLS.load_verify_locations('cert.pem')
     Path('big').write_bytes(bytes(8_000_000))
-    first = free_ports(7)
-    backend, http, https, redirect, peer, their_http, their_https = range(first, first + 7)
-    ours = spawn(programs / 'maelstromd', 'serve', '--runtime', 'process', '--log', 'error', '--data-dir', 'data',
-                 '--http', f'127.0.0.1:{http}', '--https', f'127.0.0.1:{https}', '--redirect-port', str(redirect),
-                 '--peer', f'127.0.0.1:{peer}', '--acme-ca', 'none', '--trusted-proxies', 'none')
-    theirs = spawn(*nginx('proxy', PROXY.format(backend, their_http, their_https)))
-    for _ in range(100):
-        if maelctl('node', 'ls').returncode == 0:
-            break
-        time.sleep(0.1)
-    for words in (['comp', 'put', 'backend', '--command', ' '.join(nginx('backend', BACKEND.format(backend))), '--port',
-                   str(backend), '--min', '1', '--max', '1', '--concurrency', '256', '--wait'],
-                  ['es', 'put', 'backend', '-c', 'backend', '--http-host', 'localhost'],
-                  ['cert', 'put', 'localhost', '--cert', 'cert.pem', '--key', 'key.pem']):
-        done = maelctl(*words)
-        assert done.returncode == 0, done.stderr
+    node = Node(stack, programs, '--runtime', 'process')
+    nginx = Nginx(stack, node.deploy_backend('--concurrency', 256))
     time.sleep(1)
-    return Proxy(ours, http, https), Proxy(theirs, their_http, their_https)
+    return node, nginx
 
 
 def main():
     parser = argparse.ArgumentParser()
-    parser.add_argument('programs', type=lambda path: Path(path).resolve())
     parser.add_argument('--turns', type=int, default=5)
     parser.add_argument('--only', default='memory,tls,attacks')
     options = parser.parse_args()
-    os.environ['MAEL_RUN_AS'] = 'root'
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with contextlib.ExitStack() as stack:
-        os.chdir(stack.enter_context(tempfile.TemporaryDirectory(prefix='maelstrom-bench-')))
-        proxies, turns, results = start(options.programs, stack), options.turns, []
+    programs = Path(os.environ['MAEL_BIN']).resolve()
+    with workspace() as stack:
+        proxies, turns, results = start(programs, stack), options.turns, []
         for proxy in proxies:
             p99(proxy)
         if 'memory' in options.only:

@@ -23,6 +23,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parent.parent / 'browser'))
 from cluster import Cluster
 from processes import Failure, Processes, until
+from report import BLUE, ORANGE, svg, table, text
 
 SCENARIOS = ['function', 'gunicorn', 'balancing', 'outliers']
 NODES, CLIENT_TIMEOUT = 3, 5
@@ -267,16 +268,13 @@ def plot(results, baseline):
     """Steady-state goodput over offered load (logarithmic), as SVG. Returns None without goodput results."""
     series = [(name + suffix, run[name]['points'], f'stroke="{color}" stroke-width="2" stroke-dasharray="{dashes}"')
               for run, suffix, dashes in ((results, '', 'none'), (baseline, ', baseline', '5 4'))
-              for name, color in (('function', '#0072b2'), ('gunicorn', '#d55e00')) if name in run]
+              for name, color in (('function', BLUE), ('gunicorn', ORANGE)) if name in run]
     loads = sorted({point['load'] for _, points, _ in series for point in points})
     if len(loads) < 2:
         return None
     x = lambda load: round(70 + 390 * math.log(load / loads[0], loads[-1] / loads[0]))
     y = lambda goodput: round(240 - 190 * goodput)
-    text = lambda x, y, anchor, words: f'<text x="{x}" y="{y}" text-anchor="{anchor}">{words}</text>'
-    parts = ['<svg xmlns="http://www.w3.org/2000/svg" width="640" height="290" font-family="sans-serif" font-size="12">',
-             '<rect width="640" height="290" fill="white"/>',
-             text(265, 22, 'middle', 'Steady-state goodput (% of capacity)'),
+    parts = [text(265, 22, 'middle', 'Steady-state goodput (% of capacity)'),
              text(265, 280, 'middle', 'Offered load (multiple of capacity)')]
     for tick in 0, 0.25, 0.5, 0.75, 1:
         parts += [f'<path d="M70 {y(tick)}H460" stroke="#ddd"/>', text(62, y(tick) + 4, 'end', f'{tick:.0%}')]
@@ -284,7 +282,7 @@ def plot(results, baseline):
     for row, (label, points, stroke) in enumerate(series):
         line = ' '.join(f'{x(point["load"])},{y(point["steady_goodput"])}' for point in points)
         parts += [f'<path d="M{line} M476,{50 + 20 * row}h24" fill="none" {stroke}/>', text(506, 54 + 20 * row, 'start', label)]
-    return '\n'.join([*parts, '</svg>\n'])
+    return svg(640, 290, parts)
 
 
 async def measure(options, folder):
@@ -316,8 +314,11 @@ def main():
     with tempfile.TemporaryDirectory(prefix='maelstrom-bench-') as folder:
         results, is_met = asyncio.run(measure(options, Path(folder)))
     Path(f'{options.output}.json').write_text(json.dumps(results, indent=2) + '\n')
-    if svg := plot(results, baseline):
-        Path(f'{options.output}.svg').write_text(svg)
+    if image := plot(results, baseline):
+        Path(f'{options.output}.svg').write_text(image)
+        table(['Workload', 'Capacity, requests/s', *(f'Goodput at {load:g}x' for load in options.loads), 'Recovery, s'],
+              [[name, f'{run["capacity"]:.1f}', *(f'{point["steady_goodput"]:.0%}' for point in run['points']),
+                f'{run["points"][-1]["recovery"]:.1f}'] for name, run in results.items() if 'points' in run])
     return not is_met
 
 
