@@ -1,8 +1,9 @@
-//! Cold start and thaw latency, interleaved with a baseline of the same start without the daemon.
+//! Cold start and thaw latency of host processes, interleaved with a baseline of the same start
+//! without the daemon. `coldstart.py` measures containers.
 //!
-//! Run by `./scripts/bench activation`. Prints a table, `name=value` lines and any skipped
-//! measurements. `--events` measures only single function events. `--bursts ROUNDS` measures only
-//! bursts of 20 events, whose times differ by about 1 % and so need more rounds.
+//! Run by `./scripts/bench activation`. `--events` measures only single function events.
+//! `--bursts ROUNDS` measures only bursts of 20 events, whose times differ by about 1 % and so need
+//! more rounds.
 
 #![allow(
     clippy::disallowed_methods,
@@ -19,10 +20,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use cluster::Cluster;
-use cluster::daemon::{Daemon, Docker, IMAGE, SOCKET, first_200, free_port, get, millis, quantile};
+use cluster::daemon::{Daemon, first_200, free_port, get, millis, quantile};
 
 const PROCESS_ROUNDS: usize = 60;
-const DOCKER_ROUNDS: usize = 20;
 /// Rounds of the event latency measurement. Many are needed, since events take under a millisecond
 /// and vary by a factor of two.
 const EVENT_ROUNDS: usize = 2000;
@@ -45,61 +45,11 @@ fn main() {
     } else {
         everything(&mut measurements);
     }
-    println!(
-        "\n{:<44} {:>9} {:>9} {:>5}",
-        "time to the answer, ms", "p50", "p90", "n"
-    );
+    println!("\n| Response time, ms | p50 | p90 | Rounds |\n| --- | ---: | ---: | ---: |");
     for (name, values) in &mut measurements {
-        println!(
-            "{name:<44} {:>9.2} {:>9.2} {:>5}",
-            quantile(values, 0.5),
-            quantile(values, 0.9),
-            values.len()
-        );
+        let (p50, p90) = (quantile(values, 0.5), quantile(values, 0.9));
+        println!("| {name} | {p50:.2} | {p90:.2} | {} |", values.len());
     }
-    println!();
-    let mut p50 = |name: &str| {
-        measurements
-            .iter_mut()
-            .find(|(n, _)| n == name)
-            .map(|(_, values)| quantile(values, 0.5))
-    };
-    let print = |name: &str, value: Option<f64>| {
-        if let Some(value) = value {
-            println!("activation.{name}={value:.2}");
-        }
-    };
-    let baseline = p50("raw docker create + start");
-    let ours = p50("docker, cold, through maelstromd");
-    let local = p50(LOCAL);
-    let remote = p50(REMOTE);
-    let frozen_docker = p50("docker, frozen, through maelstromd");
-    let frozen_process = p50("process, frozen, through maelstromd");
-    print("process_floor_p50_ms", p50("raw spawn"));
-    print("process_p50_ms", p50("process, cold, through maelstromd"));
-    print("across_here_p50_ms", local);
-    print("across_away_p50_ms", remote);
-    print(
-        "across_extra_p50_ms",
-        remote.zip(local).map(|(remote, local)| remote - local),
-    );
-    print("docker_floor_p50_ms", baseline);
-    print("docker_p50_ms", ours);
-    print(
-        "docker_over_floor_p50_ms",
-        ours.zip(baseline).map(|(ours, baseline)| ours - baseline),
-    );
-    print("job_floor_p50_ms", p50(BARE_COMMAND));
-    print("job_p50_ms", p50(JOB));
-    print("event_floor_p50_ms", p50(BARE_EVENT));
-    print("event_p50_ms", p50(EVENT));
-    print("docker_job_floor_p50_ms", p50(BARE_CONTAINER));
-    print("docker_job_p50_ms", p50(JOB_IN_CONTAINER));
-    for max in BURST_INSTANCE_LIMITS {
-        print(&format!("burst_max_{max}_ms"), p50(&burst_name(max)));
-    }
-    print("frozen_process_p50_ms", frozen_process);
-    print("frozen_p50_ms", frozen_docker.or(frozen_process));
 }
 
 type Measurements = Vec<(String, Vec<f64>)>;
@@ -110,16 +60,7 @@ fn everything(measurements: &mut Measurements) {
     events(measurements);
     bursts(measurements, BURST_ROUNDS);
     across_nodes(measurements);
-    frozen(measurements, "process");
-    if !Docker::is_responsive() {
-        println!("NOT RUN: docker (nothing answers on {SOCKET})");
-    } else if let Err(error) = Docker::import() {
-        println!("NOT RUN: docker (no image: {error})");
-    } else {
-        docker(measurements);
-        job_in_container(measurements);
-        frozen(measurements, "docker");
-    }
+    frozen(measurements);
 }
 
 fn process(measurements: &mut Measurements) {
@@ -244,35 +185,6 @@ fn events(measurements: &mut Measurements) {
     measurements.push((EVENT.into(), ours));
 }
 
-const BARE_CONTAINER: &str = "a command in a container by itself";
-const JOB_IN_CONTAINER: &str = "the same as a job in a container";
-
-/// Measures a containerized job against running the same container directly.
-fn job_in_container(measurements: &mut Measurements) {
-    let daemon = Daemon::start("docker");
-    let command = ["/bin/busybox", "true"];
-    let component = serde_json::json!({
-        "kind": "job", "image": IMAGE, "pull": "never", "command": command,
-    });
-    daemon.put("components", "job", &component.to_string());
-    let source = r#"{"component":"job","http":{"host":"job.localhost"}}"#;
-    daemon.put("sources", "job", source);
-    let (mut raw, mut ours) = (Vec::new(), Vec::new());
-    for round in 0..=DOCKER_ROUNDS {
-        let baseline = Docker::run(&command);
-        let start = Instant::now();
-        assert_eq!(daemon.get("job.localhost"), 200);
-        let time = start.elapsed();
-        daemon.until("its container is removed", || daemon.states().is_empty());
-        if round > 0 {
-            raw.push(millis(baseline));
-            ours.push(millis(time));
-        }
-    }
-    measurements.push((BARE_CONTAINER.into(), raw));
-    measurements.push((JOB_IN_CONTAINER.into(), ours));
-}
-
 /// Instance limits tested with a 20-event burst.
 const BURST_INSTANCE_LIMITS: [u32; 4] = [20, 1, 2, 4];
 const BURST_ROUNDS: usize = 9;
@@ -364,51 +276,15 @@ fn across_nodes(measurements: &mut Measurements) {
     measurements.push((REMOTE.into(), remote));
 }
 
-fn docker(measurements: &mut Measurements) {
-    let daemon = Daemon::start("docker");
-    daemon.put(
-        "components",
-        "cold",
-        &serde_json::json!({
-            "image": IMAGE, "pull": "never", "port": 8080,
-            "idle": {"freeze": "never", "stop": "100ms"}, "stop": {"signal": "SIGKILL"},
-        })
-        .to_string(),
-    );
-    daemon.put(
-        "sources",
-        "cold",
-        r#"{"component":"cold","http":{"host":"cold.localhost"}}"#,
-    );
-    let (mut raw, mut ours) = (Vec::new(), Vec::new());
-    for round in 0..=DOCKER_ROUNDS {
-        let baseline = Docker::floor();
-        let start = Instant::now();
-        assert_eq!(daemon.get("cold.localhost"), 200);
-        let time = start.elapsed();
-        daemon.until("the instance stops", || daemon.states().is_empty());
-        if round > 0 {
-            raw.push(millis(baseline));
-            ours.push(millis(time));
-        }
-    }
-    measurements.push(("raw docker create + start".into(), raw));
-    measurements.push(("docker, cold, through maelstromd".into(), ours));
-}
-
-fn frozen(measurements: &mut Measurements, runtime: &str) {
-    let daemon = Daemon::start(runtime);
+fn frozen(measurements: &mut Measurements) {
+    let daemon = Daemon::start("process");
     let this = std::env::current_exe()
         .expect("a path")
         .display()
         .to_string();
-    let mut document = match runtime {
-        "docker" => {
-            serde_json::json!({"image": IMAGE, "pull": "never", "port": 8080, "stop": {"signal": "SIGKILL"}})
-        }
-        _ => serde_json::json!({"command": [this, "--backend"]}),
-    };
-    document["idle"] = serde_json::json!({"freeze": "100ms", "stop": "10m"});
+    let document = serde_json::json!({
+        "command": [this, "--backend"], "idle": {"freeze": "100ms", "stop": "10m"},
+    });
     daemon.put("components", "frozen", &document.to_string());
     daemon.put(
         "sources",
@@ -426,7 +302,7 @@ fn frozen(measurements: &mut Measurements, runtime: &str) {
         assert_eq!(daemon.get("frozen.localhost"), 200);
         times.push(millis(start.elapsed()));
     }
-    measurements.push((format!("{runtime}, frozen, through maelstromd"), times));
+    measurements.push(("process, frozen, through maelstromd".into(), times));
 }
 
 /// A Lambda function that returns a string for each event.

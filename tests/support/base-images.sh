@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Imports stand-ins for public images, made of this machine's programs and AWS's runtime interface clients.
 #
-# Usage: base-images.sh TOOLS_DIR python|node|postgres...
+# Usage: base-images.sh TOOLS_DIR python|flask|node|postgres...
 set -euo pipefail
 tools=$1
 root=$(mktemp -d)
@@ -40,6 +40,13 @@ for name in "${@:2}"; do
             install -Dm644 /dev/stdin usr/lib/python3/dist-packages/psycopg2_binary-2.9.dist-info/METADATA
         import public.ecr.aws/lambda/python:3.13 'PYTHONPATH=/opt/python exec python3 -m awslambdaric "$1"' -c 'WORKDIR /var/task'
         printf 'FROM public.ecr.aws/lambda/python:3.13\nENTRYPOINT []\n' | docker build -q -t python:3.13-slim -
+        ;;
+    flask)
+        python=$(basename "$(readlink -f /usr/bin/python3)")
+        add /usr/bin/python3 "/usr/lib/$python" /usr/lib/python3/dist-packages/{blinker,click,flask,itsdangerous,jinja2,markupsafe,[Ww]erkzeug*}
+        rm -rf "usr/lib/$python"/{config-*,test}
+        echo hello >var/task/index.html
+        tar -c . | docker import -c 'ENV PATH=/usr/bin:/bin' - maelstrom-bench-flask
         ;;
     node)
         node=$(readlink -f "$(command -v node)") npm=$(readlink -f "$(command -v npm)")

@@ -1,5 +1,4 @@
-//! Helpers for daemon tests and benchmarks: a daemon on free ports, blocking HTTP, raw Docker calls
-//! and quantiles.
+//! Helpers for daemon tests and benchmarks: a daemon on free ports, blocking HTTP and quantiles.
 //!
 //! Uses only blocking std sockets, so that benchmarks do not measure our own client.
 
@@ -544,93 +543,6 @@ pub fn first_200(address: SocketAddr) {
         std::thread::sleep(Duration::from_micros(500));
     }
     panic!("{address} never answered 200");
-}
-
-/// The Docker API over its socket, without a client library.
-pub struct Docker;
-
-pub const SOCKET: &str = "/var/run/docker.sock";
-pub const IMAGE: &str = "maelstrom-bench:latest";
-
-impl Docker {
-    pub fn is_responsive() -> bool {
-        UnixStream::connect(SOCKET).is_ok()
-    }
-
-    pub fn call(method: &str, path: &str, body: &str) -> (u16, String) {
-        let request = format!(
-            "{method} {path} HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\
-             Connection: close\r\n\r\n{body}",
-            body.len()
-        );
-        exchange(
-            UnixStream::connect(SOCKET).expect("Docker accepts"),
-            &request,
-        )
-    }
-
-    /// Imports an image of busybox and one page from a tarball.
-    pub fn import() -> Result<(), String> {
-        let dir =
-            std::env::temp_dir().join(format!("maelstrom-bench-image-{}", std::process::id()));
-        let script = format!(
-            "set -e; mkdir -p {0}/bin {0}/www; cp /bin/busybox {0}/bin/busybox; echo hello > {0}/www/index.html; \
-             tar -C {0} -c . | docker import --change 'CMD [\"/bin/busybox\",\"httpd\",\"-f\",\"-p\",\"8080\",\"-h\",\"/www\"]' \
-             - {IMAGE} >/dev/null; rm -rf {0}",
-            dir.display()
-        );
-        let output = Command::new("sh")
-            .args(["-c", &script])
-            .output()
-            .map_err(|error| error.to_string())?;
-        if output.status.success() {
-            Ok(())
-        } else {
-            Err(String::from_utf8_lossy(&output.stderr).into_owned())
-        }
-    }
-
-    /// Baseline: time for Docker alone to create and start a container until its first 200. Removes
-    /// the container.
-    pub fn floor() -> Duration {
-        let start = Instant::now();
-        let id = Self::start(&serde_json::json!({"Image": IMAGE}));
-        let (_, body) = Self::call("GET", &format!("/v1.41/containers/{id}/json"), "");
-        let shown: serde_json::Value = serde_json::from_str(&body).expect("JSON");
-        let ip = shown["NetworkSettings"]["Networks"]["bridge"]["IPAddress"]
-            .as_str()
-            .expect("an address");
-        first_200(format!("{ip}:8080").parse().expect("an address"));
-        let time = start.elapsed();
-        Self::remove(&id);
-        time
-    }
-
-    /// Runs a command in a new container and returns the time until it exits.
-    pub fn run(command: &[&str]) -> Duration {
-        let start = Instant::now();
-        let id = Self::start(&serde_json::json!({"Image": IMAGE, "Cmd": command}));
-        let (status, body) = Self::call("POST", &format!("/v1.41/containers/{id}/wait"), "");
-        assert_eq!(status, 200, "{body}");
-        let time = start.elapsed();
-        Self::remove(&id);
-        time
-    }
-
-    fn start(settings: &serde_json::Value) -> String {
-        let (status, body) = Self::call("POST", "/v1.41/containers/create", &settings.to_string());
-        assert_eq!(status, 201, "{body}");
-        let created: serde_json::Value = serde_json::from_str(&body).expect("JSON");
-        let id = created["Id"].as_str().expect("an id").to_owned();
-        let (status, body) = Self::call("POST", &format!("/v1.41/containers/{id}/start"), "");
-        assert_eq!(status, 204, "{body}");
-        id
-    }
-
-    fn remove(id: &str) {
-        let path = format!("/v1.41/containers/{id}?force=true&v=true");
-        _ = Self::call("DELETE", &path, "");
-    }
 }
 
 pub fn millis(time: Duration) -> f64 {
