@@ -1,8 +1,9 @@
 //! Soak test: samples memory, file descriptors, threads and disk of three nodes every minute under
 //! mixed load. Run by `./scripts/bench soak [--minutes N]`, two hours by default.
 //!
-//! The load is 60 requests per second on new connections to one instance, a cron run every second
-//! and a component change every minute.
+//! The load is 60 requests per second on new connections to one instance, a cron run every second,
+//! a cold start every five seconds and a component change every minute. Before the load starts, it
+//! reports the idle memory of the cluster, and of a single node that uses Docker if available.
 
 #![expect(
     clippy::print_stdout,
@@ -40,6 +41,9 @@ const CONNECTIONS: usize = 6;
 
 /// Initial minutes excluded from the resource growth measurement, while buffers and caches fill.
 const WARM_MINUTES: u64 = 10;
+
+/// How long the nodes are idle before their idle memory is sampled.
+const IDLE_TIME: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -106,12 +110,31 @@ fn component(version: u64) -> anyhow::Result<String> {
     Ok(document.to_string())
 }
 
+/// The least-squares slope of evenly spaced values, per step.
+fn slope(values: &[f64]) -> f64 {
+    let middle = (values.len() as f64 - 1.0) / 2.0;
+    let offsets = (0..values.len()).map(|index| index as f64 - middle);
+    let covariance: f64 = offsets.clone().zip(values).map(|(x, y)| x * y).sum();
+    covariance / offsets.map(|x| x * x).sum::<f64>()
+}
+
+fn measure_idle(cluster: &Cluster, lines: &mut MetricLines) {
+    let single = Daemon::start("auto");
+    std::thread::sleep(IDLE_TIME);
+    let rss_mb = |node: &Daemon| bench::rss_mib(node.pid()) * 1.048_576;
+    lines.put("soak.idle_single_node_mb", rss_mb(&single), 1);
+    let largest = cluster.nodes.iter().map(rss_mb).fold(0.0, f64::max);
+    lines.put("soak.idle_cluster_node_mb", largest, 1);
+}
+
 fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
     let minutes = number(arguments, "--minutes", 120)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let cluster = Cluster::start_with("soak", 3, &[]);
+    let cluster = Cluster::start_with("soak", 3, &["--log", "info"]);
+    let mut lines = MetricLines::default();
+    measure_idle(&cluster, &mut lines);
     let first = &cluster.nodes[0];
     let http = serde_json::json!({"component": "web", "http": {"host": HOST}});
     let cron =
@@ -119,6 +142,13 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
     first.put("components", "web", &component(0)?);
     first.put("sources", "web", &http.to_string());
     first.put("sources", "ticks", &cron.to_string());
+    let cold = serde_json::json!({
+        "command": [std::env::current_exe()?, "--backend"], "idle": {"freeze": "1s", "stop": "2s"},
+    });
+    let wake =
+        serde_json::json!({"component": "cold", "cron": {"schedule": "@every 5s", "path": "/"}});
+    first.put("components", "cold", &cold.to_string());
+    first.put("sources", "wake", &wake.to_string());
     for node in &cluster.nodes {
         wait_for_response(node.http, HOST)?;
     }
@@ -153,9 +183,15 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
             std::thread::sleep(Duration::from_secs(1).saturating_sub(second.elapsed()));
         }
     }
-    let mut lines = MetricLines::default();
     lines.put("soak.failed", failed as f64, 0);
-    let warm = &samples[WARM_MINUTES.min(minutes / 2) as usize];
+    let steady = &samples[WARM_MINUTES.min(minutes / 2) as usize..];
+    let trends = (0..cluster.nodes.len()).map(|node| {
+        let memory = steady.iter().map(|sample| sample[node].memory_mib);
+        60.0 * slope(&memory.collect::<Vec<_>>())
+    });
+    let trend = trends.fold(f64::NAN, f64::max);
+    lines.put("soak.memory_trend_mib_per_hour", trend, 1);
+    let warm = &steady[0];
     let growth = |get: fn(&ResourceUsage) -> f64| {
         let pairs = samples[minutes as usize].iter().zip(warm);
         let growth = pairs.map(|(last, warm)| get(last) - get(warm));
