@@ -67,10 +67,8 @@ fn main() -> ExitCode {
     };
     let mut harness = Harness::start(u32::try_from(rate).expect("a rate"));
     let mut lines = MetricLines::default();
-    println!(
-        "{:<8} {:>8} {:>7} {:>11} {:>9} {:>9} {:>9} {:>9}",
-        "phase", "requests", "failed", "duplicated", "p50 ms", "p99 ms", "max ms", "took ms"
-    );
+    println!("| Phase | Requests | Failed | Duplicated | p50, ms | p99, ms | Max, ms | Took, ms |");
+    println!("| --- |{}", " ---: |".repeat(7));
     for (index, phase) in wanted.into_iter().enumerate() {
         harness.phase(phase, IDS_PER_PHASE * (index as u64 + 1), &mut lines);
     }
@@ -191,10 +189,6 @@ impl Harness {
     }
 
     fn phase(&mut self, phase: &str, first: u64, lines: &mut MetricLines) {
-        if phase == "drain" && !has_drain() {
-            println!("drain    NOT RUN: this build has no `maelctl node drain`");
-            return;
-        }
         let ingresses = IngressPool::new(&self.entrances());
         self.until("two instances serve", Self::is_current);
         let load = OpenLoop::start(&ingresses, self.rate, first, request);
@@ -285,13 +279,6 @@ fn maelctl(arguments: &[&str]) -> Command {
     command
 }
 
-fn has_drain() -> bool {
-    maelctl(&["node", "drain", "--help"])
-        .stderr(Stdio::null())
-        .status()
-        .is_ok_and(|status| status.success())
-}
-
 /// A disruption: the affected node's index, the start time and the duration.
 type Disruption = (usize, Instant, Duration);
 
@@ -322,7 +309,7 @@ fn report(
         .map(RequestResult::latency_ms)
         .collect();
     println!(
-        "{phase:<8} {:>8} {:>7} {:>11} {:>9.1} {:>9.1} {:>9.1} {:>9.0}",
+        "| {phase} | {} | {} | {} | {:.1} | {:.1} | {:.1} | {:.0} |",
         results.len(),
         failed.len(),
         duplicated.len(),
@@ -362,7 +349,7 @@ fn report(
         let lost = result
             .result
             .as_ref()
-            .is_err_and(|reason| reason.contains("the node that had the request was lost"));
+            .is_err_and(|reason| reason.starts_with("502 "));
         result.planned < at + took && (result.entrance == Some(target) || lost)
     };
     let (in_flight, other): (Vec<&RequestResult>, Vec<&RequestResult>) =
@@ -396,12 +383,8 @@ fn explain(failed: &[&RequestResult], at: Instant) {
     for result in failed {
         let reason = result.result.as_ref().err().cloned().unwrap_or_default();
         let method = if result.id % 2 == 0 { "GET" } else { "POST" };
-        // Remove instance ids, which would make every reason unique.
-        let words = reason
-            .split_whitespace()
-            .filter(|word| !word.starts_with("api-"))
-            .collect::<Vec<_>>()
-            .join(" ");
+        // Remove the error ID, which would make every reason unique.
+        let words = reason.split(" (error ID").next().unwrap_or_default();
         let ingress = result
             .entrance
             .map_or_else(|| "no".to_owned(), |index| index.to_string());
