@@ -23,6 +23,8 @@ use serde_json::json;
 mod backend;
 #[path = "../support/bench.rs"]
 mod bench;
+#[path = "../support/daemon.rs"]
+mod daemon;
 
 use bench::{
     MetricLines, Process, START, anon_rss_mib, free_address, median, number, put, start_caller,
@@ -127,7 +129,7 @@ fn measure(address: SocketAddr, time: Duration) -> anyhow::Result<[f64; 2]> {
 /// service mesh address at which the caller reaches the server.
 fn start_ours(dir: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
     let (http, api) = (free_address()?.to_string(), free_address()?);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_maelstromd"));
+    let mut command = Command::new(daemon::binary());
     command.args(["serve", "--runtime", "process", "--log", "error"]);
     command.args(["--http", &http, "--peer", &http, "--api", &api.to_string()]);
     command.arg("--data-dir").arg(dir.join("data"));

@@ -272,7 +272,7 @@ impl Cluster for MaelstromCluster {
     fn start(&mut self, index: usize) {
         let ports = *self.ports.entry(index).or_insert_with(Ports::free);
         let dir = self.dir.join(index.to_string());
-        let mut command = Command::new(env!("CARGO_BIN_EXE_maelstromd"));
+        let mut command = Command::new(support::binary());
         command
             .args([
                 "serve",
@@ -472,18 +472,12 @@ fn main() {
             println!("!!!! serf was not started: its figures are missing");
             Vec::new()
         };
-        println!(
-            "\n{:<28} {:>12} {:>12} {:>10}",
-            format!("N = {count}"),
-            "ours",
-            "serf",
-            "ratio"
-        );
+        println!("\n| {count} nodes | Maelstrom | serf | Ratio |\n| --- | ---: | ---: | ---: |");
         for (index, (name, value)) in mine.iter().enumerate() {
             let other = theirs.get(index).map_or(f64::NAN, |(_, value)| *value);
             let label = name.rsplit('.').next().unwrap_or(name);
             println!(
-                "{label:<28} {value:>12.1} {other:>12.1} {:>10.3}",
+                "| {label} | {value:.1} | {other:.1} | {:.3} |",
                 value / other
             );
         }

@@ -20,6 +20,7 @@ from pathlib import Path
 from statistics import median
 
 from harness import Nginx, Node, create_certificate, workspace
+from report import table
 
 # Our figure divided by that of nginx.
 TLS_LIMIT, ATTACK_LIMIT = 1.1, 1.2
@@ -184,7 +185,7 @@ def added_by_tls(proxy):
 
 
 def report(name, figures, value, limit):
-    print(f'{name:34} {figures:72} {"ok" if value <= limit else f"!!!! ABOVE {limit}"}', flush=True)
+    print(f'| {name} | {" | ".join(figures)} |{"" if value <= limit else f" !!!! ABOVE {limit}"}', flush=True)
     return value <= limit
 
 
@@ -192,7 +193,7 @@ def compare(name, measure, proxies, turns, limit):
     ours, nginx = zip(*([measure(proxy) for proxy in proxies] for _ in range(turns)))
     ratio = median(ours) / median(nginx)
     spread = lambda values: f'{median(values):.2f} ({min(values):.2f} to {max(values):.2f})'
-    return report(name, f'{spread(ours)}, nginx {spread(nginx)}: {ratio:.2f} x', ratio, limit)
+    return report(name, [spread(ours), spread(nginx), f'{ratio:.2f}'], ratio, limit)
 
 
 def memory(attack, proxy, limit):
@@ -200,7 +201,7 @@ def memory(attack, proxy, limit):
     with under(attack, proxy):
         during = proxy.rss() - before
     time.sleep(3)
-    return report(f'MiB for {attack.__name__}', f'{during:.0f}, and {proxy.rss() - before:.0f} afterwards', during, limit)
+    return report(f'MiB for {attack.__name__}', [f'{during:.0f}, and {proxy.rss() - before:.0f} afterwards', '', ''], during, limit)
 
 
 # ---- the stage ----
@@ -225,6 +226,7 @@ def main():
         proxies, turns, results = start(programs, stack), options.turns, []
         for proxy in proxies:
             p99(proxy)
+        table(['Median (range)', 'Maelstrom', 'nginx', 'Ratio'], [])
         if 'memory' in options.only:
             results.append(memory(slow_readers, proxies[0], READERS_LIMIT))
             results.append(memory(unfinished_streams, proxies[0], STREAMS_LIMIT))
