@@ -42,7 +42,6 @@ pub(crate) struct AdmissionHandle {
     missed: Arc<AtomicBool>,
     clock: Clock,
     tickets: AtomicU64,
-    random: AtomicU64,
     view: Arc<ClusterView>,
     catalog: Arc<Catalog>,
     cluster: Cluster,
@@ -54,18 +53,15 @@ impl AdmissionHandle {
         messages: mpsc::Sender<Message>,
         missed: Arc<AtomicBool>,
         clock: Clock,
-        seed: u64,
         view: Arc<ClusterView>,
         catalog: Arc<Catalog>,
         cluster: Cluster,
     ) -> Self {
-        let (tickets, random) = (AtomicU64::new(1), AtomicU64::new(seed));
         Self {
             messages,
             missed,
             clock,
-            tickets,
-            random,
+            tickets: AtomicU64::new(1),
             view,
             catalog,
             cluster,
@@ -153,14 +149,7 @@ impl Admission for AdmissionHandle {
     }
 
     fn random(&self) -> u64 {
-        // SplitMix64 over a shared counter: good enough to choose an instance, at the cost of one
-        // relaxed addition.
-        let mut x = self
-            .random
-            .fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ (x >> 31)
+        fastrand::u64(..)
     }
 
     fn wait(

@@ -151,7 +151,6 @@ pub(crate) fn start(
         messages.clone(),
         Arc::clone(&missed),
         clock,
-        rng.next_u64(),
         Arc::clone(&view),
         Arc::clone(catalog),
         cluster.clone(),
