@@ -26,6 +26,12 @@ use maelstrom::supervisor;
 
 use cli::{Cli, Command};
 
+/// Returns freed memory to the kernel within seconds, whereas glibc keeps most of the peak resident
+/// after a burst of connections. Configured in `.cargo/config.toml`.
+#[cfg(feature = "jemalloc")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Exit code used when the data directory is a clone of another node's. The systemd unit does not
 /// restart the daemon after this code.
 const EXIT_CLONED_DATA_DIR: u8 = 78;
@@ -63,6 +69,12 @@ fn main() -> ExitCode {
             let config = config.unwrap_or_else(|error| error.exit());
             if serve.end_with_parent {
                 end_with_parent();
+            }
+            // Without this thread, an idle node keeps its freed memory. It is not enabled at build
+            // time, because this binary must be single-threaded when it acts as a supervisor.
+            #[cfg(feature = "jemalloc")]
+            if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
+                eprintln!("warning: cannot start jemalloc's background thread: {error}");
             }
             let done = if serve.check {
                 daemon::check(&config)
