@@ -29,3 +29,10 @@ confirm() { # confirm HOW-TO-SKIP
     read -r reply </dev/tty
     [[ "$reply" = [yY]* ]] || { echo "Aborted; nothing was changed." >&2 && exit 1; }
 }
+
+# The rustc flag that shrinks the relocation table, which the loader pages in, to a few percent. Requires glibc 2.36.
+packed_relocations_flag() {
+    if printf '%s\n' 2.36 "$(getconf GNU_LIBC_VERSION | cut -d ' ' -f 2)" | sort --version-sort --check=quiet; then
+        echo -Clink-arg=-Wl,-z,pack-relative-relocs
+    fi
+}
