@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quinn::congestion::CubicConfig;
 use quinn::{
-    ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, TransportConfig, VarInt,
+    ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
+    TransportConfig, VarInt,
 };
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -41,6 +43,14 @@ const WINDOW: u32 = 4 << 20;
 
 /// Receive window of a data connection, sized so that 1,000 stalled clients cannot block the rest.
 pub(super) const DATA_WINDOW: u32 = STREAM_WINDOW * 1024;
+
+/// Upper bound of path MTU discovery on data connections. Most of the cost of a large body is per
+/// packet, and many data centers have jumbo frames. Ten packets still fit one GSO batch.
+pub(super) const DATA_MTU_MAX: u16 = 6500;
+
+/// Initial congestion window of a data connection. quinn's default holds only one jumbo packet,
+/// whose ACK the peer would delay.
+const DATA_INITIAL_WINDOW: u64 = 4 * DATA_MTU_MAX as u64;
 
 /// Datagram buffer size per connection and direction, enough for about 200 maximum-size datagrams.
 pub(super) const DATAGRAM_BUFFER_BYTES: usize = 256 << 10;
@@ -95,6 +105,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(25);
 /// The QUIC configurations that use one certificate.
 pub(super) struct QuicConfigs {
     pub(super) server: quinn::ServerConfig,
+    pub(super) data_server: Arc<quinn::ServerConfig>,
     control: quinn::ClientConfig,
     data: quinn::ClientConfig,
     relay: quinn::ClientConfig,
@@ -110,9 +121,11 @@ impl QuicConfigs {
         // Only the dialing side sends keepalives, since the accepting side learns the connection
         // kind only after the handshake.
         server.transport_config(Arc::new(transport(CONTROL_IDLE_TIMEOUT, None)));
+        let mut data_server = server.clone();
+        data_server.transport_config(Arc::new(data_transport(CONTROL_IDLE_TIMEOUT, None)));
         let mut control = quinn::ClientConfig::new(trust.client(ALPN_CONTROL, Arc::clone(&clock))?);
         control.transport_config(Arc::new(transport(CONTROL_IDLE_TIMEOUT, Some(KEEP_ALIVE))));
-        let streams = Arc::new(transport(DATA_LIVENESS_TIMEOUT, Some(DATA_KEEP_ALIVE)));
+        let streams = Arc::new(data_transport(DATA_LIVENESS_TIMEOUT, Some(DATA_KEEP_ALIVE)));
         let mut data = quinn::ClientConfig::new(trust.client(ALPN_DATA, Arc::clone(&clock))?);
         data.transport_config(Arc::clone(&streams));
         let mut relay = quinn::ClientConfig::new(trust.client(ALPN_RELAY, clock)?);
@@ -122,6 +135,7 @@ impl QuicConfigs {
         }
         Ok(Self {
             server,
+            data_server: Arc::new(data_server),
             control,
             data,
             relay,
@@ -164,6 +178,17 @@ fn transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
     config
 }
 
+fn data_transport(idle: Duration, keep_alive: Option<Duration>) -> TransportConfig {
+    let (mut discovery, mut cubic) = (MtuDiscoveryConfig::default(), CubicConfig::default());
+    discovery.upper_bound(DATA_MTU_MAX);
+    cubic.initial_window(DATA_INITIAL_WINDOW);
+    let mut config = transport(idle, keep_alive);
+    config
+        .mtu_discovery_config(Some(discovery))
+        .congestion_controller_factory(Arc::new(cubic));
+    config
+}
+
 /// The endpoint configuration, with stateless resets that peers accept even after this node has
 /// restarted.
 pub(super) fn endpoint(key: &hmac::Key) -> EndpointConfig {
@@ -171,6 +196,8 @@ pub(super) fn endpoint(key: &hmac::Key) -> EndpointConfig {
     config
         .cid_generator(|| Box::new(RandomCidGenerator(SystemRandom::new())))
         .min_reset_interval(RESET_INTERVAL_MIN);
+    // Fails only for sizes that QUIC does not allow.
+    let _ = config.max_udp_payload_size(DATA_MTU_MAX);
     config
 }
 

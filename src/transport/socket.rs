@@ -22,9 +22,14 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{oneshot, watch};
 
+use super::settings::DATA_MTU_MAX;
+
 /// The longest time that a packet waits for a saturated worker; well below QUIC's ACK delay of
 /// 25 ms.
 const FALLBACK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The number of maximum-size packets within the kernel's limit of 64 KiB for a GSO or GRO batch.
+const SEGMENTS_MAX: usize = (u16::MAX / DATA_MTU_MAX) as usize;
 
 type Driver = BoxFuture<'static, ()>;
 
@@ -184,11 +189,12 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.state.max_gso_segments()
+        self.state.max_gso_segments().min(SEGMENTS_MAX)
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.state.gro_segments()
+        // Only sizes the receive buffers, which must hold a full batch of smaller packets too.
+        self.state.gro_segments().min(SEGMENTS_MAX + 1)
     }
 
     fn may_fragment(&self) -> bool {

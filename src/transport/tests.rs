@@ -207,6 +207,27 @@ async fn stream_limit_does_not_mark_peer_unreachable() {
     assert_eq!(open(TEST_TIMEOUT).await.err(), None);
 }
 
+#[tokio::test]
+async fn data_connections_discover_jumbo_frames_in_both_directions() {
+    let ((one, _one), (two, _two)) = (node(1), node(2));
+    let opened = one.open_data(NodeId(2), two.local_addr(), TEST_TIMEOUT);
+    let _stream = opened.await.expect("a stream");
+    let is_jumbo = |node: &Transport| {
+        let links = node.0.data_links.lock();
+        links
+            .iter()
+            .any(|link| link.connection.stats().path.current_mtu > 6000)
+    };
+    let discovered = async {
+        while !(is_jumbo(&one) && is_jumbo(&two)) {
+            tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, discovered)
+        .await
+        .expect("discovered");
+}
+
 /// The worker dials both connections, takes over the socket, and then never yields again.
 #[tokio::test]
 async fn blocked_worker_does_not_hold_back_gossip() {
