@@ -301,6 +301,14 @@ where
             }
         };
         match next.map(|frame| frame.map(http_body::Frame::into_data)) {
+            // The stream copies what it is given, so a large chunk bypasses the buffer.
+            Some(Ok(Ok(data))) if data.len() >= WRITE_BATCH_BYTES => {
+                for part in data.chunks(wire::DATA_MAX) {
+                    wire::put_data_header(buf, part.len());
+                    send.write_all_buf(buf).await?;
+                    send.write_all(part).await?;
+                }
+            }
             Some(Ok(Ok(data))) => wire::put_data(buf, &data),
             Some(Ok(Err(frame))) => {
                 if let Ok(trailers) = frame.into_trailers() {

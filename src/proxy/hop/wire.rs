@@ -117,10 +117,15 @@ pub(crate) fn put_rpc_request(buf: &mut BytesMut, request: &[u8]) {
     buf.put_slice(request);
 }
 
+/// Starts a data frame of at most [`DATA_MAX`] bytes.
+pub(crate) fn put_data_header(buf: &mut BytesMut, length: usize) {
+    put_header(buf, DATA, length);
+}
+
 /// Encodes body data, split into as many frames as necessary.
 pub(crate) fn put_data(buf: &mut BytesMut, data: &[u8]) {
     for part in data.chunks(DATA_MAX) {
-        put_header(buf, DATA, part.len());
+        put_data_header(buf, part.len());
         buf.put_slice(part);
     }
 }
@@ -250,7 +255,12 @@ impl RequestHead {
             let instance = self.instance.as_ref().map_or("", InstanceId::as_str);
             put_bytes(buf, instance.as_bytes());
             put_bytes(buf, self.method.as_str().as_bytes());
-            put_bytes(buf, self.uri.to_string().as_bytes());
+            match (self.uri.authority(), self.uri.path_and_query()) {
+                (None, Some(path)) if path.as_str().starts_with('/') => {
+                    put_bytes(buf, path.as_str().as_bytes())
+                }
+                _ => put_bytes(buf, self.uri.to_string().as_bytes()),
+            }
             put_headers(buf, &self.headers);
         });
     }
@@ -283,7 +293,7 @@ fn get_request_head(buf: &mut Bytes) -> Option<RequestHead> {
             "" => None,
             id => Some(id.parse().ok()?),
         },
-        method: Method::from_bytes(&get_bytes(buf)?).ok()?,
+        method: get_with(buf, |name| Method::from_bytes(name).ok())?,
         uri: Uri::from_maybe_shared(get_bytes(buf)?).ok()?,
         headers: get_headers(buf)?,
     })
@@ -376,6 +386,14 @@ fn get_bytes(buf: &mut Bytes) -> Option<Bytes> {
     (length <= buf.len()).then(|| buf.split_to(length))
 }
 
+/// Parses a field in place, which avoids the reference counting of [`get_bytes`].
+fn get_with<T>(buf: &mut Bytes, parse: impl FnOnce(&[u8]) -> Option<T>) -> Option<T> {
+    let length = usize::try_from(get_u32(buf)?).ok()?;
+    let value = parse(buf.get(..length)?);
+    buf.advance(length);
+    value
+}
+
 fn put_headers(buf: &mut BytesMut, headers: &HeaderMap) {
     buf.put_u16(u16::try_from(headers.len()).unwrap_or(u16::MAX));
     for (name, value) in headers.iter().take(usize::from(u16::MAX)) {
@@ -388,7 +406,7 @@ fn get_headers(buf: &mut Bytes) -> Option<HeaderMap> {
     let count = usize::from(get_u16(buf)?);
     let mut headers = HeaderMap::with_capacity(count.min(HEADERS_CAPACITY));
     for _ in 0..count {
-        let name = HeaderName::from_bytes(&get_bytes(buf)?).ok()?;
+        let name = get_with(buf, |name| HeaderName::from_bytes(name).ok())?;
         let value = HeaderValue::from_maybe_shared(get_bytes(buf)?).ok()?;
         headers.try_append(name, value).ok()?;
     }
