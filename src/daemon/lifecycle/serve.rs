@@ -2,6 +2,7 @@
 //! signals until exit.
 
 use std::ffi::OsString;
+use std::num::NonZeroUsize;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -24,6 +25,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for the successor's preflight check, which may wait a second for a busy Docker daemon.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The control plane serves no proxied requests, so more threads would only cost memory.
+const CONTROL_THREADS_MAX: usize = 4;
 
 /// The hidden command of `maelstromd` that calls [`start_detached`].
 const START_DETACHED: &str = "start-detached";
@@ -61,10 +65,12 @@ pub enum ServeError {
 pub fn serve(config: Config) -> Result<(), ServeError> {
     telemetry::init_tracing(config.log_format, &config.log)?;
     raise_nofile_limit();
+    let threads = worker_threads();
     let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads.min(CONTROL_THREADS_MAX))
         .enable_all()
         .build()?;
-    workers::start(runtime.metrics().num_workers())?;
+    workers::start(threads)?;
     let result = runtime.block_on(async {
         // Pinned outside `select!`, which would otherwise drop the daemon before the handler runs.
         let mut running = Box::pin(run(config));
@@ -76,6 +82,15 @@ pub fn serve(config: Config) -> Result<(), ServeError> {
     });
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result
+}
+
+/// The number of CPUs, unless tokio's environment variable overrides it.
+fn worker_threads() -> usize {
+    let configured = std::env::var("TOKIO_WORKER_THREADS").ok();
+    configured
+        .and_then(|count| count.parse().ok())
+        .or_else(|| std::thread::available_parallelism().ok())
+        .map_or(1, NonZeroUsize::get)
 }
 
 /// Exits without a graceful shutdown, which would stop the instances and could wait forever for the
