@@ -288,11 +288,13 @@ impl InstancePool {
 
     /// Returns a connection to the pool if it is reusable.
     pub(crate) fn check_in(&self, mut upstream: Box<Upstream>) {
-        if self.guards.load(Ordering::Acquire) > 0 || !upstream.settle() {
+        if !upstream.settle() {
             return;
         }
         let mut state = self.shard().state.lock();
-        if !state.closed && state.idle.len() < self.capacity {
+        // Checked under the lock, or a concurrent pause could miss this connection.
+        let is_paused = self.guards.load(Ordering::Acquire) > 0;
+        if !is_paused && !state.closed && state.idle.len() < self.capacity {
             let since = state.sweep;
             state.idle.push(IdleConnection { upstream, since });
         }
