@@ -170,3 +170,26 @@ fn parking_is_limited_to_the_most_recent_eligible_components() {
             && parked(&disabled, "first").is_empty()
     });
 }
+
+#[test]
+#[ignore = "requires Docker"]
+fn a_container_that_misses_a_run_serves_the_next() {
+    let (image, node) = (TestImage::get(), Daemon::start("docker"));
+    let name = format!("frequent{}", std::process::id());
+    let script = "echo $MAELSTROM_INSTANCE_ID; sleep 2";
+    deploy(
+        &node,
+        &image,
+        &name,
+        json!({"kind": "job", "entrypoint": ["/bin/sh", "-c", script]}),
+    );
+    request(&node, &name);
+    node.until("a container is being parked", || {
+        let all = image::containers("maelstrom.parked=true");
+        all.iter()
+            .any(|one| one["Labels"]["maelstrom.component"] == name)
+    });
+    let during = request(&node, &name);
+    let id = until_parked(&node, &name, 0);
+    assert!(during.contains(&id) || request(&node, &name).contains(&id));
+}

@@ -16,6 +16,7 @@ use crate::daemon::agent::task::Message;
 use crate::daemon::agent::{Services, memory};
 use crate::daemon::config::Config;
 use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
+use crate::model::component::Kind;
 use crate::placement::forwarding::Destination;
 use crate::proxy::components::ComponentLookup as _;
 use crate::runtime::InstanceSpec;
@@ -78,7 +79,7 @@ impl ParkingController {
             .collect()
     }
 
-    /// Whether a component's next event would start its first instance on this node.
+    /// Whether a component's next event would cause a cold start on this node.
     fn would_cold_start(&self, name: &ComponentName) -> bool {
         let Services {
             catalog,
@@ -95,16 +96,21 @@ impl ParkingController {
             .status()
             .instance_reports(name)
             .all(|one| Some(one.id) == parked);
-        is_at_zero
+        let is_next_start_local = if is_at_zero {
+            matches!(
+                view.destination(&component, &[], clock.mono(), 0),
+                Destination::Local
+            )
+        } else {
+            // Every run of a job needs a container, so one that missed this run serves the next.
+            component.kind == Kind::Job && parked.is_some()
+        };
+        is_next_start_local
             && component.min_instances == 0
             && !component.overrides.is_stopped
             && ParkedContainers::supports(&component)
             && view.placement().is_schedulable(view.me())
             && view.can_wait(&component)
-            && matches!(
-                view.destination(&component, &[], clock.mono(), 0),
-                Destination::Local
-            )
     }
 
     fn spec(&self, id: &InstanceId) -> Option<InstanceSpec> {
