@@ -271,9 +271,10 @@ impl Inner {
         Ok(())
     }
 
-    /// Closes a redundant connection after [`LINGER`].
+    /// Closes a redundant connection after [`LINGER`], once its calls have completed.
     async fn retire(self: Arc<Self>, link: Arc<Link>) {
         tokio::time::sleep(LINGER).await;
+        link.drained().await;
         let in_use = self
             .table
             .lock()

@@ -10,6 +10,8 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, Semaphore};
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::TransportEvent;
 use super::close::{CloseCode, CloseReason, is_duplicate};
@@ -48,6 +50,8 @@ pub(super) struct Link {
     /// Received packet count at the time the ACK timeout was armed.
     received: AtomicU64,
     wake: Notify,
+    /// Calls in flight, in both directions.
+    calls: TaskTracker,
 }
 
 impl Link {
@@ -62,6 +66,7 @@ impl Link {
             awaits_ack: AtomicBool::new(false),
             received: AtomicU64::new(0),
             wake: Notify::new(),
+            calls: TaskTracker::new(),
         }
     }
 
@@ -88,6 +93,15 @@ impl Link {
 
     pub(super) fn is_open(&self) -> bool {
         self.connection.close_reason().is_none()
+    }
+
+    /// Waits until no call is in flight, or the connection is closed.
+    pub(super) async fn drained(&self) {
+        self.calls.close();
+        tokio::select! {
+            () = self.calls.wait() => {}
+            _ = self.connection.closed() => {}
+        }
     }
 
     /// Closes the connection because another one to the same peer is in use.
@@ -137,6 +151,7 @@ impl Link {
     /// start.
     pub(super) async fn call(&self, bytes: &Bytes, timeout: Duration) -> Result<Bytes, FrameError> {
         self.expect_ack();
+        let _in_flight = self.calls.token();
         let (mut send, mut receive) = self
             .connection
             .open_bi()
@@ -270,7 +285,7 @@ async fn take_call(
 ) {
     let reply = Reply {
         stream: Some(send),
-        carrier: ReplyPath::Link(Arc::clone(&link)),
+        carrier: ReplyPath::Link(Arc::clone(&link), link.calls.token()),
     };
     match frame::read(&mut receive, MESSAGE_MAX, &link.budget, MESSAGE_TIMEOUT).await {
         Ok(bytes) => drop(
@@ -296,7 +311,10 @@ pub struct Reply {
 /// The connection that a call came on.
 #[derive(Debug)]
 enum ReplyPath {
-    Link(Arc<Link>),
+    Link(
+        Arc<Link>,
+        #[expect(dead_code, reason = "held, so that the call is in flight")] TaskTrackerToken,
+    ),
     /// A relay connection.
     Relay(
         #[expect(dead_code, reason = "held, so that the connection is in use")] Arc<LinkActivity>,
@@ -321,12 +339,16 @@ impl Reply {
             return;
         };
         telemetry::spawn("peer reply", async move {
-            if let ReplyPath::Link(link) = &self.carrier {
+            if let ReplyPath::Link(link, _) = &self.carrier {
                 link.expect_ack();
             }
             let written = frame::write(&mut stream, &bytes).await;
-            if let (Err(error), ReplyPath::Link(link)) = (written, &self.carrier) {
-                link.close_if_at_fault(&error);
+            if let ReplyPath::Link(link, _) = &self.carrier {
+                match written {
+                    // Closing the connection would discard an unacknowledged response.
+                    Ok(()) => drop(tokio::time::timeout(MESSAGE_TIMEOUT, stream.stopped()).await),
+                    Err(error) => link.close_if_at_fault(&error),
+                }
             }
         });
     }

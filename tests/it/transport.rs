@@ -594,6 +594,45 @@ async fn simultaneous_dial_keeps_one_connection_and_loses_no_message() {
 }
 
 #[tokio::test]
+async fn a_redundant_connection_completes_its_calls_before_it_closes() {
+    let scenario = async |is_dialer_calling: bool| {
+        let (mut one, mut two) = (node(1), node(2));
+        two.dial(&one).await.expect("connected");
+        eventually("both sides are connected", || {
+            one.transport.connections().len() == 1
+        })
+        .await;
+        let (caller, callee) = if is_dialer_calling {
+            (&two, &mut one)
+        } else {
+            (&one, &mut two)
+        };
+        let (transport, id, at) = (caller.transport.clone(), callee.id, callee.at);
+        let call = tokio::spawn(async move {
+            transport
+                .call(id, at, Bytes::new(), Duration::from_secs(60))
+                .await
+        });
+        let reply = callee
+            .until(|incoming| match incoming {
+                TransportEvent::Call { reply, .. } => Some(reply),
+                _ => None,
+            })
+            .await;
+        // The connection of the lower ID wins, and the other one lingers for five seconds.
+        one.dial(&two).await.expect("connected");
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        reply.send(Bytes::from_static(b"late"));
+        assert_eq!(call.await.expect("no panic").expect("a response"), "late");
+        eventually("one connection remains", || {
+            two.transport.connections().len() == 1
+        })
+        .await;
+    };
+    tokio::join!(scenario(true), scenario(false));
+}
+
+#[tokio::test]
 async fn the_longest_message_arrives_whole_and_a_longer_one_is_refused() {
     let (one, mut two) = (node(1), node(2));
     let long: Bytes = (0..MESSAGE_MAX)
