@@ -10,7 +10,7 @@ use maelstrom::base::id::{NameError, check_name};
 use maelstrom::model::ValueError;
 
 use crate::commands::Command;
-use crate::contexts::ClientConfig;
+use crate::config::ClientConfig;
 use crate::exit::Failure;
 
 pub(crate) mod layout;

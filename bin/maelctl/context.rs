@@ -11,7 +11,7 @@ use maelstrom::model::terminal::sanitized;
 use serde::Serialize;
 
 use crate::cli::{Format, GlobalOptions};
-use crate::contexts::ClientConfig;
+use crate::config::ClientConfig;
 use crate::exit::{Exit, Failure};
 use crate::output::{Style, Table, age};
 

@@ -11,8 +11,8 @@ use maelstrom::base::man;
 
 mod cli;
 mod commands;
+mod config;
 mod context;
-mod contexts;
 #[cfg(test)]
 mod doc_examples;
 #[cfg(test)]
@@ -63,8 +63,8 @@ fn main() -> ExitCode {
     };
     let done = runtime.block_on(async {
         let access = if cli.command.ignores_context() && cli.global.node.is_empty() {
-            contexts::ClientConfig {
-                nodes: contexts::Contexts::default().nodes(None)?,
+            config::ClientConfig {
+                nodes: config::Contexts::default().nodes(None)?,
                 token: cli.global.token.clone().filter(|token| !token.is_empty()),
             }
         } else {

@@ -6,7 +6,7 @@ use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use maelstrom::admin::api::List;
 use maelstrom::admin::client::{Client, ClientError, Target};
 
-use crate::contexts::ClientConfig;
+use crate::config::ClientConfig;
 
 /// Environment variable through which a shell requests completions.
 pub(crate) const COMPLETE_ENV_VAR: &str = "MAELCTL_COMPLETE";

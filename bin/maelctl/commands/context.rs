@@ -5,8 +5,8 @@ use maelstrom::admin::client::{Client, Target};
 use serde::Serialize;
 
 use crate::cli;
+use crate::config::{ClientConfig, Contexts, DEFAULT, local_nodes};
 use crate::context::Context;
-use crate::contexts::{ClientConfig, Contexts, DEFAULT, local_nodes};
 use crate::exit::Failure;
 
 #[derive(Debug, Subcommand)]

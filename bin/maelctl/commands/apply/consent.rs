@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
 fn file() -> Option<PathBuf> {
-    Some(crate::contexts::xdg_dir("XDG_CONFIG_HOME", ".config")?.join("consent.json"))
+    Some(crate::config::xdg_dir("XDG_CONFIG_HOME", ".config")?.join("consent.json"))
 }
 
 /// The local permissions by project directory. An unreadable file grants nothing.

@@ -76,7 +76,7 @@ pub(crate) async fn upload_local_image(
 
 fn local_docker() -> Docker {
     Docker {
-        cache: crate::contexts::xdg_dir("XDG_CACHE_HOME", ".cache").map(|dir| dir.join("images")),
+        cache: crate::config::xdg_dir("XDG_CACHE_HOME", ".cache").map(|dir| dir.join("images")),
         is_verbose: std::io::stderr().is_terminal(),
     }
 }
