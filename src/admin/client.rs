@@ -35,6 +35,7 @@ mod snapshots;
 mod ssh;
 mod stream;
 mod target;
+mod upload;
 
 pub use http_client::Client;
 pub use ssh::{DIAL_COMMAND, serve_stdio};

@@ -1,17 +1,13 @@
 //! Client methods for projects and blobs.
 
-use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::Method;
-use hyper::body::{Body, Frame, SizeHint};
-use tokio::io::{AsyncRead, ReadBuf};
+use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
 use super::http_client::CHANGE_TIMEOUT;
+use super::upload::UploadBody;
 use super::{Client, ClientError};
 use crate::admin::api::{
     BlobList, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery, ReleaseView,
@@ -22,9 +18,6 @@ use crate::model::blob::Digest;
 /// Timeout for an upload that makes no progress. Also covers the node's disk write after the last
 /// byte.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Read buffer size for blob uploads, in bytes.
-const UPLOAD_CHUNK_SIZE: u64 = 256 * 1024;
 
 /// Project and blob endpoints. Each method returns a [`ClientError`] on failure.
 impl Client {
@@ -98,63 +91,31 @@ impl Client {
         from: impl AsyncRead + Unpin + Send + 'static,
         mut progress: impl FnMut(u64),
     ) -> Result<(), ClientError> {
-        let (left, mut changes) = watch::channel(size);
+        let (sent, mut changes) = watch::channel(0_u64);
         // Keep the channel open after the body is dropped, so the stall timeout also covers the
         // response.
-        let _kept = left.clone();
+        let _kept = sent.clone();
         let mut request = self.request(Method::PUT, &["blobs", &digest.to_string()], &(), "")?;
         request
             .headers_mut()
             .insert(http::header::CONTENT_LENGTH, size.into());
-        let result = self
-            .request_json::<BlobList>(request.map(|_| UploadBody { from, left }), CHANGE_TIMEOUT);
+        let request = request.map(|_| UploadBody {
+            from,
+            left: Some(size),
+            on_chunk: move |bytes: u64| sent.send_modify(|sent| *sent += bytes),
+        });
+        let result = self.request_json::<BlobList>(request, CHANGE_TIMEOUT);
         let stalled = async {
             while tokio::time::timeout(STALL_TIMEOUT, changes.changed())
                 .await
                 .is_ok()
             {
-                progress(size - *changes.borrow());
+                progress(*changes.borrow());
             }
         };
         tokio::select! {
             result = result => result.map(drop),
             () = stalled => Err(ClientError::Timeout { target: self.target().clone(), limit: STALL_TIMEOUT }),
         }
-    }
-}
-
-/// The body of an upload.
-struct UploadBody<R> {
-    from: R,
-    /// Number of bytes left to upload, watched for progress reporting and stall detection.
-    left: watch::Sender<u64>,
-}
-
-impl<R: AsyncRead + Unpin> Body for UploadBody<R> {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
-    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let left = *self.left.borrow();
-        if left == 0 {
-            return Poll::Ready(None);
-        }
-        let mut bytes = vec![0; left.min(UPLOAD_CHUNK_SIZE) as usize];
-        let mut buffer = ReadBuf::new(&mut bytes);
-        ready!(Pin::new(&mut self.from).poll_read(task, &mut buffer))?;
-        let read = buffer.filled().len();
-        bytes.truncate(read);
-        self.left.send_replace(left - read as u64);
-        Poll::Ready(Some(match read {
-            0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            _ => Ok(Frame::data(bytes.into())),
-        }))
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(*self.left.borrow())
     }
 }

@@ -1,23 +1,15 @@
 //! Client methods for restoring, exporting and importing volumes.
 
-use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
-
-use bytes::Bytes;
 use http::Method;
-use hyper::body::{Body, Frame};
-use tokio::io::{AsyncRead, ReadBuf};
+use tokio::io::AsyncRead;
 
 use super::http_client::{CHANGE_TIMEOUT, RESPONSE_TIMEOUT};
+use super::upload::UploadBody;
 use super::{BodyStream, Client, ClientError};
 use crate::admin::api::{
     ImportQuery, OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep,
     VolumeQuery,
 };
-
-/// Read buffer size for archive uploads, in bytes.
-const CHUNK_SIZE: usize = 256 * 1024;
 
 /// Restore, export and import endpoints. Each method returns a [`ClientError`] on failure.
 impl Client {
@@ -64,31 +56,11 @@ impl Client {
         on_chunk: impl Fn(u64) + Unpin + Send + 'static,
     ) -> Result<OperationView, ClientError> {
         let request = self.request(Method::POST, &["volumes", name, "import"], query, "")?;
-        let request = request.map(|_| ChunkedBody { archive, on_chunk });
+        let request = request.map(|_| UploadBody {
+            from: archive,
+            left: None,
+            on_chunk,
+        });
         self.request_json(request, CHANGE_TIMEOUT).await
-    }
-}
-
-/// A request body of unknown length.
-struct ChunkedBody<R, F> {
-    archive: R,
-    on_chunk: F,
-}
-
-impl<R: AsyncRead + Unpin, F: Fn(u64) + Unpin> Body for ChunkedBody<R, F> {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
-    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let mut bytes = vec![0; CHUNK_SIZE];
-        let mut buffer = ReadBuf::new(&mut bytes);
-        ready!(Pin::new(&mut self.archive).poll_read(task, &mut buffer))?;
-        let read = buffer.filled().len();
-        bytes.truncate(read);
-        (self.on_chunk)(read as u64);
-        Poll::Ready((read > 0).then(|| Ok(Frame::data(bytes.into()))))
     }
 }
