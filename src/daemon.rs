@@ -8,6 +8,7 @@ mod api;
 mod cluster;
 pub mod config;
 mod controllers;
+mod deadline;
 mod error;
 mod lifecycle;
 mod monitor;

@@ -10,12 +10,11 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::moves::error::StepTimeout;
-use super::moves::{STALL_TIMEOUT, within};
 use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::NodeId;
 use crate::daemon::cluster::Cluster;
+use crate::daemon::deadline::{STALL_TIMEOUT, StepTimeout, within};
 use crate::daemon::rpc::blobs::FindBlobs;
 use crate::daemon::rpc::stream::StreamRequest;
 use crate::model::blob::{Artifact, Digest};

@@ -16,8 +16,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::error::{MoveError, StepTimeout};
+use self::error::MoveError;
 use crate::base::id::NodeId;
+use crate::daemon::deadline::{STALL_TIMEOUT, within};
 use crate::daemon::lifecycle::shutdown::Shutdown;
 use crate::node::ClusterView;
 use crate::registry::catalog::Catalog;
@@ -31,12 +32,6 @@ pub(crate) mod target;
 
 /// The largest frame in bytes.
 pub(crate) const FRAME_MAX: usize = 1 << 20;
-
-/// Timeout for a transfer that makes no progress. A busy disk can stall for seconds.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Timeout for each non-transfer step: pulling images, stopping instances or flushing the disk.
-pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Timeout for acquiring the move lock, whose holder may just be cleaning up.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -107,16 +102,6 @@ impl VolumeMover {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-}
-
-/// Runs `work` with the timeout `limit`. `step` names the operation in the timeout error.
-pub(crate) async fn within<T, E: From<StepTimeout>>(
-    limit: Duration,
-    step: &'static str,
-    work: impl Future<Output = Result<T, E>>,
-) -> Result<T, E> {
-    let late = |_| Err(StepTimeout { step, limit }.into());
-    tokio::time::timeout(limit, work).await.unwrap_or_else(late)
 }
 
 pub(crate) async fn write_frame(

@@ -12,7 +12,7 @@ use super::{ApiContext, ApiResult, Context};
 use crate::admin::api::{ApiError, BlobList, ErrorCode};
 use crate::admin::server::{Json, JsonBody, Name, Query, StreamPermit};
 use crate::daemon::agent::blobs::TransferError;
-use crate::daemon::agent::moves::STALL_TIMEOUT;
+use crate::daemon::deadline::STALL_TIMEOUT;
 use crate::model::blob::Digest;
 
 /// Takes a list of blobs (image or file data), and returns the blobs that must be uploaded because

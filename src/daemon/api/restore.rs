@@ -19,7 +19,7 @@ use crate::admin::api::{
 };
 use crate::admin::server::{Json, JsonBody, Name, Query, StreamPermit};
 use crate::base::id::NodeId;
-use crate::daemon::agent::moves::STALL_TIMEOUT;
+use crate::daemon::deadline::STALL_TIMEOUT;
 use crate::daemon::rpc::snapshots::StartRestore;
 use crate::daemon::snapshots::transfer;
 use crate::model::component::check_volume_name;

@@ -24,9 +24,8 @@ use crate::base::id::NodeId;
 use crate::base::telemetry;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::moves::error::MoveError;
-use crate::daemon::agent::moves::{
-    FRAME_MAX, STALL_TIMEOUT, STEP_TIMEOUT, read_frame, within, write_frame,
-};
+use crate::daemon::agent::moves::{FRAME_MAX, read_frame, write_frame};
+use crate::daemon::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
 use crate::daemon::rpc::snapshots::StartRestore;
 use crate::daemon::rpc::stream::StreamRequest;
 use crate::model::event_kind::EventKind;

@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::{ClusterBlobs, TransferError};
 use crate::base::clock::Clock;
 use crate::base::id::NodeId;
-use crate::daemon::agent::moves::within;
+use crate::daemon::deadline::within;
 use crate::daemon::rpc::stream::StreamRequest;
 use crate::model::blob::{Artifact, Digest};
 use crate::placement::replicas::{self, UnderReplication};

@@ -1,21 +1,13 @@
 //! Errors of volume moves.
 
 use std::io;
-use std::time::Duration;
 
 use crate::base::id::ComponentName;
 use crate::daemon::agent::volume_guard::MountError;
+use crate::daemon::deadline::StepTimeout;
 use crate::registry::edit::EditError;
 use crate::runtime::RuntimeError;
 use crate::runtime::docker::CopyError;
-
-/// A step of a transfer between nodes missed its deadline.
-#[derive(Debug, thiserror::Error)]
-#[error("{step} took more than {}s", limit.as_secs())]
-pub(crate) struct StepTimeout {
-    pub(super) step: &'static str,
-    pub(super) limit: Duration,
-}
 
 /// An error from moving or seeding a volume. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]

@@ -10,13 +10,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 
 use super::error::MoveError;
-use super::{
-    FRAME_MAX, POLL_INTERVAL, STALL_TIMEOUT, STEP_TIMEOUT, read_frame, within, write_frame,
-};
+use super::{FRAME_MAX, POLL_INTERVAL, read_frame, write_frame};
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::task::Message;
+use crate::daemon::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
 use crate::daemon::rpc::stream::{StreamRequest, VolumeOffer};
 use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;

@@ -11,9 +11,8 @@ use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
 use super::error::MoveError;
-use super::{
-    POLL_INTERVAL, STALL_TIMEOUT, STEP_TIMEOUT, VolumeMover, read_frame, within, write_frame,
-};
+use super::{POLL_INTERVAL, VolumeMover, read_frame, write_frame};
+use crate::daemon::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
 use crate::daemon::rpc::stream::VolumeOffer;
 use crate::model::component::Workload;
 use crate::model::volume_move::{VolumeAccess, VolumeMove};
