@@ -1,6 +1,8 @@
 //! Runs blocking file IO off the async worker threads. A disk can hang for minutes (network volume,
 //! worn SD card), which must not stall request handling.
 
+use std::io;
+
 use tokio::sync::Semaphore;
 
 /// Maximum threads blocked on disk IO. Well below the blocking pool's 512, so DNS lookups still
@@ -22,4 +24,12 @@ pub(crate) async fn on_disk<T: Send + 'static>(
         work()
     };
     tokio::task::spawn_blocking(work).await.ok()
+}
+
+/// Like [`on_disk`] for fallible `work`, but reports a panic as an error.
+pub(crate) async fn try_on_disk<T: Send + 'static, E: From<io::Error> + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, E> {
+    let panicked = || Err(io::Error::other("internal error; see the maelstromd log").into());
+    on_disk(work).await.unwrap_or_else(panicked)
 }

@@ -62,10 +62,8 @@ pub enum ExecError {
     SupervisorMissing,
     #[error("cannot read {0}: {1}")]
     SupervisorUnreadable(PathBuf, io::Error),
-    #[error("Docker did not attach to the command")]
+    #[error("cannot attach to the Docker exec session")]
     Detached,
-    #[error("the start panicked")]
-    Panicked,
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
     #[error(transparent)]

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use self::reader::Walk;
-use crate::base::disk::on_disk;
+use crate::base::disk::try_on_disk;
 
 mod acl;
 pub(super) mod archive;
@@ -146,8 +146,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 ) -> Result<T, CopyError> {
     let cancel = CancellationToken::new();
     let _guard = cancel.clone().drop_guard();
-    let result = on_disk(move || work(&cancel)).await;
-    result.ok_or(CopyError::Panicked)?
+    try_on_disk(move || work(&cancel)).await
 }
 
 pub(super) fn check_canceled(cancel: &CancellationToken) -> io::Result<()> {

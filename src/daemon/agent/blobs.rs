@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::base::clock::Clock;
-use crate::base::disk::on_disk;
+use crate::base::disk::try_on_disk;
 use crate::base::id::NodeId;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::deadline::{STALL_TIMEOUT, StepTimeout, within};
@@ -44,10 +44,8 @@ pub(crate) enum TransferError {
     Truncated(Digest),
     #[error("the connection was lost ({0})")]
     Disconnected(std::io::Error),
-    #[error("it is gone")]
+    #[error("the peer node is unavailable")]
     PeerGone,
-    #[error("the blob store failed, see the log of maelstromd")]
-    Panicked,
     /// An error message from the peer.
     #[error("{0}")]
     Remote(String),
@@ -113,8 +111,7 @@ impl ClusterBlobs {
         work: impl FnOnce(&BlobStore) -> Result<T, BlobError> + Send + 'static,
     ) -> Result<T, TransferError> {
         let store = self.store.clone();
-        let done = on_disk(move || work(&store)).await;
-        Ok(done.ok_or(TransferError::Panicked)??)
+        try_on_disk(move || Ok(work(&store)?)).await
     }
 
     /// Returns the subset of `digests` stored locally and refreshes their last-use time.

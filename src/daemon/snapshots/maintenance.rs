@@ -13,8 +13,9 @@ use std::time::Duration;
 use super::SnapshotError;
 use super::restic::{Repository, ResticError};
 use super::session::StoreError;
-use super::store::{Requested, TEMP_DIR, blocking, files};
+use super::store::{Requested, TEMP_DIR, files};
 use crate::base::clock::Clock;
+use crate::base::disk::try_on_disk;
 use crate::base::time::Wall;
 use crate::daemon::agent::Services;
 use crate::model::event_kind::EventKind;
@@ -97,7 +98,7 @@ pub(crate) async fn run(
     }
     let lock = lock_exclusive(&parent).await?;
     let dir = parent.clone();
-    let spare = blocking(move || disk_space(&dir)).await?.spare;
+    let spare = try_on_disk(move || disk_space(&dir)).await?.spare;
     if spare == 0 && !requested.prune {
         evict(services, volume).await?;
     }
@@ -108,7 +109,7 @@ pub(crate) async fn run(
         let ids = local.snapshots.keys().filter(|id| garbage.contains(*id));
         let ids: Vec<String> = ids.cloned().collect();
         if ids.len() == local.snapshots.len() {
-            blocking(move || fs::remove_dir_all(local.dir)).await?;
+            try_on_disk(move || fs::remove_dir_all(local.dir)).await?;
         } else if !local.is_quarantined() && (requested.prune || !ids.is_empty()) {
             // Stays set if the prune is interrupted, since its snapshots are already forgotten.
             requested.prune = true;
@@ -123,7 +124,7 @@ pub(crate) async fn run(
 
 async fn lock_exclusive(parent: &Path) -> Result<File, StoreError> {
     let parent = parent.to_owned();
-    let lock = blocking(move || File::open(parent)).await?;
+    let lock = try_on_disk(move || File::open(parent)).await?;
     lock.try_lock().map_err(|_| StoreError::Busy)?;
     Ok(lock)
 }
@@ -134,7 +135,7 @@ async fn scan(parent: &Path) -> io::Result<Vec<LocalRepository>> {
         Wall(millis.try_into().unwrap_or_default())
     };
     let parent = parent.to_owned();
-    blocking(move || {
+    try_on_disk(move || {
         let mut found = Vec::new();
         if !parent.try_exists()? {
             return Ok(found);
@@ -185,14 +186,14 @@ async fn verify(
     let args = ["check", "--read-data", "--no-lock", "--quiet"];
     let dir = local.dir;
     let cause = match restic.run(&repository, &args).await {
-        Ok(_) => return Ok(blocking(move || fs::write(dir.join(VERIFIED_STAMP), "")).await?),
+        Ok(_) => return Ok(try_on_disk(move || fs::write(dir.join(VERIFIED_STAMP), "")).await?),
         Err(cause @ (ResticError::Failed(_) | ResticError::Stalled(_))) => cause,
         Err(error) => return Err(error.into()),
     };
     let _lock = lock_exclusive(parent).await?;
     let quarantine = dir.with_extension(format!("damaged-{}", Clock::wall().0));
-    blocking(move || fs::rename(dir, quarantine)).await?;
-    let text = format!("snapshot repository is damaged and will be rebuilt: {cause}");
+    try_on_disk(move || fs::rename(dir, quarantine)).await?;
+    let text = format!("snapshot repository is corrupt and will be rebuilt: {cause}");
     tracing::warn!(volume, "{text}");
     let subject = Subject::Volume(volume.to_owned());
     let events = &services.event_log;
@@ -266,7 +267,7 @@ async fn prune(
 ) -> Result<(), SnapshotError> {
     let (restic, repository) = (services.snapshots.restic().await?, local.open(services)?);
     // Equivalent to `restic unlock --remove-all` and `restic forget`, but needs no free space.
-    blocking(move || {
+    try_on_disk(move || {
         for dir in ["locks", TEMP_DIR].map(|name| local.dir.join(name)) {
             for (name, _) in files(&dir)? {
                 fs::remove_file(dir.join(name))?;

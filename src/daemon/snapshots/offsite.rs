@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 use super::restic::{Repository, Restic, ResticError};
 use crate::base::clock::Clock;
-use crate::base::disk::on_disk;
 use crate::base::time::Wall;
 use crate::daemon::agent::Services;
 use crate::model::snapshot::Location;
@@ -351,13 +350,6 @@ fn lock_age_minutes(error: &str) -> Option<u32> {
     Some(both.map_or(0, |(hours, minutes)| {
         hours.saturating_mul(60).saturating_add(minutes)
     }))
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, OffsiteError> + Send + 'static,
-) -> Result<T, OffsiteError> {
-    let panicked = || io::Error::other("internal error; see the log of maelstromd");
-    on_disk(work).await.ok_or_else(panicked)?
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use std::path::Path;
 use super::gateway::Gateway;
 use super::operation::Progress;
 use super::session::{Mode, SessionRequest};
-use super::store::blocking;
 use super::{SnapshotError, offsite};
+use crate::base::disk::try_on_disk;
 use crate::base::id::NodeId;
 use crate::daemon::agent::Services;
 use crate::model::snapshot::{Location, REPLICAS, Replica, Snapshot};
@@ -135,7 +135,7 @@ pub(crate) async fn download(
         snapshot.bytes
     };
     let path = dir.to_owned();
-    let spare = blocking(move || disk_space(&path)).await?.spare;
+    let spare = try_on_disk(move || disk_space(&path)).await?.spare;
     if needed > spare {
         return Err(SnapshotError::NoSpace { needed, spare });
     }
@@ -154,7 +154,7 @@ pub(crate) async fn download(
         let fetch = fetch(services, volume, snapshot, &replica, dir, progress);
         let Err(error) = Box::pin(fetch).await else {
             if fills_holes {
-                blocking(move || punch_holes(&tree)).await?;
+                try_on_disk(move || punch_holes(&tree)).await?;
             }
             for failure in failures {
                 progress.warn(format!(
@@ -169,7 +169,7 @@ pub(crate) async fn download(
                 .then(|| std::fs::remove_dir_all(tree))
                 .transpose()
         };
-        blocking(discard).await?;
+        try_on_disk(discard).await?;
     }
     Err(SnapshotError::Unreadable {
         volume: volume.to_owned(),

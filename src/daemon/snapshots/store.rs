@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use super::session::{
     self, FileKind, FileRequest, Mode, PAYLOAD_MAX, RepositoryFile, SessionRequest, StoreError,
 };
-use crate::base::disk::on_disk;
+use crate::base::disk::try_on_disk;
 use crate::proxy::PeerStream;
 use crate::registry::catalog::Catalog;
 use crate::runtime::volume::{DiskSpace, disk_space};
@@ -105,8 +105,8 @@ impl RepositoryStore {
                     file,
                     offset,
                     length,
-                } => blocking(move || read(&dir, &file, offset, length)).await,
-                FileRequest::List(kind) => blocking(move || list(&dir, kind)).await,
+                } => try_on_disk(move || read(&dir, &file, offset, length)).await,
+                FileRequest::List(kind) => try_on_disk(move || list(&dir, kind)).await,
                 FileRequest::Write(_) if matches!(request.mode, Mode::Restore { .. }) => {
                     Err(StoreError::Invalid)
                 }
@@ -117,7 +117,7 @@ impl RepositoryStore {
                         reserve(&store.used, disk_space(&dir)?, payload.len() as u64)?;
                         write(&dir, &file, &payload)
                     };
-                    blocking(write).await.map(|()| (0, Vec::new()))
+                    try_on_disk(write).await.map(|()| (0, Vec::new()))
                 }
                 FileRequest::Verify => {
                     needed.verify = true;
@@ -144,7 +144,7 @@ impl RepositoryStore {
             return Err(StoreError::StaleEpoch);
         }
         let (parent, dir) = (self.root.join(&volume), self.root.join(&volume));
-        let lock = blocking(move || create_dir(&dir).and_then(|()| File::open(dir))).await?;
+        let lock = try_on_disk(move || create_dir(&dir).and_then(|()| File::open(dir))).await?;
         let acquire = async {
             loop {
                 match lock.try_lock_shared() {
@@ -160,7 +160,7 @@ impl RepositoryStore {
         let acquired = tokio::time::timeout(LOCK_TIMEOUT, acquire).await;
         acquired.map_err(|_| StoreError::Busy)??;
         let store = Arc::clone(self);
-        let dir = blocking(move || match mode {
+        let dir = try_on_disk(move || match mode {
             Mode::Backup { .. } => {
                 let used = files(&store.root)?.iter().map(|(_, file)| file.len()).sum();
                 store.used.store(used, Ordering::Relaxed);
@@ -181,14 +181,6 @@ async fn respond(
         Err(error) => (Err(error), Vec::new()),
     };
     session::send(stream, &header, &payload).await
-}
-
-/// Runs fallible file IO on the blocking pool.
-pub(super) async fn blocking<T: Send + 'static, E: From<io::Error> + Send + 'static>(
-    work: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, E> {
-    let panicked = || Err(io::Error::other("internal error; see the log of maelstromd").into());
-    on_disk(work).await.unwrap_or_else(panicked)
 }
 
 /// Durably creates a directory and its ancestors.

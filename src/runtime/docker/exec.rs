@@ -16,7 +16,7 @@ use tokio_util::io::StreamReader;
 use super::Shared;
 use super::client::{LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::create::SUPERVISOR;
-use crate::base::disk::on_disk;
+use crate::base::disk::try_on_disk;
 use crate::model::component::Workload;
 use crate::model::session::Exec;
 use crate::runtime::exec::{Pipes, arguments, static_supervisor};
@@ -81,11 +81,11 @@ fn root_overrides_permissions(spec: &InstanceSpec) -> bool {
 /// Copies the supervisor binary into the container, unless its file system is read-only, and
 /// returns the in-container path.
 async fn copy_supervisor(shared: &Shared, container: &str) -> Result<String, ExecError> {
-    let read = on_disk(|| {
+    let read = try_on_disk(|| {
         let path = static_supervisor()?;
         std::fs::read(&path).map_err(|error| ExecError::SupervisorUnreadable(path, error))
     });
-    let archive = archive(&read.await.ok_or(ExecError::Panicked)??)?;
+    let archive = archive(&read.await?)?;
     let options = UploadToContainerOptionsBuilder::new().path("/").build();
     let copied = shared.client.call("copy", LONG_TIMEOUT, async |docker| {
         let body = bollard::body_full(archive.into());

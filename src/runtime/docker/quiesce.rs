@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use super::instance::{FreezeState, Instance};
 use super::{Shared, volumes};
-use crate::base::disk::on_disk;
+use crate::base::disk::{on_disk, try_on_disk};
 use crate::base::time::millis;
 use crate::runtime::freezer::Freezer;
 
@@ -154,9 +154,7 @@ impl Quiescence {
 
     async fn lock(shared: &Shared, names: &[String], budget: Duration) -> io::Result<Self> {
         let path = shared.freeze_locks.file.clone();
-        let file = on_disk(move || File::create(path))
-            .await
-            .ok_or(io::ErrorKind::Other)??;
+        let file = try_on_disk(move || File::create(path)).await?;
         let file = flock(file, File::try_lock_shared).await?;
         let mut starts = Vec::new();
         for lock in shared.freeze_locks.of(names) {

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use super::{Inner, command, file_limit, tree};
-use crate::base::disk::on_disk;
+use crate::base::disk::try_on_disk;
 use crate::model::session::Exec;
 use crate::runtime::exec::{Pipes, arguments};
 use crate::runtime::{ExecError, InstanceSpec};
@@ -24,8 +24,7 @@ pub(super) async fn start(
         return Err(ExecError::UserOfProcess);
     }
     let (inner, spec, exec) = (Arc::clone(inner), spec.clone(), exec.clone());
-    let spawned = on_disk(move || spawn(&inner, &spec, address, &exec)).await;
-    let ours = spawned.ok_or(ExecError::Panicked)??;
+    let ours = try_on_disk(move || spawn(&inner, &spec, address, &exec)).await?;
     ours.set_nonblocking(true)?;
     let (receive, send) = tokio::net::UnixStream::from_std(ours)?.into_split();
     Ok(Pipes {

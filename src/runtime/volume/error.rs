@@ -51,10 +51,8 @@ pub enum CopyError {
     Archive(String),
     #[error("cannot copy {}: {}", quote(.0), .1)]
     File(PathBuf, io::Error),
-    #[error("cannot flush the copy to disk: {0}")]
+    #[error("cannot flush the volume copy to disk: {0}")]
     Flush(io::Error),
-    #[error("the copy failed; see the log of maelstromd")]
-    Panicked,
     #[error(transparent)]
     Io(io::Error),
     #[error(transparent)]

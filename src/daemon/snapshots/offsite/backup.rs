@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    BLOBS_DIR, MANIFEST_FILE, Manifest, Offsite, OffsiteError, STATE_FILE, STATE_TAG, blocking,
+    BLOBS_DIR, MANIFEST_FILE, Manifest, Offsite, OffsiteError, STATE_FILE, STATE_TAG,
     recorded_replicas,
 };
 use crate::admin::api::{OperationState, OperationView};
+use crate::base::disk::try_on_disk;
 use crate::base::hash::Hash64;
 use crate::base::id::NodeId;
 use crate::daemon::lifecycle::backup;
@@ -172,7 +173,9 @@ impl Offsite<'_> {
     /// Whether the cluster state differs from its last backup. Reads the whole store.
     pub(crate) async fn has_state_changed(&self) -> Result<bool, OffsiteError> {
         let snapshot = self.store_snapshot().await?;
-        let current = blocking(move || Ok(snapshot.fingerprint(OffsiteRows::KIND)?)).await?;
+        let current =
+            try_on_disk::<_, OffsiteError>(move || Ok(snapshot.fingerprint(OffsiteRows::KIND)?))
+                .await?;
         Ok(self.saved().is_none_or(|saved| saved.rows != current))
     }
 
@@ -186,7 +189,7 @@ impl Offsite<'_> {
         };
         let path = dir.clone();
         // The next backup removes any leftovers.
-        let _ = blocking(move || Ok(fs::remove_dir_all(path)?)).await;
+        let _ = try_on_disk(move || fs::remove_dir_all(path)).await;
         let error = result.as_ref().err().map(ToString::to_string);
         let edit = update_status(&self.config, move |status, now| {
             status.backup.record(error, now);
@@ -211,7 +214,7 @@ impl Offsite<'_> {
         volumes.extend(after.0);
         artifacts.extend(after.1);
         let path = dir.to_owned();
-        let rows = blocking(move || {
+        let rows = try_on_disk::<_, OffsiteError>(move || {
             let _ = fs::remove_dir_all(&path);
             fs::create_dir_all(path.join(BLOBS_DIR))?;
             backup::write(&snapshot, &path.join(STATE_FILE))?;
@@ -238,7 +241,7 @@ impl Offsite<'_> {
             volumes,
         })?;
         let path = dir.join(MANIFEST_FILE);
-        blocking(move || Ok(fs::write(path, manifest)?)).await?;
+        try_on_disk(move || fs::write(path, manifest)).await?;
         // `--force` skips the search for a parent snapshot, which downloads every snapshot file.
         let args = ["--force", "--tag", STATE_TAG, STATE_FILE, MANIFEST_FILE];
         self.upload(dir, &args, bytes).await?;
@@ -273,7 +276,7 @@ impl Offsite<'_> {
             missing.extend(user.map(|user| format!("component {}: {error}", user.value.name)));
         }
         let (store, dir) = (self.services.blobs.store().clone(), dir.join(BLOBS_DIR));
-        blocking(move || {
+        try_on_disk(move || {
             let digests = available.into_iter().filter_map(|one| store.blobs(one));
             let digests = BTreeSet::from_iter(digests.flatten());
             for digest in &digests {
@@ -292,7 +295,7 @@ impl Offsite<'_> {
 
     async fn references(&self) -> Result<(BTreeSet<String>, BTreeSet<Artifact>), OffsiteError> {
         let catalog = Arc::clone(&self.services.catalog);
-        blocking(move || Ok((recorded_replicas(&catalog), catalog.artifacts()))).await
+        try_on_disk(move || Ok((recorded_replicas(&catalog), catalog.artifacts()))).await
     }
 
     async fn store_snapshot(&self) -> Result<Snapshot, OffsiteError> {
