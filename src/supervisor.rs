@@ -23,7 +23,6 @@ pub mod socket_holder;
 mod tail;
 pub mod user;
 
-use std::error::Error;
 use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
@@ -36,6 +35,8 @@ pub use function::NOT_STARTED;
 pub(crate) use function::fuzz;
 pub use settings::VARIABLE;
 use settings::{MeshSettings, Settings, SupervisorMode};
+
+use crate::model::failure::with_causes;
 
 /// Exit code for supervisor or configuration errors, as in `docker run`.
 const SUPERVISOR_ERROR_CODE: u8 = 125;
@@ -162,15 +163,4 @@ fn start_failure(error: &io::Error) -> u8 {
     } else {
         126
     }
-}
-
-/// An error and all its causes in one line.
-fn with_causes(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text = format!("{text}: {cause}");
-        next = cause.source();
-    }
-    text
 }

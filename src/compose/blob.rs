@@ -1,10 +1,8 @@
 //! Archives of a project's files and directories, staged in temporary files for upload.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Read, Seek as _, SeekFrom, Write as _};
+use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
 use std::sync::Arc;
-
-use ring::digest::{Context, SHA256};
 
 use crate::model::blob::Digest;
 
@@ -28,7 +26,7 @@ impl Blob {
             file: Arc::clone(file),
             offset,
         };
-        blob.digest = sha256(blob.open()?.take(size))?;
+        blob.digest = Digest::of(blob.open()?.take(size))?;
         Ok(blob)
     }
 
@@ -56,14 +54,4 @@ impl Blob {
     pub(super) fn of_bytes(bytes: &[u8]) -> io::Result<Self> {
         Self::written(|file| file.write_all(bytes))
     }
-}
-
-pub(super) fn sha256(mut content: impl Read) -> io::Result<Digest> {
-    let (mut hash, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 16]);
-    while let read @ 1.. = content.read(&mut buffer)? {
-        hash.update(&buffer[..read]);
-    }
-    let mut digest = Digest([0; 32]);
-    digest.0.copy_from_slice(hash.finish().as_ref());
-    Ok(digest)
 }

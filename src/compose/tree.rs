@@ -12,9 +12,9 @@ use ignore::gitignore::Gitignore;
 use tar::{EntryType, Header, HeaderMode};
 
 use super::Withheld;
-use super::blob::{Blob, sha256};
+use super::blob::Blob;
 use crate::base::wire;
-use crate::model::blob::{CONTENT_ENTRY, VOLUMES};
+use crate::model::blob::{CONTENT_ENTRY, Digest, VOLUMES};
 use crate::model::seed::{BINARY_PROBE, Content, Entry, INDEX_MAX, Index};
 
 pub(super) const MAELIGNORE: &str = ".maelignore";
@@ -284,7 +284,7 @@ impl Item {
             _ if self.is_dir() => Content::Directory,
             Self::Placeholder { .. } => Content::File {
                 size: 0,
-                hash: sha256(io::empty())?.0,
+                hash: Digest::of(io::empty())?.0,
                 is_binary: false,
             },
             Self::Local(path, metadata) if metadata.is_symlink() => {
@@ -293,7 +293,7 @@ impl Item {
             Self::Local(path, metadata) => {
                 let (file, mut head) = (File::open(path)?, Vec::new());
                 (&file).take(BINARY_PROBE).read_to_end(&mut head)?;
-                let hash = sha256(head.as_slice().chain(file))?.0;
+                let hash = Digest::of(head.as_slice().chain(file))?.0;
                 Content::File {
                     size: metadata.len(),
                     hash,

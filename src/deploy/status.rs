@@ -72,16 +72,6 @@ pub enum State {
     Stopped,
 }
 
-impl State {
-    /// Whether this is a terminal state.
-    pub fn is_final(self) -> bool {
-        match self {
-            Self::Done | Self::Failed | Self::RolledBack | Self::Stopped => true,
-            Self::Rolling | Self::Failing => false,
-        }
-    }
-}
-
 /// Counts instances per node and derives the rollout state of the current `revision`. `min` is the
 /// minimum instance count, or `None` if the component is stopped.
 pub fn progress<'a>(
@@ -257,14 +247,12 @@ mod tests {
             &[instance(1, "new", InstanceState::Ready)],
             &[],
         );
-        assert!(State::RolledBack.is_final() && !State::Failing.is_final());
     }
 
     #[test]
     fn a_stopped_component_waits_for_no_instance() {
         let (state, _) = progress(&new(ChangeReason::Put, None), None, [], []);
         assert_eq!(state.to_string(), "stopped");
-        assert!(state.is_final());
     }
 
     #[test]

@@ -25,6 +25,19 @@ pub const MANIFEST_MAX: u64 = 64 * 1024;
 pub struct Digest(pub [u8; 32]);
 
 impl Digest {
+    /// Hashes all of `content`.
+    #[cfg(feature = "client")]
+    pub(crate) fn of(mut content: impl std::io::Read) -> std::io::Result<Self> {
+        let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
+        let mut buffer = vec![0; 1 << 16];
+        while let read @ 1.. = content.read(&mut buffer)? {
+            hash.update(&buffer[..read]);
+        }
+        let mut digest = Self([0; 32]);
+        digest.0.copy_from_slice(hash.finish().as_ref());
+        Ok(digest)
+    }
+
     /// Returns the 64 hexadecimal digits.
     pub fn hex(&self) -> String {
         hex::encode(self.0)

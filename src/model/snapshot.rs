@@ -281,15 +281,9 @@ impl SnapshotHistory {
             .find(|snapshot| snapshot.locations_outside(node).next().is_some())
     }
 
-    /// Finds a snapshot by its ID, or the latest one taken up to an RFC 3339 time.
-    pub fn find(&self, at: &str) -> Option<&Snapshot> {
-        match Wall::parse(at) {
-            // Times are displayed in whole seconds.
-            Some(time) => self
-                .restore_points()
-                .find(|snapshot| snapshot.taken.0 / 1000 <= time.0 / 1000),
-            None => self.snapshots.iter().find(|snapshot| snapshot.id == at),
-        }
+    /// Finds a snapshot by its ID.
+    pub fn find(&self, id: &str) -> Option<&Snapshot> {
+        self.snapshots.iter().find(|snapshot| snapshot.id == id)
     }
 
     /// Exempts the existing snapshots from rotation for [`RETIRED_RETENTION`], so that a new, empty

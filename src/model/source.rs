@@ -5,6 +5,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::base::id::{ComponentName, SourceName};
+use crate::model::cfg::CfgName;
 use crate::model::check_size;
 use crate::model::component::component_name;
 use crate::model::fields::FieldSet;
@@ -127,6 +128,18 @@ impl Source {
             return None;
         };
         http.guards.forward_auth.as_ref()
+    }
+
+    /// The settings that hold the credentials of this source.
+    pub fn credentials(&self) -> Vec<&CfgName> {
+        let Trigger::Http(http) = &self.trigger else {
+            return Vec::from_iter(self.sqs().and_then(|sqs| sqs.credentials.as_ref()));
+        };
+        http.guards
+            .basic_auth
+            .iter()
+            .chain(&http.guards.bearer_auth)
+            .collect()
     }
 
     /// Returns the settings of an SQS source.

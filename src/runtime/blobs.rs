@@ -69,16 +69,6 @@ impl BlobWriter {
     }
 }
 
-pub(super) fn sha256(mut content: impl io::Read) -> io::Result<Digest> {
-    let (mut hash, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 16]);
-    while let read @ 1.. = content.read(&mut buffer)? {
-        hash.update(&buffer[..read]);
-    }
-    let mut digest = Digest([0; 32]);
-    digest.0.copy_from_slice(hash.finish().as_ref());
-    Ok(digest)
-}
-
 impl BlobStore {
     /// Creates a blob store under `data_dir`. Its directory is created on first use.
     pub fn new(data_dir: &Path) -> Self {
@@ -181,9 +171,9 @@ impl BlobStore {
 
     /// Removes a blob that fails digest verification, so that it is refetched.
     pub fn remove_if_damaged(&self, digest: Digest) {
-        let found = File::open(self.path(digest)).and_then(sha256);
+        let found = File::open(self.path(digest)).and_then(Digest::of);
         if found.is_ok_and(|found| found != digest) {
-            tracing::warn!(%digest, "removing a blob that was damaged on the disk");
+            tracing::warn!(%digest, "removing a corrupt blob from the artifact store");
             let _ = fs::remove_file(self.path(digest));
         }
     }
@@ -249,8 +239,7 @@ mod tests {
     use super::*;
 
     fn put(store: &BlobStore, bytes: &[u8]) -> Digest {
-        let digest = ring::digest::digest(&SHA256, bytes);
-        let digest = Digest(digest.as_ref().try_into().expect("32 bytes"));
+        let digest = Digest::of(bytes).expect("hashed");
         let mut new = store.create(bytes.len() as u64).expect("room");
         new.write(bytes).expect("written");
         store.keep(new, digest).expect("kept");

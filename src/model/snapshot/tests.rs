@@ -119,8 +119,6 @@ fn replaced_data_is_restored_only_by_id() {
         ..snapshot(2, PEERS)
     });
     assert_eq!(history.latest().unwrap().id, "1");
-    assert_eq!(history.find("1970-01-01T00:59:59Z").unwrap().id, "0");
-    assert_eq!(history.find("1970-01-02T00:00:00Z").unwrap().id, "1");
     assert_eq!(history.find("2").unwrap().id, "2");
 }
 

@@ -299,15 +299,3 @@ pub(super) fn receivers(source: &Source) -> Vec<ComponentName> {
     }
     all
 }
-
-/// The settings that hold the credentials of a source.
-pub(super) fn credentials(source: &Source) -> Vec<&CfgName> {
-    let Trigger::Http(http) = &source.trigger else {
-        return Vec::from_iter(source.sqs().and_then(|sqs| sqs.credentials.as_ref()));
-    };
-    http.guards
-        .basic_auth
-        .iter()
-        .chain(&http.guards.bearer_auth)
-        .collect()
-}

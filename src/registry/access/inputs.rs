@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::change::{callees, credentials, receivers};
+use super::change::{callees, receivers};
 use super::{Change, Denied, Principal, Token};
 use crate::base::id::ComponentName;
 use crate::model::component::Kind;
@@ -229,7 +229,7 @@ impl<'a> Change<'a> {
             .cfg
             .iter()
             .map(|one| &one.name)
-            .chain(sources.flat_map(credentials));
+            .chain(sources.flat_map(|source| source.credentials()));
         named
             .map(|setting| self.resolve(name, setting))
             .chain(own)

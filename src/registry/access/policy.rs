@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::change::{callees, credentials, receivers};
+use super::change::{callees, receivers};
 use super::{Change, Denied, Principal, Token};
 use crate::base::id::ComponentName;
 use crate::model::cfg::{CfgKey, CfgName};
@@ -333,12 +333,12 @@ impl Change<'_> {
                 .filter(|one| token.has(one.component.as_str()))
         };
         let unchanged = Self::new(self.before, self.principal);
-        for name in credentials(new) {
+        for name in new.credentials() {
             let key = self.resolve(&new.component, name);
             if !ours().any(|one| {
                 // A secret that an admin assigned for one queue or a login unlocks no other queue.
                 queue_access(one) == queue_access(new)
-                    && credentials(one).contains(&name)
+                    && one.credentials().contains(&name)
                     && unchanged.resolve(&one.component, name) == key
             }) {
                 self.check_reference(token, &new.component, name, false)?;

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::change::{callees, credentials, receivers};
+use super::change::{callees, receivers};
 use super::policy::{covers, host_ports};
 use super::{Change, Denied};
 use crate::base::id::ComponentName;
@@ -142,7 +142,7 @@ impl Change<'_> {
                 .filter_map(|name| outside_component(preview, &name)),
         );
         shared.extend(
-            credentials(new)
+            new.credentials()
                 .into_iter()
                 .filter_map(|name| self.shared_setting(&new.component, name)),
         );

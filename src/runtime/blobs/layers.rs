@@ -9,7 +9,7 @@ use std::io::{self, BufRead as _, BufReader, Read};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::{BlobStore, sha256};
+use super::BlobStore;
 use crate::model::blob::{Digest, Manifest};
 
 /// The largest image configuration in bytes, as in containers/image.
@@ -66,7 +66,7 @@ impl BlobStore {
                 return Err(mismatch());
             };
             let mut content = content.take(budget);
-            if sha256(&mut content)? != *diff_id {
+            if Digest::of(&mut content)? != *diff_id {
                 return Err(mismatch());
             }
             budget = content.limit();
@@ -86,7 +86,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = BlobStore::new(dir.path());
         let put = |bytes: &[u8]| {
-            let (digest, mut blob) = (sha256(bytes).unwrap(), store.create(0).unwrap());
+            let (digest, mut blob) = (Digest::of(bytes).unwrap(), store.create(0).unwrap());
             blob.write(bytes).unwrap();
             store.keep(blob, digest).unwrap();
             digest

@@ -24,7 +24,7 @@ use crate::model::blob::{CONTENT_ENTRY, Digest, VOLUMES};
 use crate::model::seed::{
     BINARY_PROBE, Content, DesiredSeed, Entry, INDEX_MAX, Index, Merge, OnConflict, ancestors,
 };
-use crate::runtime::blobs::{BlobStore, sha256};
+use crate::runtime::blobs::BlobStore;
 
 /// The index from which the volume's files derive.
 pub(crate) const BASE: &str = "trusted.maelstrom.base";
@@ -228,7 +228,7 @@ fn describe(inode: &Inode, known: [Option<&Content>; 2]) -> io::Result<Entry> {
                 |one| matches!(one, Some(Content::File { size: other, .. }) if *other == size),
             );
             let hash = if may_match {
-                sha256(head.as_slice().chain(file).take(size))?.0
+                Digest::of(head.as_slice().chain(file).take(size))?.0
             } else {
                 [0; 32]
             };
