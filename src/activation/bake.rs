@@ -31,7 +31,7 @@ const LONG_BAKE_THRESHOLD: Duration = Duration::from_secs(300);
 /// Successful responses required to pass the bake when the error rate is normal.
 const MIN_SUCCESSES: u64 = 5;
 
-/// Maximum standby lifetime, as a multiple of `rollout.trial`, while it serves requests that the
+/// Maximum standby lifetime, as a multiple of `rollout.bake_time`, while it serves requests that the
 /// new revision fails.
 const STANDBY_FACTOR: u32 = 5;
 
@@ -102,7 +102,7 @@ impl Activation {
     /// The bake report for the component's owner node. `None` before the first response.
     pub fn bake_report(&self) -> Option<BakeReport> {
         let tally = self.trial.tally(self.last_reconciled);
-        let is_enabled = !self.component.rollout.trial.is_zero() && !self.removed;
+        let is_enabled = !self.component.rollout.bake_time.is_zero() && !self.removed;
         (is_enabled && tally.responses() > 0).then(|| BakeReport {
             version: self.fingerprint.clone(),
             stage: self.trial.stage,
@@ -161,7 +161,7 @@ impl Activation {
 
     /// Advances the bake stage and keeps or releases the standby.
     pub(super) fn advance_bake(&mut self, now: Mono, out: &mut Vec<Effect>) {
-        let (bake_time, baseline) = (self.component.rollout.trial, self.trial.before.1);
+        let (bake_time, baseline) = (self.component.rollout.bake_time, self.trial.before.1);
         let tally = self.trial.tally(now);
         let BakeState {
             meter,
@@ -221,7 +221,7 @@ impl Activation {
         let is_open =
             !component.overrides.is_stopped && component.overrides.access == VolumeAccess::Open;
         component.kind == Kind::Service
-            && !component.rollout.trial.is_zero()
+            && !component.rollout.bake_time.is_zero()
             && is_open
             // A standby would keep its file locks.
             && !component.has_shared_writes()
@@ -244,7 +244,7 @@ impl Activation {
         if let Some(standby) = self.instances.values().find(is_eligible) {
             let (id, bake_time) = (
                 standby.id.clone(),
-                format_duration(self.component.rollout.trial),
+                format_duration(self.component.rollout.bake_time),
             );
             let text = format!(
                 "stays for {bake_time} as a standby, for GET requests that the new revision fails"

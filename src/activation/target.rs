@@ -178,7 +178,7 @@ impl Activation {
     /// Whether two instances can never run side by side on this node: the user asked for it, or
     /// their ports would collide.
     pub(super) fn is_exclusive(&self) -> bool {
-        self.has_fixed_host_port() || self.component.restart_order == UpdateOrder::StopFirst
+        self.has_fixed_host_port() || self.component.update_order == UpdateOrder::StopFirst
     }
 
     /// Whether all instances would listen on the same port in the host's network namespace.

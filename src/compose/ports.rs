@@ -302,9 +302,9 @@ impl Service<'_> {
             return self.keep_private(port);
         };
         self.push("publish", &port.node, mapping.to_string());
-        if self.doc["restart"] == "start-first" {
+        if self.doc["update_order"] == "start-first" {
             // Two instances cannot bind one port. Docker Compose ignores the order too.
-            self.set("restart", &port.node, "stop-first");
+            self.set("update_order", &port.node, "stop-first");
         }
         let (target, listen) = (port.target, mapping.host_port);
         let mut text = format!(

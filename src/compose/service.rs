@@ -29,7 +29,7 @@ const DIRECT_MAPPED_KEYS: [(&str, &str); 21] = [
     ("stop_grace_period", "stop.grace"),
     ("logging.driver", "log.driver"),
     ("logging.options", "log.options"),
-    ("deploy.update_config.order", "restart"),
+    ("deploy.update_config.order", "update_order"),
     ("healthcheck.interval", "health.interval"),
     ("healthcheck.timeout", "health.timeout"),
     ("healthcheck.retries", "health.failures"),

@@ -808,6 +808,16 @@ volumes:
 }
 
 #[test]
+fn x_maelstrom_accepts_the_deprecated_name_of_update_order() {
+    let translate = |order| {
+        let file = format!("services: {{a: {{image: x, x-maelstrom: {{restart: {order}}}}}}}");
+        read(&[("compose.yaml", &file)])
+    };
+    assert!(translate("stop-first").0.is_some());
+    assert!(translate("never").1.contains("start-first, stop-first"));
+}
+
+#[test]
 fn ignored_restart_limits_and_file_modes_are_reported() {
     for (keys, is_reported) in [
         ("restart: 'no'", true),

@@ -587,6 +587,12 @@ impl Service<'_> {
                 .chain(Trigger::NAMES)
                 .any(|other| other == field)
             {
+                // `restart` is the deprecated name of `update_order`.
+                let field = if field == "restart" {
+                    "update_order"
+                } else {
+                    field.as_str()
+                };
                 merge(&mut self.doc, &json!({field: node.json()}));
             }
         }

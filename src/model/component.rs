@@ -79,10 +79,10 @@ pub struct Component {
     /// Volumes declared by the image, discovered when an instance starts. Not part of the
     /// definition. [`Self::persistent_image_volumes`] returns those that persist.
     pub image_volumes: Vec<Volume>,
-    /// Whether `instances.max` and `restart` were set explicitly. Their defaults change once the
+    /// Whether `instances.max` and `update_order` were set explicitly. Their defaults change once the
     /// image's volumes are known.
     is_max_set: bool,
-    is_restart_set: bool,
+    is_update_order_set: bool,
     pub kind: Kind,
     /// A function's entry point, such as `app.handler`.
     pub handler: Option<String>,
@@ -160,7 +160,7 @@ pub struct Component {
     /// is aborted.
     pub before: Option<ComponentName>,
     /// Whether a changed component starts new instances before it stops old ones.
-    pub restart_order: UpdateOrder,
+    pub update_order: UpdateOrder,
     pub restart_policy: RestartPolicy,
     /// Rollout strategy.
     pub rollout: RolloutStrategy,
@@ -474,7 +474,7 @@ pub struct RolloutStrategy {
     pub deadline: Duration,
     /// Minimum bake time, during which a new revision's responses are evaluated and an old instance
     /// stays on standby. Zero disables both.
-    pub trial: Duration,
+    pub bake_time: Duration,
 }
 
 /// The order in which the nodes replace their instances.

@@ -525,7 +525,8 @@ mod tests {
     fn waiter_evicts_when_expected_memory_is_retaken() {
         let (mut node, [one, three, _], now) = full();
         let define = |name: &ComponentName, more: &str| {
-            let doc = serde_json::json!({"command": ["x"], "memory": "64MiB", "restart": more});
+            let doc =
+                serde_json::json!({"command": ["x"], "memory": "64MiB", "update_order": more});
             ActivationInput::Define(
                 Arc::new(Component::parse(name, &doc).expect("a component")),
                 "w".into(),

@@ -85,7 +85,7 @@ pub(crate) fn status(
         state = State::Failed;
     }
     Some(RolloutView {
-        trial: (is_baking && !component.rollout.trial.is_zero()).then(|| BakeView {
+        bake: (is_baking && !component.rollout.bake_time.is_zero()).then(|| BakeView {
             answers: analysis.all.responses(),
             failed: analysis.all.failed,
             in_doubt: analysis.is_in_doubt(),

@@ -128,7 +128,7 @@ impl Harness {
             "env": {"RECORD": self.records, "VERSION": self.version.to_string()},
             "concurrency": 100,
             "instances": {"min": 2, "max": 6},
-            "rollout": {"trial": "0s"},
+            "rollout": {"bake_time": "0s"},
         });
         self.cluster.nodes[0].put("components", "api", &component.to_string());
     }

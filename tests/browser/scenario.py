@@ -162,8 +162,8 @@ class Play:
     async def deploy(self):
         """a deploy with a changed environment variable"""
         old = await self.cluster.ready(self.application.name)
-        # By default an old instance stays for two minutes, as the standby of the trial.
-        await self.put(2, '--rollout-trial', '5s', '--wait', '--timeout', '90s')
+        # By default an old instance stays for two minutes, as the standby during the bake time.
+        await self.put(2, '--bake-time', '5s', '--wait', '--timeout', '90s')
 
         async def replaced():
             new = await self.cluster.instances(self.application.name)

@@ -249,7 +249,7 @@ fn a_secret_of_a_container_is_in_none_of_our_files_even_at_trace_level() {
     put(&node, "CERT?secret=true", SECRETS[2]);
     put(&node, "LEVEL", PLAIN);
     let document = json!({
-        "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "rollout": {"trial": "0s"},
+        "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "rollout": {"bake_time": "0s"},
         "cfg": ["TOKEN", "LEVEL", "CERT=/etc/tls/cert.pem", {"name": "CERT", "file": "cert.pem", "env": "CERT_FILE"}],
     });
     node.put("components", "api", &document.to_string());

@@ -17,7 +17,7 @@ const COMPONENT: &str = "served";
 
 fn deploy(cluster: &Cluster, image: &TestImage, mark: &str) {
     let document = json!({
-        "rollout": {"trial": "0s"},
+        "rollout": {"bake_time": "0s"},
         "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0", "MARK": mark}, "concurrency": 100,
         "min": 2, "max": 2, "memory": "16MiB", "stop": {"grace": "1s"},
     });

@@ -485,7 +485,7 @@ fn a_changed_definition_is_rolled_out_without_a_failed_request() {
     daemon.put(
         "components",
         "api",
-        &json!({"command": hello(), "env": {"CHANGED": "1"}, "rollout": {"trial": "1s"}})
+        &json!({"command": hello(), "env": {"CHANGED": "1"}, "rollout": {"bake_time": "1s"}})
             .to_string(),
     );
     daemon.until("the new instance took over", || {

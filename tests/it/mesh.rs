@@ -243,7 +243,7 @@ fn a_replaced_instance_is_signaled_and_keeps_its_connections_until_it_exits() {
         let script = r#"cd "$1"; trap 'touch signaled' TERM; IGNORE_TERM=1 ECHO=1 "$0" &
             until [ -e signaled ] && [ -e exit ]; do sleep 0.05; done; kill -9 $!"#;
         let command = json!(["sh", "-c", script, testapp(), files.path("")]);
-        let more = json!({"restart": restart, "min": 1, "max": 1, "stop": {"grace": "30s"}});
+        let more = json!({"update_order": restart, "min": 1, "max": 1, "stop": {"grace": "30s"}});
         put(&node, "db", json!({"command": command}), more.clone());
         let [db] = caller(&node, ["db"], json!({}));
         let mut old = connect(db);

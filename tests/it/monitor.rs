@@ -106,7 +106,7 @@ fn every_node_shows_the_counters_that_only_the_owner_is_sent() {
     std::io::Write::write_all(&mut open, head).expect("sent");
     for node in &cluster.nodes {
         cluster.until("the failure is shown", || {
-            rollout(node)["trial"]["failed"] == 1
+            rollout(node)["bake"]["failed"] == 1
         });
         cluster.until("the request in flight is shown", || {
             let plan = node.get_json("/v1/components/api/plan");
@@ -125,7 +125,7 @@ fn release_without_standby_is_rolled_back_when_several_clients_get_errors() {
     until_replaced(node, 2);
     assert_eq!(send_request(node, "POST", "/release", 1), 500);
     node.until("it is in doubt", || {
-        rollout(node)["trial"]["in_doubt"] == true
+        rollout(node)["bake"]["in_doubt"] == true
     });
     std::thread::scope(|scope| {
         let waiting =
@@ -251,11 +251,11 @@ fn preexisting_errors_cause_no_rollback() {
     });
     let rollout = rollout(node);
     assert_eq!(
-        (&rollout["revision"], &rollout["trial"]["in_doubt"]),
+        (&rollout["revision"], &rollout["bake"]["in_doubt"]),
         (&json!(2), &json!(false)),
         "{rollout}"
     );
-    put(node, 201, json!({"rollout": {"trial": "0s"}}));
+    put(node, 201, json!({"rollout": {"bake_time": "0s"}}));
     node.until("the standby is gone", || node.states() == ["ready"]);
 }
 

@@ -146,7 +146,7 @@ fn releases_daemon_upgrades_and_scale_to_zero_send_no_alert() {
             json!({
                 "command": [testapp()],
                 "environment": {"VERSION": version, "START_DELAY_MS": "1000"},
-                "x-maelstrom": {"http": {"host": host}, "restart": restart, "instances": {"min": min}},
+                "x-maelstrom": {"http": {"host": host}, "update_order": restart, "instances": {"min": min}},
             })
         };
         let services =

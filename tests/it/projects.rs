@@ -351,7 +351,7 @@ fn write_site(laptop: &Workstation, status: u16, workers: &[&str]) {
         "web": {
             "command": [sample::testapp()],
             "environment": environment,
-            "x-maelstrom": {"before": "shop-migrate", "restart": "stop-first", "http": {"host": "api.localhost"}},
+            "x-maelstrom": {"before": "shop-migrate", "update_order": "stop-first", "http": {"host": "api.localhost"}},
         },
     });
     for worker in workers {

@@ -14,7 +14,7 @@ use super::script::ScriptAction;
 use super::simulation::Simulation;
 use crate::net::Host;
 
-/// The simulated bake time (`rollout.trial`).
+/// The simulated bake time (`rollout.bake_time`).
 pub const BAKE_TIME: Duration = Duration::from_secs(4);
 
 impl Simulation {

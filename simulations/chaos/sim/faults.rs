@@ -637,7 +637,7 @@ impl Simulation {
             doc["singleton"] = "strict".into();
         }
         if profile.rolls_back {
-            doc["rollout"] = json!({"deadline": format!("{}s", DEADLINE.as_secs()), "trial": format!("{}s", BAKE_TIME.as_secs())});
+            doc["rollout"] = json!({"deadline": format!("{}s", DEADLINE.as_secs()), "bake_time": format!("{}s", BAKE_TIME.as_secs())});
         }
         let name = component(index);
         let key = Key::new(Kind::COMPONENT, name.as_str()).expect("a name");

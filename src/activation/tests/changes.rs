@@ -88,7 +88,7 @@ fn a_changed_definition_that_does_not_start_leaves_the_old_instance_serving() {
 fn with_stop_first_two_instances_never_run_at_once() {
     let (mut harness, old) = Harness::warm(|_| {});
     harness.handle_input(ActivationInput::Define(
-        component(|c| c.restart_order = UpdateOrder::StopFirst),
+        component(|c| c.update_order = UpdateOrder::StopFirst),
         "v2".into(),
     ));
     assert!(harness.starts().is_empty());
@@ -210,7 +210,7 @@ fn new_definition_waits_for_updated_plan() {
 
 #[test]
 fn exclusive_instance_never_starts_while_another_is_stopping() {
-    let (mut harness, old) = Harness::warm(|c| c.restart_order = UpdateOrder::StopFirst);
+    let (mut harness, old) = Harness::warm(|c| c.update_order = UpdateOrder::StopFirst);
     let of = |fingerprint: &str| crate::base::hash::hash64(fingerprint.as_bytes()).max(1);
     harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 1,
@@ -231,7 +231,7 @@ fn exclusive_instance_never_starts_while_another_is_stopping() {
         "it is sick and goes"
     );
     harness.handle_input(ActivationInput::Define(
-        component(|c| c.restart_order = UpdateOrder::StopFirst),
+        component(|c| c.update_order = UpdateOrder::StopFirst),
         "v2".into(),
     ));
     assert!(harness.starts().is_empty(), "the old one is not gone yet");

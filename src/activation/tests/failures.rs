@@ -244,7 +244,7 @@ fn a_failing_check_never_removes_the_last_instance_without_a_replacement() {
 fn stuck_instance_does_not_block_its_replacement() {
     for (is_busy, waits) in [(false, 30), (true, 60)] {
         let (mut harness, stuck) =
-            Harness::warm(|component| component.restart_order = UpdateOrder::StopFirst);
+            Harness::warm(|component| component.update_order = UpdateOrder::StopFirst);
         let endpoint = harness.activation.endpoints().try_acquire(0);
         let endpoint = endpoint.expect("a permit");
         harness.pass(Duration::from_secs(20));

@@ -21,7 +21,7 @@ fn strict() -> (Harness, InstanceId) {
 fn strictly(component: &mut Component) {
     component.singleton = crate::model::component::Singleton::Strict;
     component.max_instances = std::num::NonZeroU32::MIN;
-    component.restart_order = UpdateOrder::StopFirst;
+    component.update_order = UpdateOrder::StopFirst;
 }
 
 impl Harness {

@@ -39,7 +39,7 @@ pub struct RolloutView {
     pub updated_at: String,
     /// Response statistics during the bake time, in which errors can trigger a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trial: Option<BakeView>,
+    pub bake: Option<BakeView>,
     /// After a rollback, the commands that restore volumes from their pre-release snapshots.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restore_commands: Vec<String>,

@@ -88,7 +88,7 @@ impl Component {
         let is_image = matches!(workload, Workload::Image(_));
         let mut component = Self::read(name.clone(), workload, image_volumes.to_vec(), top, e);
         component.is_max_set = is_image && top.get("instances.max").is_given();
-        component.is_restart_set = is_image && top.get("restart").is_given();
+        component.is_update_order_set = is_image && top.get("update_order").is_given();
         component.check(top, e);
         component.check_port_variable(e);
         component
@@ -98,7 +98,7 @@ impl Component {
     /// It is safer to edit than the full document, where a new maximum could conflict with the old
     /// default of `per_node`.
     ///
-    /// Explicit `instances.max` and `restart` are kept even at their defaults, because those
+    /// Explicit `instances.max` and `update_order` are kept even at their defaults, because those
     /// defaults can change.
     ///
     /// Includes `credentials.password`, which the daemon encrypts beforehand. Use
@@ -108,8 +108,8 @@ impl Component {
         if self.is_max_set {
             FieldSet::Set.put(&mut doc, "instances.max", self.max_instances.written());
         }
-        if self.is_restart_set {
-            FieldSet::Set.put(&mut doc, "restart", self.restart_order.written());
+        if self.is_update_order_set {
+            FieldSet::Set.put(&mut doc, "update_order", self.update_order.written());
         }
         Value::Object(doc)
     }

@@ -69,7 +69,7 @@ pub(in crate::model) const REQUEST_TIMEOUTS: RangeInclusive<Duration> =
     *TIMEOUT_RANGE.start()..=Duration::from_secs(365 * 24 * 3600);
 
 fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<Volume>)
-    [overrides, home, moves, is_max_set, is_restart_set] {
+    [overrides, home, moves, is_max_set, is_update_order_set] {
     /// Component type: `service` (serves requests), `worker` (runs continuously in the background),
     /// `job` (runs to completion for each event) or `function` (AWS Lambda handler)
     /// [default: service]
@@ -287,8 +287,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// `stop-first` does the reverse, which causes brief downtime [default: start-first; stop-first
     /// for a single instance with a writable volume, a fixed host port or --singleton strict]
     #[flag(Rollouts, 2, "ORDER")]
-    restart_order: live "restart" choice()
-        = default_restart_order(
+    update_order: live "update_order" choice()
+        = default_update_order(
             singleton,
             fixed_port(&workload, named_port(kind, port, &env), &network),
             writes_to(&volumes, &image_volumes) && max_instances.min(max_per_node).get() == 1,
@@ -417,10 +417,10 @@ fields! { RolloutStrategy {
     /// How long Maelstrom monitors a new revision's error rate while keeping an old instance on
     /// standby for a fast rollback (the bake time). Use 0s to skip this monitoring period [default:
     /// 2m]
-    #[flag(Rollouts, 6, "DURATION")]
+    #[flag(Rollouts, 6, "DURATION", long = "bake-time")]
     // The default bake time is long enough to evaluate a revision that gets one request every ten
     // seconds, and short enough to retire old code quickly.
-    trial: live "rollout.trial" duration(Duration::ZERO..=Duration::from_secs(3600)) = Duration::from_secs(120),
+    bake_time: live "rollout.bake_time" duration(Duration::ZERO..=Duration::from_secs(3600)) = Duration::from_secs(120),
 }}
 
 impl NamedEnum for Kind {}
@@ -468,9 +468,9 @@ fn default_max_instances(kind: Kind, singleton: Singleton, is_pinned: bool) -> u
     }
 }
 
-/// Default restart order: start-first, unless overlapping instances could corrupt files or conflict
+/// Default update order: start-first, unless overlapping instances could corrupt files or conflict
 /// on a port. Replicas on one node already write concurrently, so they may overlap.
-fn default_restart_order(
+fn default_update_order(
     singleton: Singleton,
     port: Option<NonZeroU16>,
     is_sole_writer: bool,

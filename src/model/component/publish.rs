@@ -168,13 +168,13 @@ mod tests {
         let dns = Component::parse(&name, &doc).unwrap();
         assert_eq!(dns.to_doc(), doc);
         assert_eq!((dns.min_instances, dns.max_instances.get()), (1, 1));
-        assert_eq!(dns.restart_order, UpdateOrder::StopFirst);
+        assert_eq!(dns.update_order, UpdateOrder::StopFirst);
         assert!(dns.is_pinned_by_ports());
         for conflict in [
             json!({"min": 0}),
             json!({"kind": "function"}),
             json!({"network": "host"}),
-            json!({"restart": "start-first"}),
+            json!({"update_order": "start-first"}),
             json!({"max": 2, "volumes": ["data:/data"]}),
             json!({"publish": ["53"]}),
         ] {

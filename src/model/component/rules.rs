@@ -32,8 +32,8 @@ impl Component {
             top.get("before").reject(e, problem, "the name of a job");
         }
         let port = fixed_port(&self.workload, self.named_port(), &self.network);
-        let order = top.get("restart");
-        if self.restart_order == UpdateOrder::StartFirst {
+        let order = top.get("update_order");
+        if self.update_order == UpdateOrder::StartFirst {
             if let Some(port) = port {
                 let problem = format!(
                     "would start the new instance while the old one still uses port {port} of the \

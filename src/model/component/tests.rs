@@ -125,8 +125,8 @@ fn an_image_alone_gets_every_default() {
             "idle": {"freeze": "never", "stop": "5m"}, "start_timeout": "5m", "request_timeout": "5m",
             "queue": 4096, "max_body": "64MiB", "access_log": null, "buffer": true,
             "health": {"command": [], "path": null, "host": null, "headers": {}, "interval": "10s", "timeout": "5s", "failures": 3},
-            "affinity": null, "singleton": null, "before": null, "restart": "start-first",
-            "rollout": {"order": "series-first", "rollback": true, "deadline": "10m", "trial": "2m"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
+            "affinity": null, "singleton": null, "before": null, "update_order": "start-first",
+            "rollout": {"order": "series-first", "rollback": true, "deadline": "10m", "bake_time": "2m"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
         })
     );
 }
@@ -217,7 +217,7 @@ fn a_port_in_the_environment_counts_like_the_field() {
     let component = good(program(json!({"PORT": 3000})));
     assert_eq!(component.named_port().map(NonZeroU16::get), Some(3000));
     assert_eq!(component.max_per_node.get(), 1);
-    assert_eq!(component.restart_order, UpdateOrder::StopFirst);
+    assert_eq!(component.update_order, UpdateOrder::StopFirst);
     // `port` and `PORT` may differ, as for a server behind a proxy in the same container.
     let both = good(json!({"image": "shop", "port": 80, "env": {"PORT": 3000}}));
     assert_eq!(both.named_port().map(NonZeroU16::get), Some(80));
@@ -240,17 +240,17 @@ fn a_port_in_the_environment_counts_like_the_field() {
 fn a_program_with_a_fixed_port_never_runs_twice_on_a_node() {
     let component = good(json!({"command": ["server"], "port": 9000}));
     assert_eq!(
-        (component.max_per_node.get(), component.restart_order),
+        (component.max_per_node.get(), component.update_order),
         (1, UpdateOrder::StopFirst)
     );
     let side_by_side = json!({"command": ["server"], "port": 9000, "instances": {"per_node": 2}});
     assert!(
         validation_error(side_by_side)
             .problem
-            .contains("several instances on port 9000")
+            .contains("multiple instances would listen on port 9000")
     );
-    let overlap = json!({"command": ["server"], "port": 9000, "restart": "start-first"});
-    assert_eq!(validation_error(overlap).field, "restart");
+    let overlap = json!({"command": ["server"], "port": 9000, "update_order": "start-first"});
+    assert_eq!(validation_error(overlap).field, "update_order");
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn a_singleton_has_one_instance_and_a_strict_one_is_replaced_old_one_first() {
         (best.singleton, best.max_instances.get()),
         (Singleton::BestEffort, 1)
     );
-    assert_eq!(best.restart_order, UpdateOrder::StartFirst);
+    assert_eq!(best.update_order, UpdateOrder::StartFirst);
     let strict = good(json!({"command": ["server"], "singleton": "Strict", "min": 1}));
     assert_eq!(
         (
@@ -270,7 +270,7 @@ fn a_singleton_has_one_instance_and_a_strict_one_is_replaced_old_one_first() {
         ),
         (Singleton::Strict, 1, 1)
     );
-    assert_eq!(strict.restart_order, UpdateOrder::StopFirst);
+    assert_eq!(strict.update_order, UpdateOrder::StopFirst);
     let many = validation_error(json!({"command": ["server"], "singleton": "strict", "max": 2}));
     assert!(
         many.field == "max" && many.problem.contains("at most one instance"),
@@ -284,10 +284,10 @@ fn a_singleton_has_one_instance_and_a_strict_one_is_replaced_old_one_first() {
         "{kept:?}"
     );
     let overlap = validation_error(
-        json!({"command": ["server"], "singleton": "strict", "restart": "start-first"}),
+        json!({"command": ["server"], "singleton": "strict", "update_order": "start-first"}),
     );
     assert!(
-        overlap.field == "restart" && overlap.allowed == "stop-first",
+        overlap.field == "update_order" && overlap.allowed == "stop-first",
         "{overlap:?}"
     );
 }
@@ -342,7 +342,7 @@ fn missing_numbers_are_derived_from_the_given_ones() {
 
 #[test]
 fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
-    let order = |doc: Value| good(doc).restart_order;
+    let order = |doc: Value| good(doc).update_order;
     for (volume, expected) in [
         (
             json!("data:/var/lib/postgresql/data"),
@@ -363,7 +363,7 @@ fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
     }
     let global = json!({"image": "a", "volumes": ["data:/data"], "instances": {"global": true}});
     assert_eq!(order(global), UpdateOrder::StopFirst);
-    let decided = json!({"image": "a", "volumes": ["data:/data"], "restart": "start-first", "min": 1, "max": 1});
+    let decided = json!({"image": "a", "volumes": ["data:/data"], "update_order": "start-first", "min": 1, "max": 1});
     assert_eq!(order(decided.clone()), UpdateOrder::StartFirst);
     assert_eq!(good(decided.clone()).notes(&decided), [""; 0]);
     let database = json!({"image": "postgres", "volumes": ["data:/data"]});
@@ -393,11 +393,11 @@ fn explicit_values_survive_image_volume_discovery() {
     let volumes = good(json!({"image": "a", "volumes": ["data:/data"]})).volumes;
     let later = |doc: &Value| {
         let known = Component::parse_stored(&name(), doc, &volumes).expect("a component");
-        (known.max_instances.get(), known.restart_order)
+        (known.max_instances.get(), known.update_order)
     };
     let plain = good(json!({"image": "shop"}));
     assert_eq!(later(&plain.to_doc()), (1, UpdateOrder::StopFirst));
-    let set = good(json!({"image": "shop", "max": 10, "restart": "start-first"}));
+    let set = good(json!({"image": "shop", "max": 10, "update_order": "start-first"}));
     let changed = good(set.merged(&json!({"env": {"A": "1"}})));
     for component in [set, changed] {
         let expected = (10, UpdateOrder::StartFirst);
@@ -610,9 +610,9 @@ fn validation_errors_name_field_value_and_allowed_values() {
             "out of range",
         ),
         (
-            "restart",
+            "update_order",
             json!("stopfirst"),
-            "restart",
+            "update_order",
             "\"stopfirst\"",
             "did you mean stop-first?",
         ),
@@ -926,7 +926,7 @@ fn only_what_an_instance_depends_on_changes_the_fingerprint() {
         ("health", json!("/up"), false),
         ("idle", json!("1h"), false),
         ("max", json!(3), false),
-        ("restart", json!("stop-first"), false),
+        ("update_order", json!("stop-first"), false),
         ("rollout", json!("series"), false),
         // `cfg` affects the fingerprint only through the separate settings hash.
         ("cfg", json!(["A"]), false),
@@ -1019,7 +1019,7 @@ fn any_doc() -> impl Strategy<Value = Value> {
         given("health.interval", seconds(1..3_600)),
         given("health.timeout", seconds(1..3_600)),
         given("health.failures", 1u32..1000),
-        given("restart", word(&["start-first", "stop-first"])),
+        given("update_order", word(&["start-first", "stop-first"])),
         given("rollout.order", word(&["parallel", "series"])),
         given("rollout.rollback", any::<bool>()),
         given("rollout.deadline", seconds(1..80_000)),
@@ -1093,20 +1093,21 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
             order: RolloutOrder::SeriesFirst,
             rollback: true,
             deadline,
-            trial: Duration::from_secs(120),
+            bake_time: Duration::from_secs(120),
         }
     );
     assert_eq!(
         good(image_with("rollout", json!("Parallel"))).rollout.order,
         RolloutOrder::Parallel
     );
-    let document = json!({"order": "series", "rollback": "false", "deadline": "2m", "trial": "0s"});
+    let document =
+        json!({"order": "series", "rollback": "false", "deadline": "2m", "bake_time": "0s"});
     let deadline = Duration::from_secs(120);
     let expected = RolloutStrategy {
         order: RolloutOrder::Series,
         rollback: false,
         deadline,
-        trial: Duration::ZERO,
+        bake_time: Duration::ZERO,
     };
     assert_eq!(good(image_with("rollout", document)).rollout, expected);
     for (value, field, allowed) in [
@@ -1129,7 +1130,7 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
         (
             json!({"orders": "series"}),
             "rollout.orders",
-            "order, rollback, deadline, trial",
+            "order, rollback, deadline, bake_time",
         ),
     ] {
         let error = validation_error(image_with("rollout", value));

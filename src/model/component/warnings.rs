@@ -11,14 +11,16 @@ impl Component {
     /// explicit values from defaults.
     pub fn notes(&self, doc: &Value) -> Vec<String> {
         let mut warnings = Vec::new();
-        let is_decided = doc.get("restart").is_some_and(|restart| !restart.is_null());
+        let is_decided = doc
+            .get("update_order")
+            .is_some_and(|order| !order.is_null());
         let writes = writes_to(&self.volumes, &self.image_volumes);
         let is_single = self.max_instances.get() == 1;
         if writes && !is_decided && is_single && self.singleton == Singleton::No {
             warnings.push(
-                "this component writes to a volume. So only one instance runs, unless you set max, \
-                 and a change stops it before the new one starts. If several instances may write \
-                 at once, set restart: start-first to avoid the downtime"
+                "this component writes to a volume, so it defaults to one instance, and a rollout \
+                 stops the old instance before starting the new one. If concurrent writers are \
+                 safe, set update_order: start-first to avoid downtime"
                     .to_owned(),
             );
         }
@@ -32,11 +34,11 @@ impl Component {
         if !writes
             && self.kind != Kind::Worker
             && is_single
-            && self.restart_order == UpdateOrder::StartFirst
+            && self.update_order == UpdateOrder::StartFirst
         {
             warnings.push(
-                "during a change, two instances run for a moment despite max: 1; set restart: \
-                 stop-first to prevent this"
+                "during a rollout, two instances run briefly despite max: 1; set update_order: \
+                 stop-first to prevent the overlap"
                     .to_owned(),
             );
         }

@@ -150,7 +150,7 @@ pub(in crate::commands) async fn wait(
         } else {
             0
         };
-        let is_inconclusive = view.trial.is_some_and(|bake| bake.in_doubt);
+        let is_inconclusive = view.bake.is_some_and(|bake| bake.in_doubt);
         if is_inconclusive && inconclusive_polls == 0 {
             context.print_status(&format!(
                 "revision {} fails requests; waiting for the verdict",
@@ -209,8 +209,8 @@ fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
         let instances = instances(node.ready, node.coming, node.old);
         format!("{}: {instances}{problem}", node.node)
     });
-    let bake = view.trial.map(|bake| match bake.answers {
-        0 => "no request yet".to_owned(),
+    let bake = view.bake.map(|bake| match bake.answers {
+        0 => "no requests yet".to_owned(),
         responses => format!("{} of {responses} requests failed", bake.failed),
     });
     let mut details = DetailView::default();
@@ -223,7 +223,7 @@ fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
         )
         .field("instances", instances(view.ready, view.coming, view.old))
         .field("nodes", Vec::from_iter(nodes).join("\n"))
-        .field("trial", optional(bake))
+        .field("bake time", optional(bake))
         .field("problem", optional(view.problem.as_ref()));
     context.show(view, &view.name, details)
 }

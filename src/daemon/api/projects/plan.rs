@@ -265,21 +265,24 @@ impl ApiContext {
             .count();
         let effect = match count {
             _ if new.kind == Kind::Job => starts(new, runs),
-            _ if !is_replaced => "keeps its instances".to_owned(),
+            _ if !is_replaced => "no restart needed".to_owned(),
             0 => starts(new, runs),
-            1 if new.restart_order == UpdateOrder::StopFirst => {
+            1 if new.update_order == UpdateOrder::StopFirst => {
                 let time = self.start_seconds(&new.name);
                 let time = time.map_or_else(
                     || "until the new one is ready".to_owned(),
                     |time| format!("for about {time} s"),
                 );
-                format!("replaces its instance; {} is away {time}", wanted.service)
+                format!(
+                    "replaces the instance; {} will be unavailable {time}",
+                    wanted.service
+                )
             }
-            1 => "replaces its instance; the new one starts first".to_owned(),
-            count if new.restart_order == UpdateOrder::StopFirst && new.max_per_node.get() > 1 => {
-                format!("replaces {count} instances; those on one node all stop first")
+            1 => "replaces the instance; the new one starts first".to_owned(),
+            count if new.update_order == UpdateOrder::StopFirst && new.max_per_node.get() > 1 => {
+                format!("replaces {count} instances; stop-first on each node")
             }
-            count => format!("replaces {count} instances, one after the other"),
+            count => format!("replaces {count} instances, one at a time"),
         };
         let keeps_data = old
             .kept_volumes()
