@@ -75,7 +75,7 @@ impl Daemon {
     /// # Errors
     /// Names the unusable resource and the flag that configures it. Nothing is left running.
     pub(crate) async fn build(config: Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {
-        let mut config = if config.alone {
+        let mut config = if config.isolated {
             lifecycle::standalone::prepare(config)?
         } else {
             config

@@ -113,7 +113,7 @@ Examples:
   maelstromd restore s3:HOST/BUCKET --key-file recovery.json
   maelstromd restore maelstrom.backup && maelstromd serve
   maelstromd restore maelstrom.backup --data-dir copy
-  maelstromd serve --data-dir copy --alone         # inspect the backup in isolation")]
+  maelstromd serve --data-dir copy --isolated      # inspect the backup in isolation")]
 pub(crate) struct Restore {
     /// Backup file, or with --key-file the address of an off-site repository
     #[arg(value_name = "BACKUP")]

@@ -184,9 +184,10 @@ Next steps:
     }
     let restored = daemon::restore(file, data_dir)?;
     println!(
-        "restored components ({}) and event sources ({}) to {dir}, as a new node of the same cluster. It \
-         does not have the data of volumes. Start it with `maelstromd serve --data-dir {dir}`, and --alone \
-         to look at it first, without schedules and queues",
+        "restored components ({}) and event sources ({}) to {dir}, as a new node of the same \
+         cluster. Volume data is not included. Start the node with `maelstromd serve --data-dir \
+         {dir}`; add --isolated to inspect the restored state first, with schedules and queues \
+         disabled",
         restored.components,
         restored.sources,
         dir = data_dir.display()

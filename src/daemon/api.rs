@@ -220,7 +220,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(queues::purge_queue))
         .routes(routes!(queues::create_queue))
         .routes(routes!(queues::send_message))
-        .routes(routes!(components::forget_files))
+        .routes(routes!(components::purge_assets))
         .routes(routes!(
             components::stop_component,
             components::unstop_component

@@ -172,7 +172,7 @@ pub struct Config {
     #[arg(long, env = "MAEL_ALONE", value_name = "BOOL")]
     #[arg(default_value = "false", default_missing_value = "true", action = ArgAction::Set)]
     #[arg(num_args = 0..=1, require_equals = true)]
-    pub alone: bool,
+    pub isolated: bool,
     /// Name of this node [default: the hostname]
     #[arg(long, env = "MAEL_NAME")]
     #[arg(default_value = default_name(&host_name()), hide_default_value = true)]
@@ -265,7 +265,7 @@ impl Config {
 
     /// Returns the ACME configuration, or `None` if ACME is disabled on this node.
     pub fn acme(&self) -> Option<AcmeConfig> {
-        (self.https.is_some() && self.acme_ca != "none" && !self.alone).then(|| AcmeConfig {
+        (self.https.is_some() && self.acme_ca != "none" && !self.isolated).then(|| AcmeConfig {
             id: CaId::of(&self.acme_ca),
             directory: self.acme_ca.clone(),
             roots: self.acme_root.clone(),

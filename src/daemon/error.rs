@@ -33,9 +33,9 @@ pub enum DaemonError {
     },
     /// Another process with the ID of this node is alive.
     #[error(
-        "this data directory is a copy: its node ID is in use, as the node at {by} says. To start it \
-         as a new node of the cluster, use --new-id; to look at its data, use --alone. If it is the \
-         original, and the other node is gone for good, remove {note}", note = .note.display()
+        "this data directory is a copy: the node at {by} reports a duplicate node ID. To join as \
+         a new node, use --new-id. To inspect the data, use --isolated. If this directory is the \
+         original and the duplicate node is permanently shut down, remove {note}", note = .note.display()
     )]
     ClonedDataDir {
         /// Address of the peer that rejected this node.
@@ -45,19 +45,19 @@ pub enum DaemonError {
     },
     /// The node has missed a rotation of the secret.
     #[error(
-        "the secret of the cluster was rotated while this node was away, as the node at {by} says. \
-         To let it in again, run `maelstromd token` on that node and `maelstromd join` here; to look \
-         at its data, use --alone"
+        "the node at {by} reports that the cluster key was rotated while this node was offline. \
+         To rejoin, run `maelstromd token` on that node, then `maelstromd join` on this node. To \
+         inspect the data, use --isolated"
     )]
     SecretExpired {
         /// Address of the peer that rejected this node.
         by: SocketAddr,
     },
-    /// A standalone (`--alone`) node was started on a host that runs the listed containers of the
+    /// A standalone (`--isolated`) node was started on a host that runs the listed containers of the
     /// original cluster.
     #[error(
-        "--alone: containers of this cluster run on this machine ({0}). A second node would write to \
-         the same volumes; look at the data on another machine"
+        "cannot use --isolated: this cluster has containers running on this host ({0}). A second \
+         node would write to the same volumes; inspect the data on another host"
     )]
     Shared(String),
     /// An operation on the data directory or the system failed.

@@ -144,7 +144,7 @@ fn old_version_assets_are_served_during_and_after_rollout_until_purged() {
     });
     assert_eq!(ask(0, "/file/1"), (200, "1".to_owned()), "it was kept");
     assert_eq!(ask(0, "/file/3").0, 404);
-    let (status, response) = cluster.nodes[1].api("POST", "/v1/components/shop/forget-files", "");
+    let (status, response) = cluster.nodes[1].api("POST", "/v1/components/shop/purge-assets", "");
     assert!(
         status == 200 && response.contains("\"items\":[]"),
         "{response}"

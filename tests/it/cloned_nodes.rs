@@ -27,7 +27,10 @@ fn wait_for_clone_exit(mut node: Daemon) -> PathBuf {
     let code = node.wait();
     let log = node.log();
     assert_eq!(code, CLONE_EXIT_CODE, "{log}");
-    assert!(log.contains("--new-id") && log.contains("--alone"), "{log}");
+    assert!(
+        log.contains("--new-id") && log.contains("--isolated"),
+        "{log}"
+    );
     std::mem::take(&mut node.dir)
 }
 
@@ -63,7 +66,7 @@ fn clone_never_replaces_the_original_and_can_start_with_new_id_or_alone() {
     let data_dir = wait_for_clone_exit(Daemon::spawn(data_dir, "process", Ports::free(), &[]));
 
     // The clone inherits the original's node bindings, regardless of its name.
-    let more = ["--alone", "--name", "look"];
+    let more = ["--isolated", "--name", "look"];
     let alone = Daemon::start_at(data_dir, "process", Ports::free(), &more);
     alone.until("it runs what it finds", || !alone.instances().is_empty());
     assert_eq!(states(&alone).len(), 1);

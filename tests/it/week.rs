@@ -262,7 +262,7 @@ fn restore_test(cluster: &Cluster) {
         .output()
         .expect("it runs");
     assert!(restored.status.success(), "{restored:?}");
-    let standalone = Daemon::start_in(data, "process", &["--alone"]);
+    let standalone = Daemon::start_in(data, "process", &["--isolated"]);
     assert!(
         components(&standalone).contains("shop"),
         "{}",

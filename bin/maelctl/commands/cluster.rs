@@ -33,7 +33,7 @@ pub(crate) enum ClusterCommand {
         /// How long the old cluster key remains valid, so that offline nodes can reconnect and
         /// receive the new key. Nodes that reconnect after the old key expires must rejoin with
         /// `maelstromd join` [default: 24h]
-        #[arg(long, value_name = "DURATION", env = "MAEL_ROTATION_GRACE", value_parser = cli::duration)]
+        #[arg(long, value_name = "DURATION", value_parser = cli::duration)]
         grace: Option<Duration>,
         /// Rotate even if no majority of the nodes is reachable. Unreachable nodes that are still
         /// running can become a separate cluster

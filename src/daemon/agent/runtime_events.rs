@@ -89,7 +89,7 @@ pub(crate) async fn open_runtime(
         has_users: config.has_users(),
         memory: config.memory,
     });
-    if config.alone {
+    if config.isolated {
         standalone::check_machine(&*runtime).await?;
     }
     let (name, found) = (runtime.name(), sessions::adopt(&runtime).await);

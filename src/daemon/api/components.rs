@@ -131,10 +131,10 @@ pub(super) async fn patch_component(
 /// The response lists any nodes that could not be reached.
 #[utoipa::path(
     post,
-    path = "/v1/components/{name}/forget-files",
+    path = "/v1/components/{name}/purge-assets",
     responses((status = 200, body = List<String>))
 )]
-pub(super) async fn forget_files(
+pub(super) async fn purge_assets(
     State(context): Context,
     Name(name): Name<ComponentName>,
     _: Query<()>,

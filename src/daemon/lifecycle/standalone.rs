@@ -1,4 +1,4 @@
-//! Standalone mode (`--alone`), for inspecting a node's data without its cluster. Runs a separate
+//! Standalone mode (`--isolated`), for inspecting a node's data without its cluster. Runs a separate
 //! node on a copy of the registry in a subdirectory. It has no peers, serves only HTTP event
 //! sources, and never modifies the original registry.
 

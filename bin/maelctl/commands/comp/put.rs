@@ -62,7 +62,7 @@ pub(crate) struct Args {
     /// Clear the ingress proxy's cache of static assets, such as JavaScript and CSS files, that
     /// earlier revisions of the component served
     #[arg(long, conflicts_with = "dry_run")]
-    forget_files: bool,
+    purge_assets: bool,
     /// Skip the volume snapshots that are taken before a migration or an image change
     #[arg(long)]
     no_snapshot: bool,
@@ -80,7 +80,7 @@ impl Args {
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let (name, dry_run, expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
-    let (wait, purge_assets) = (args.wait.then_some(args.time), args.forget_files);
+    let (wait, purge_assets) = (args.wait.then_some(args.time), args.purge_assets);
     let query = args.query();
     let file = args.put.document()?;
     let document = document(args, file)?;
@@ -102,7 +102,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let put = || client.put_with(kind, &name, &document, &expect, &query);
     let response = retry_while_busy(put, context).await?;
     if purge_assets && response.is_ok() {
-        forget_files(&name, context).await?;
+        purge_asset_cache(&name, context).await?;
     }
     finish(&name, response, dry_run, wait, context).await?;
     if wait.is_some() && is_default && !dry_run {
@@ -121,7 +121,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn forget_files(name: &str, context: &Context) -> Result<(), Failure> {
+async fn purge_asset_cache(name: &str, context: &Context) -> Result<(), Failure> {
     for node in context.client.purge_assets(name).await?.items {
         context.print_status(&format!(
             "note: node {node} did not answer; it keeps the old files for a day at most"
@@ -133,7 +133,7 @@ async fn forget_files(name: &str, context: &Context) -> Result<(), Failure> {
 /// `maelctl comp set`: changes the given values and keeps the others.
 pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
     let (name, mut expect) = (args.name.clone(), args.put.expect());
-    let (wait, purge_assets) = (args.wait.then_some(args.time), args.forget_files);
+    let (wait, purge_assets) = (args.wait.then_some(args.time), args.purge_assets);
     let query = args.query();
     let mut changes = args.put.document()?;
     let paths = args.fields.values.keys().copied();
@@ -147,7 +147,7 @@ pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
     }
     let changes = document(args, changes)?;
     if purge_assets {
-        forget_files(&name, context).await?;
+        purge_asset_cache(&name, context).await?;
     }
     if changes.is_empty() && purge_assets {
         return Ok(());
