@@ -11,7 +11,7 @@
 
 mod churn;
 mod minimize;
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 mod mutants;
 #[allow(dead_code, reason = "every simulation uses a part of it")]
 #[path = "../net.rs"]
@@ -95,7 +95,7 @@ enum Command {
         #[arg(long, default_value_t = 60)]
         lines: usize,
         /// Activates this mutant.
-        #[cfg(feature = "planted")]
+        #[cfg(feature = "mutants")]
         #[arg(long)]
         mutant: Option<Mutant>,
     },
@@ -110,7 +110,7 @@ enum Command {
         out: PathBuf,
     },
     /// Checks that each mutant's scenario passes unmutated and violates its safety property when
-    /// mutated. Needs `--features planted`.
+    /// mutated. Needs `--features mutants`.
     Mutants {
         /// Only these mutants.
         #[arg(long, value_delimiter = ',')]
@@ -194,10 +194,10 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
             world,
             nodes,
             lines,
-            #[cfg(feature = "planted")]
+            #[cfg(feature = "mutants")]
             mutant,
         } => {
-            #[cfg(feature = "planted")]
+            #[cfg(feature = "mutants")]
             maelstrom::base::mutants::activate(mutant);
             Ok(ExitCode::from(seed_search::replay(
                 &read(&world, nodes)?,
@@ -223,12 +223,12 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Minimize { world, nodes, out } => {
             Ok(ExitCode::from(minimize::run(&read(&world, nodes)?, &out)?))
         }
-        #[cfg(feature = "planted")]
+        #[cfg(feature = "mutants")]
         Command::Mutants { only } => Ok(ExitCode::from(mutants::run(&only))),
-        #[cfg(not(feature = "planted"))]
+        #[cfg(not(feature = "mutants"))]
         Command::Mutants { .. } => {
             anyhow::bail!(
-                "this build has no mutants: cargo run --release --no-default-features --features cli,planted --example chaos -- mutants"
+                "this build has no mutants: cargo run --release --no-default-features --features cli,mutants --example chaos -- mutants"
             )
         }
         #[cfg(feature = "daemon")]

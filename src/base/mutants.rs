@@ -1,7 +1,7 @@
 //! Mutants: deliberate bugs that check that the simulator detects violations of safety properties.
 //!
 //! Each mutant has one hook in the product, a standalone `if` statement that calls [`is`], and one
-//! scenario in `simulations/chaos/mutants/`. Without the feature `planted`, hooks compile to nothing.
+//! scenario in `simulations/chaos/mutants/`. Without the feature `mutants`, hooks compile to nothing.
 
 use std::fmt;
 use std::str::FromStr;
@@ -104,7 +104,7 @@ impl fmt::Display for Mutant {
 
 /// The text is not the name of a mutant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not the name of a mutant")]
+#[error("unknown mutant {0:?}")]
 pub struct UnknownMutant(String);
 
 impl FromStr for Mutant {
@@ -118,25 +118,25 @@ impl FromStr for Mutant {
     }
 }
 
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 std::thread_local! {
     static PLANTED: std::cell::Cell<Option<Mutant>> = const { std::cell::Cell::new(None) };
 }
 
 /// Sets the active mutant of the current thread.
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 pub fn activate(bug: Option<Mutant>) {
     PLANTED.set(bug);
 }
 
 /// Whether this mutant is active on the current thread.
-#[cfg(feature = "planted")]
+#[cfg(feature = "mutants")]
 pub fn is(bug: Mutant) -> bool {
     PLANTED.get() == Some(bug)
 }
 
-/// Always false without the feature `planted`.
-#[cfg(not(feature = "planted"))]
+/// Always false without the feature `mutants`.
+#[cfg(not(feature = "mutants"))]
 #[inline]
 pub const fn is(_: Mutant) -> bool {
     false
