@@ -146,7 +146,9 @@ impl RmPrecondition {
         match &self.if_version {
             None => Ok(VersionPrecondition::Any),
             Some(version) if names.len() == 1 => Ok(VersionPrecondition::Version(version.clone())),
-            Some(_) => Err(Failure::usage("--if-version works with a single name")),
+            Some(_) => Err(Failure::usage(
+                "--if-version requires exactly one resource name",
+            )),
         }
     }
 }
@@ -185,7 +187,7 @@ pub(crate) fn duration(text: &str) -> Result<std::time::Duration, ValueError> {
 pub(crate) fn pair(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => bail!("must be NAME=VALUE"),
+        _ => bail!("must be in the format NAME=VALUE"),
     }
 }
 
@@ -195,7 +197,7 @@ pub(crate) fn header(text: &str) -> anyhow::Result<(String, String)> {
         Some((name, value)) if !name.trim().is_empty() => {
             Ok((name.trim().to_owned(), value.trim().to_owned()))
         }
-        _ => bail!("must be 'NAME: VALUE'"),
+        _ => bail!("must be in the format 'NAME: VALUE'"),
     }
 }
 

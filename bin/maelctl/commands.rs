@@ -98,7 +98,7 @@ pub(crate) enum Command {
     /// Manage API tokens for users and CI
     #[command(subcommand, alias = "tokens")]
     Token(token::Token),
-    /// Rotate the cluster key
+    /// Create or upgrade a cluster, or rotate its key
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Explain a failed request or a component's placement

@@ -123,7 +123,10 @@ impl Contexts {
 
     pub(crate) fn write(&self) -> Result<(), Failure> {
         let path = file().ok_or_else(|| {
-            Failure::new(Exit::Failure, "cannot store a context: HOME is not set")
+            Failure::new(
+                Exit::Failure,
+                "cannot save the context: the HOME environment variable is not set",
+            )
         })?;
         let written = path.parent().map_or(Ok(()), |dir| {
             std::fs::create_dir_all(dir)?;
@@ -147,7 +150,7 @@ impl Contexts {
             None => {
                 let missing =
                     Failure::new(Exit::NotFound, format!("context {name} does not exist"));
-                return Err(missing.hint("`maelctl context ls` lists the contexts"));
+                return Err(missing.hint("list the contexts with `maelctl context ls`"));
             }
         };
         let invalid = |error| Failure::new(Exit::Failure, format!("context {name}: {error}"));

@@ -114,7 +114,7 @@ impl Context {
         let failed = |error: io::Error| {
             Failure::new(
                 Exit::Failure,
-                format!("cannot ask for confirmation: {error}"),
+                format!("cannot prompt for confirmation: {error}"),
             )
         };
         let mut response = String::new();
@@ -133,7 +133,7 @@ impl Context {
         }
         if !io::stdin().is_terminal() {
             return Err(
-                Failure::usage("this needs a confirmation, but stdin is not a terminal")
+                Failure::usage("confirmation required, but stdin is not a terminal")
                     .hint("nothing was changed; add --yes to confirm"),
             );
         }
@@ -281,5 +281,8 @@ impl Context {
 }
 
 fn unprintable(error: impl Display) -> Failure {
-    Failure::new(Exit::Failure, format!("cannot print the answer: {error}"))
+    Failure::new(
+        Exit::Failure,
+        format!("cannot format the response: {error}"),
+    )
 }

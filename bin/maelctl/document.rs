@@ -83,7 +83,7 @@ impl Document {
     pub(crate) fn read(path: &str) -> Result<Self, Failure> {
         let shown = if path == "-" { "stdin" } else { path };
         let text = String::from_utf8(input::read(path, BODY_MAX)?)
-            .map_err(|_| Failure::new(Exit::Failure, format!("{shown} is not UTF-8")))?;
+            .map_err(|_| Failure::new(Exit::Failure, format!("{shown} is not valid UTF-8")))?;
         Self::parse(shown, &text)
     }
 
@@ -116,15 +116,14 @@ impl Document {
                     return syntax_error(
                         line,
                         column,
-                        "the file has more than one document; use one definition per file",
+                        "the file contains more than one YAML document; use one definition per file",
                     );
                 }
                 syntax_error(line, column, &first_line(&error.to_string()))
             })?
         };
         let Value::Object(mut object) = value else {
-            let message =
-                "this is not a definition; expected an object such as {\"image\": \"nginx:1\"}";
+            let message = "invalid definition: expected an object such as {\"image\": \"nginx:1\"}";
             return Err(syntax_error(1, 1, message));
         };
         // Output of `show -o yaml` wraps the definition in status fields.
@@ -325,11 +324,11 @@ mod tests {
             ("a.json", "{\n  \"image\": }", "a.json:2:12: "),
             ("a.yml", "image: a\n b: c\n", "a.yml:2:"),
             ("a.yml", "image: a\nimage: b\n", "a.yml:2:1: "),
-            ("a.yml", "- 1\n", "a.yml:1:1: this is not a definition"),
+            ("a.yml", "- 1\n", "a.yml:1:1: invalid definition"),
             (
                 "a.yml",
                 "image: a\n---\nimage: b\n",
-                "more than one document",
+                "more than one YAML document",
             ),
         ] {
             let error = document(name, text).expect_err(text);

@@ -83,7 +83,7 @@ pub(crate) struct Failure {
     pub(crate) exit: Exit,
     /// Error message. Empty if already printed.
     message: String,
-    /// One line for each invalid field.
+    /// Lines below the message, such as one for each invalid field.
     details: Vec<String>,
     hint: Option<String>,
     /// The node's API error, for JSON output.
@@ -180,32 +180,33 @@ impl From<ClientError> for Failure {
         match error {
             ClientError::Unreachable { target: target @ Target::Ssh { .. }, source } => {
                 if source.kind() == std::io::ErrorKind::PermissionDenied {
-                    Self::new(Exit::Auth, format!("node {target}: the user there is not in the group maelstrom"))
+                    Self::new(Exit::Auth, format!("node {target}: the remote user is not in the maelstrom group"))
                         .hint("run this on the server: `sudo usermod -aG maelstrom $USER`")
                 } else {
                     Self::new(Exit::Unreachable, format!("node {target} cannot be reached: {source}"))
-                        .hint("`ssh HOST maelctl version` must work from this machine")
+                        .hint("check that `ssh HOST maelctl version` works from this machine")
                 }
             }
             error @ ClientError::Unreachable { .. } if error.is_denied() => {
-                Self::new(Exit::Auth, format!("{error}: no permission to open its socket"))
-                    .hint("join the group: `sudo usermod -aG maelstrom $USER`, then log in again; or use sudo")
+                Self::new(Exit::Auth, format!("{error}: permission denied on the admin socket"))
+                    .hint("rerun the command with sudo, or add your user to the maelstrom group \
+                        (`sudo usermod -aG maelstrom $USER`) and log in again")
             }
             ClientError::Unreachable { target, source } => Self::new(
                 Exit::Unreachable,
                 format!("node {target} cannot be reached: {source}"),
             )
             .hint(
-                "check with `systemctl status maelstrom` that maelstromd runs, or choose another \
-                 node with --node or MAEL_NODE",
+                "check that maelstromd is running (`systemctl status maelstrom`), or choose another node \
+                 with --node or MAEL_NODE",
             ),
             error @ ClientError::Timeout { .. } => {
                 Self::new(Exit::Timeout, error.to_string())
-                    .hint("check the state before you try again: the change may have been made")
+                    .hint("the change may have been applied; check the current state before you retry")
             }
             error @ ClientError::Protocol { .. } => Self::new(Exit::Failure, error.to_string())
-                .hint("check --node: it takes the address of the admin API, by default port 8374, \
-                       not the port for requests to components"),
+                .hint("check that --node is the address of the admin API (port 8374 by default), not of the \
+                    HTTP ingress"),
             ClientError::Api(api_error) => api_error.into(),
         }
     }

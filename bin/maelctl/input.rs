@@ -19,7 +19,9 @@ pub(crate) fn read(path: &str, max: usize) -> Result<Vec<u8>, Failure> {
         .and_then(|input| input.take(max as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| failed(format!("cannot read {name}: {error}")))?;
     if bytes.len() > max {
-        return Err(failed(format!("{name} is larger than {max} bytes")));
+        return Err(failed(format!(
+            "{name} exceeds the size limit of {max} bytes"
+        )));
     }
     Ok(bytes)
 }

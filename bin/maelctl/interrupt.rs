@@ -26,7 +26,7 @@ pub(crate) async fn cancel_on_interrupt<T>(
         response = &mut response => return Ok(response),
         () = wait_for_ctrl_c() => {}
     }
-    context.print_status("ending the job and waiting for it; Ctrl-C again leaves at once");
+    context.print_status("stopping the job; press Ctrl-C again to exit immediately");
     let cancellation = async {
         match context.client.end_call().await {
             Ok(_) => std::future::pending().await,
@@ -38,7 +38,7 @@ pub(crate) async fn cancel_on_interrupt<T>(
             Err(error) => {
                 let error = Failure::from(error);
                 interrupted(&format!(
-                    "{interrupt_message}; the job could not be ended: {}",
+                    "{interrupt_message}; failed to stop the job: {}",
                     error.message()
                 ))
             }
@@ -47,7 +47,7 @@ pub(crate) async fn cancel_on_interrupt<T>(
     tokio::select! {
         response = &mut response => Ok(response),
         failure = cancellation => Err(failure),
-        () = wait_for_ctrl_c() => Err(interrupted("the job was told to end, and may take 10 seconds for it")),
+        () = wait_for_ctrl_c() => Err(interrupted("the job is being stopped, which can take up to 10 seconds")),
     }
 }
 

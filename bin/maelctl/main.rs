@@ -57,8 +57,11 @@ fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            return exit::Failure::new(Exit::Failure, format!("cannot start: {error}"))
-                .report(format);
+            return exit::Failure::new(
+                Exit::Failure,
+                format!("cannot initialize the async runtime: {error}"),
+            )
+            .report(format);
         }
     };
     let done = runtime.block_on(async {

@@ -11,8 +11,9 @@ use maelstrom::model::units::parse_duration;
 
 use crate::exit::Failure;
 
-const FORMAT_HINT: &str = "use a duration such as 10m, a local time such as 14:05, \"yesterday 14:05\" or \
-                     \"2026-01-31 14:05\", or 2026-01-31T14:05:00Z";
+const FORMAT_HINT: &str = "use a duration such as 10m, a local time such as 14:05, \"yesterday \
+                     14:05\" or \"2026-01-31 14:05\", or an RFC 3339 timestamp such as \
+                     2026-01-31T14:05:00Z";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TimeSpec {
@@ -69,7 +70,7 @@ pub(crate) fn range(
     let wall = |moment: TimeSpec| moment.wall(now, &local_zone());
     match (since.map(wall), until.map(wall)) {
         (Some(since), Some(until)) if since > until => Err(Failure::usage(format!(
-            "--since is {since}, which is later than --until, {until}"
+            "--since ({since}) must not be later than --until ({until})"
         ))),
         range => Ok(range),
     }

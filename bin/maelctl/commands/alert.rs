@@ -106,7 +106,7 @@ pub(crate) async fn run(command: AlertCommand, context: &Context) -> Result<(), 
             let test = async |name: &AlertName| {
                 let tested = context.client.test_alert(name.as_str()).await?;
                 let text = format!(
-                    "alert {name}: node {} delivered a test message",
+                    "alert {name}: node {} delivered a test notification",
                     tested.node
                 );
                 context.show(&tested, name, text)
@@ -132,7 +132,8 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     // Validate the name here instead of in clap, whose error message would echo a secret URL passed
     // in place of the name.
     cli::name(&name).map_err(|problem| {
-        Failure::usage(format!("the name {problem}")).hint("the name comes before the URL")
+        Failure::usage(format!("the alert name {problem}"))
+            .hint("specify the alert name before the URL: `maelctl alert put NAME URL`")
     })?;
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let spec = AlertSpec {
@@ -145,14 +146,14 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     let response = context.client.put_alert(&name, &spec, &expect).await;
     if matches!(&response, Err(ClientError::Api(error)) if error.code == ErrorCode::Conflict) {
         return Err(
-            Failure::new(Exit::Conflict, format!("alert {name} exists already")).hint(format!(
-                "`maelctl alert put {name} URL` replaces it; another name adds a second alert"
+            Failure::new(Exit::Conflict, format!("alert {name} already exists")).hint(format!(
+                "run `maelctl alert put {name} URL` to replace the existing alert, or choose another name"
             )),
         );
     }
     let response = response.map(|mut response| {
         response.notes.push(format!(
-            "its format is {format}; `maelctl alert test {name}` tries it"
+            "using the {format} format; run `maelctl alert test {name}` to send a test notification"
         ));
         response
     });
@@ -170,9 +171,9 @@ async fn ls(context: &Context) -> Result<(), Failure> {
         .table(&list.items, |alert| &alert.name)
         .column("NAME", |alert| &alert.name)
         .column("FORMAT", |alert| alert.format)
-        .column("ON", kinds)
+        .column("CONDITIONS", kinds)
         .column("STATE", state)
-        .column("OPEN", |alert| alert.open.len())
+        .column("FIRING", |alert| alert.open.len())
         .column("PENDING", |alert| alert.pending)
         .column("DELIVERED", |alert| {
             optional(alert.delivered_at.as_ref().map(ago))
@@ -184,7 +185,7 @@ async fn ls(context: &Context) -> Result<(), Failure> {
     context.list(
         &list,
         &table,
-        "no alerts; `maelctl alert put URL` creates one",
+        "no alerts; create one with `maelctl alert put URL`",
     )
 }
 
@@ -204,7 +205,7 @@ fn kinds(view: &AlertView) -> String {
         .iter()
         .eq(&alert::Alert::with_defaults(view.format).on)
     {
-        "all but slow".to_owned()
+        "all conditions except slow".to_owned()
     } else {
         Vec::from_iter(view.on.iter().map(ToString::to_string)).join(",")
     }

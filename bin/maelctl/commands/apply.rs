@@ -76,9 +76,9 @@ pub(crate) struct ComposeArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl diff\n  maelctl diff -f compose.prod.yaml --prune -o json\n",
-    after_help = "The command exits with code 3 if there are changes. It needs no consent: it \
-                  lists the permissions that the file requests, and skips files outside the \
-                  project directory unless you have allowed them."
+    after_help = "The command exits with code 3 if there are changes. It does not prompt for \
+                  consent: it lists the permissions that the file requests, and skips files \
+                  outside the project directory unless you have allowed them."
 )]
 pub(crate) struct DiffArgs {
     #[command(flatten)]
@@ -169,12 +169,7 @@ pub(super) fn report_diagnostics<T>(
         .take()
         .iter()
         .for_each(|diagnostic| context.print_status(&diagnostic.to_string()));
-    result.ok_or_else(|| {
-        Failure::new(
-            Exit::Failure,
-            "nothing was changed, because of the errors above",
-        )
-    })
+    result.ok_or_else(|| Failure::new(Exit::Failure, "nothing was changed; fix the errors above"))
 }
 
 impl ComposeArgs {
@@ -182,7 +177,7 @@ impl ComposeArgs {
         let failed = |error| {
             Failure::new(
                 Exit::Failure,
-                format!("cannot find the current folder: {error}"),
+                format!("cannot determine the current directory: {error}"),
             )
         };
         let options = Options {
@@ -207,10 +202,12 @@ impl ComposeArgs {
 fn with_environment(mut rules: Vec<AllowRule>) -> Result<Vec<AllowRule>, Failure> {
     let text = std::env::var("MAEL_ALLOW").unwrap_or_default();
     for rule in text.split_terminator(',') {
-        rules.push(
-            rule.parse::<AllowRule>()
-                .map_err(|error| Failure::new(Exit::Usage, format!("MAEL_ALLOW: {error}")))?,
-        );
+        rules.push(rule.parse::<AllowRule>().map_err(|error| {
+            Failure::new(
+                Exit::Usage,
+                format!("invalid value for MAEL_ALLOW: {error}"),
+            )
+        })?);
     }
     Ok(rules)
 }
@@ -235,7 +232,7 @@ impl PlanArgs {
             .or_else(|| files.host())
             .or_else(|| before.as_ref().ok()?.as_ref()?.host.clone());
         if let Some(preview) = &files.preview {
-            context.print_status("note: a preview ignores .env, the shell and secret files; set its variables with --env-file");
+            context.print_status("note: preview environments ignore .env, shell variables and secret files; use --env-file to set variables");
             if host.is_none() {
                 host = client
                     .project(&preview.project)
@@ -267,19 +264,20 @@ impl PlanArgs {
                     project = translate(&mut files)?;
                 }
                 if let Err(error) = consent::remember(&files.dir, &project.permissions) {
-                    context
-                        .print_status(&format!("warning: cannot remember your consent: {error}"));
+                    context.print_status(&format!(
+                        "warning: failed to save the granted permissions: {error}"
+                    ));
                 }
                 !self.no_build
             }
             Mode::Diff { build } => {
                 let mut local = project.permissions.iter().filter(|one| one.kind.is_local());
                 if local.any(|one| !files.consent.covers(one)) {
-                    context.print_status("warning: the plan omits local paths and builds that need consent; add --allow to include them");
+                    context.print_status("warning: the plan omits local paths and builds that require consent; add --allow to include them");
                 }
                 if !build && !self.no_build && !project.builds.is_empty() {
                     context.print_status(
-                        "warning: images were not rebuilt; add --build to detect changes in them",
+                        "warning: images were not rebuilt; add --build to detect image changes",
                     );
                 }
                 build
@@ -297,7 +295,8 @@ impl PlanArgs {
             && mode == Mode::Apply
         {
             let problem = format!("{} changed while it was being read", file.display());
-            let hint = "nothing was changed; stop the program that writes to it, for example with `docker compose stop`, or list it in .maelignore";
+            let hint = "nothing was changed; stop the process that is writing to the path (for \
+                example, with `docker compose stop`), or add the path to .maelignore";
             return Err(Failure::new(Exit::Failure, problem).hint(hint));
         }
         let mut artifacts = LocalArtifacts::new(project, builds, context).await?;
@@ -320,7 +319,7 @@ impl PlanArgs {
             plan = client.release(name, Some(&artifacts.spec), &query).await?;
         }
         let unknown = plan.unresolved.iter().map(|image| {
-            format!("neither a registry nor this machine has image {image}; it starts only on nodes that have it")
+            format!("image {image} not found locally or in a registry; only nodes that have the image cached can run it")
         });
         plan.warnings.extend(Vec::from_iter(unknown));
         Ok((artifacts, query, plan))

@@ -33,8 +33,10 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let is_stdout = args.file == Path::new("-");
     if is_stdout && context.terminal {
-        return Err(Failure::usage("a backup is not text, and has secrets")
-            .hint("name a file, or send the output to another program"));
+        return Err(Failure::usage(
+            "refusing to write a backup to a terminal: backups are binary and contain secrets",
+        )
+        .hint("specify an output file, or redirect stdout"));
     }
     let mut body = context.client.backup().await?;
     if is_stdout {
@@ -56,12 +58,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         String::new()
     } else {
         format!(
-            "; not in it: the data of the volumes {} (`maelctl offsite` backs up named volumes too)",
+            "; not included: the data in volumes {} (use `maelctl offsite` to back up named volumes)",
             volumes.join(", ")
         )
     };
     context.print_status(&format!(
-        "saved components ({}), event sources, settings and secrets{without}",
+        "backed up components ({}), event sources, settings and secrets{without}",
         components.items.len()
     ));
     Ok(())

@@ -101,11 +101,10 @@ async fn ls(context: &Context) -> Result<(), Failure> {
         .column("KIND", kind)
         .column("STATE", |one| &one.state)
         .column("EXPIRES", |one| until(&one.expires_at))
-        .column("NEXT TRY", |one| until(&one.next_try_at))
+        .column("NEXT RETRY", |one| until(&one.next_try_at))
         .wide("ISSUER", |one| optional(one.issuer.as_ref()))
         .wide("NODE", |one| optional(one.node.as_ref()))
         .long("ERROR", 110, |one| optional(one.error.as_ref()));
-    let empty =
-        "no certificates; nodes with --https order one for the --http-host of each event source";
+    let empty = "no certificates; nodes started with --https automatically request a certificate for each route's --http-host";
     context.list(&list, &table, empty)
 }

@@ -1,4 +1,4 @@
-//! `maelctl cluster`: rotates the cluster secret.
+//! `maelctl cluster`: creates and upgrades a cluster, and rotates its key.
 
 use std::time::Duration;
 
@@ -61,7 +61,10 @@ pub(crate) async fn run(command: ClusterCommand, context: &Context) -> Result<()
                     view = context.client.rotation().await?;
                 }
             }
-            context.print_status("note: make a new backup, and create the tokens of `maelctl token ls` again: both rest on the old secret");
+            context.print_status(
+                "note: take a new backup and recreate the API tokens (`maelctl token ls`), \
+                because existing backups and tokens depend on the old cluster key",
+            );
             view
         }
     };
@@ -71,22 +74,26 @@ pub(crate) async fn run(command: ClusterCommand, context: &Context) -> Result<()
 fn describe(view: &RotationView, context: &Context) -> String {
     let (number, pending_nodes) = (view.number, view.waiting_for.join(", "));
     let mut text = match &view.deadline {
-        None if number == 0 => "the secret of the cluster was never rotated".to_owned(),
+        None if number == 0 => "the cluster key has never been rotated".to_owned(),
         None if pending_nodes.is_empty() => {
-            format!("secret {number} is in use, and all earlier ones have ended")
+            format!("cluster key {number} is active, and all previous keys have expired")
         }
         None => format!(
-            "secret {number} is in use, and all earlier ones have ended\nnot reached: {pending_nodes}; a node that has missed \
-             the rotation needs `maelstromd join`"
+            "cluster key {number} is active, and all previous keys have expired\nunreachable \
+             nodes: {pending_nodes}; a node that missed the rotation must rejoin with `maelstromd \
+             join`"
         ),
         Some(deadline) => format!(
-            "secret {number} is in use; the earlier one is still valid, for {} at most\nwaiting for: {pending_nodes}; \
-             `maelctl node rm` ends the wait for a node that is lost",
+            "cluster key {number} is active; the previous key is still valid for up to {}\nwaiting for: \
+             {pending_nodes}; if a node is permanently lost, remove it with `maelctl node rm`",
             context.until(deadline)
         ),
     };
     if !view.exposed.is_empty() {
-        text.push_str("\n\nWhoever has a backup or a data directory of before knows these. Change them, and put the new values:");
+        text.push_str(
+            "\n\nAnyone with an old backup or data directory can still read the following \
+            secrets. Rotate each secret and store its new value:",
+        );
         text.extend(view.exposed.iter().map(|one| format!("\n  {one}")));
     }
     text

@@ -24,12 +24,15 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let failed = |error: std::io::Error| {
-        Failure::new(Exit::Failure, format!("cannot write the script: {error}"))
+        Failure::new(
+            Exit::Failure,
+            format!("cannot write the completion script: {error}"),
+        )
     };
     let shells = Shells::builtins();
     let shell = shells
         .completer(&args.shell)
-        .ok_or_else(|| Failure::usage("this shell is not supported"))?;
+        .ok_or_else(|| Failure::usage("completions are not supported for this shell"))?;
     let mut script = Vec::new();
     shell
         .write_registration(

@@ -90,13 +90,13 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         }
         Command::Add { name, .. } | Command::Rm { name } if name == DEFAULT => {
             return Err(Failure::usage(
-                "the context default is always the node of this machine",
+                "the context name `default` is reserved for the local node",
             ));
         }
         Command::Add { name, nodes } => {
             if nodes.is_empty() && context.token.is_none() {
                 return Err(Failure::usage(
-                    "a context needs the URL of a node, or a token in MAEL_TOKEN",
+                    "a context requires a node URL, or an API token in the MAEL_TOKEN environment variable",
                 ));
             }
             let ClientConfig { nodes, .. } =
@@ -109,17 +109,16 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
                 name.clone(),
                 nodes.iter().map(ToString::to_string).collect(),
             );
-            let done = format!("added; `maelctl context use {name}` sends all commands there");
+            let done = format!("added; switch to it with `maelctl context use {name}`");
             (name, done)
         }
         Command::Use { name } => {
             all.nodes(Some(&name))?;
             all.current = Some(name.clone()).filter(|name| name != DEFAULT);
             if std::env::var_os("MAEL_NODE").is_some() {
-                context
-                    .print_status("warning: MAEL_NODE is set, and wins over the current context");
+                context.print_status("warning: MAEL_NODE is set and overrides the current context");
             }
-            (name, "is in use".to_owned())
+            (name, "is now the current context".to_owned())
         }
         Command::Rm { name } => {
             all.contexts

@@ -68,7 +68,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         new,
         ..Exec::default()
     };
-    let failed = |error: io::Error| Failure::new(Exit::Failure, format!("cannot copy: {error}"));
+    let failed = |error: io::Error| Failure::new(Exit::Failure, format!("copy failed: {error}"));
     let (reader, writer) = io::pipe().map_err(failed)?;
     let (code, local) = match (remote(&source), remote(&destination)) {
         (Some((instance, path)), None) => {
@@ -93,7 +93,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 )
             } else if context.terminal {
                 return Err(Failure::usage("refusing to write an archive to a terminal")
-                    .hint("name a path, or redirect stdout"));
+                    .hint("specify a destination path, or redirect stdout"));
             } else {
                 (
                     session(&instance, exec, input, io::stdout(), context).await,
@@ -126,7 +126,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         }
         (Some(_), Some(_)) | (None, None) => {
             return Err(Failure::usage(
-                "exactly one of the source and the destination must be NAME:PATH",
+                "either the source or the destination must be NAME:PATH, but not both",
             ));
         }
     };

@@ -109,7 +109,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("LAST RUN", last)
         .column("NEXT RUN", next)
         .wide("PROBLEM", |source| optional(source.problem.as_ref()));
-    let empty = "no schedules; `maelctl es put NAME --component C --cron '0 3 * * *' --path /PATH` creates one";
+    let empty = "no schedules; create one with `maelctl es put NAME --component C --cron '0 3 * * *' --path /PATH`";
     context.list(&schedules, &table, empty)
 }
 
@@ -117,12 +117,12 @@ async fn next(args: &NextRunsArgs, context: &Context) -> Result<(), Failure> {
     let view = context.client.next_runs(&args.name, args.count).await?;
     if !view.enabled {
         context.print_status(&format!(
-            "schedule {} is paused; `maelctl cron resume {}` resumes it",
+            "schedule {} is paused; resume it with `maelctl cron resume {}`",
             args.name, args.name
         ));
     }
     if view.times.is_empty() && !context.format.is_for_scripts() {
-        context.print_status("this schedule has no more runs");
+        context.print_status("this schedule has no upcoming runs");
         return Ok(());
     }
     let times = view.times.iter();
@@ -135,12 +135,12 @@ async fn history(args: &HistoryArgs, context: &Context) -> Result<(), Failure> {
     let list = context.client.runs(&args.name).await?;
     let table = context
         .table(&list.items, |run| &run.run)
-        .column("PLANNED", |run| &run.planned_at)
+        .column("SCHEDULED", |run| &run.planned_at)
         .column("STATUS", |run| &run.status)
         .column("ATTEMPT", |run| run.attempt)
         .column("CAUSE", |run| &run.cause)
         .wide("STARTED", |run| optional(run.started_at.as_ref()))
-        .column("TOOK", run_duration)
+        .column("DURATION", run_duration)
         .column("NODE", |run| optional(run.node.as_ref()))
         .wide("INSTANCE", |run| optional(run.instance.as_ref()))
         .column("HTTP", |run| optional(run.http_status))
@@ -171,7 +171,7 @@ fn run_duration(run: &RunView) -> String {
 async fn trigger_run(args: &RunArgs, context: &Context) -> Result<(), Failure> {
     let run = context.client.trigger_run(&args.name).await?;
     let text = format!(
-        "run {} was requested; `maelctl cron history {}` shows its result",
+        "run {} triggered; check its result with `maelctl cron history {}`",
         run.run, args.name
     );
     context.show(&run, &run.run, text)

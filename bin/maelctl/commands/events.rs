@@ -92,7 +92,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .column("NODE", |event| &event.node)
             .column("KIND", |event| &event.kind)
             .column("SUBJECT", subject)
-            .column("WHY", describe_event);
+            .column("MESSAGE", describe_event);
         return context.list(&list, &table, "no events");
     }
     while let Some(event) = events.next().await? {

@@ -86,7 +86,7 @@ async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
     let has_input = args.interactive || is_shell;
     let mut has_terminal = args.tty || (is_shell && context.is_interactive());
     if has_terminal && has_input && !io::stdin().is_terminal() {
-        context.print_status("standard input is not a terminal, so the command gets none");
+        context.print_status("cannot allocate a TTY: standard input is not a terminal");
         has_terminal = false;
     }
     let exec = Exec {
@@ -151,9 +151,11 @@ pub(super) async fn session(
 }
 
 fn disconnected_error(name: &str) -> Failure {
-    let message = format!("the session in {name} was cut off, and its command is ended");
+    let message = format!(
+        "the exec session in {name} was disconnected, and the remote command was terminated"
+    );
     Failure::new(Exit::Failure, message).hint(
-        "its instance has ended, or a node was stopped, upgraded or lost; `maelctl events` says which",
+        "the instance exited, or a node was stopped, was upgraded or became unreachable; check `maelctl events` for the cause",
     )
 }
 
@@ -206,7 +208,10 @@ async fn print_output(
         match written {
             Ok(Ok(())) => {}
             Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
-                let _ = writeln!(io::stderr(), "error: cannot write the output: {error}");
+                let _ = writeln!(
+                    io::stderr(),
+                    "error: cannot write the command output: {error}"
+                );
                 return (Some(CLIENT_FAILURE_EXIT_CODE), false);
             }
             Ok(Err(_)) | Err(_) => return (Some(SIGPIPE_EXIT_CODE), false),
@@ -261,8 +266,12 @@ async fn send_input(
 }
 
 fn listen(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind)
-        .map_err(|error| Failure::new(Exit::Failure, format!("cannot receive signals: {error}")))
+    signal(kind).map_err(|error| {
+        Failure::new(
+            Exit::Failure,
+            format!("cannot install signal handlers: {error}"),
+        )
+    })
 }
 
 /// Installs handlers for termination signals. The future resolves to the exit code for the first

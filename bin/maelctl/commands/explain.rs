@@ -34,8 +34,7 @@ enum ExplainCommand {
 
 fn error_id(text: &str) -> Result<String, &'static str> {
     let is_id = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let problem =
-        "an error ID has 16 hexadecimal digits; for a component: maelctl explain comp NAME";
+    let problem = "expected an error ID of 16 hexadecimal digits; to explain a component, run `maelctl explain comp NAME`";
     is_id.then(|| text.to_ascii_lowercase()).ok_or(problem)
 }
 
@@ -78,11 +77,13 @@ async fn error(id: &str, context: &Context) -> Result<(), Failure> {
             context.print_status(&line.text);
         }
     }
-    Err(
-        Failure::new(Exit::NotFound, format!("no log has error ID {id}")).hint(
-            "its line ends with the log of its component, and only the node that answered has it",
-        ),
+    Err(Failure::new(
+        Exit::NotFound,
+        format!("error ID {id} not found in the logs"),
     )
+    .hint(
+        "the log entry may have expired, or the node that handled the request may be unavailable",
+    ))
 }
 
 async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
@@ -92,13 +93,13 @@ async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
         .field("component", &plan.component)
         .field("desired", format!("{}: {}", plan.wanted, plan.why));
     if plan.unplaced > 0 {
-        let text = format!("{}: no node can run more", plan.unplaced);
-        details.field("not placed", text);
+        let text = format!("{}: no node can run more instances", plan.unplaced);
+        details.field("unschedulable", text);
     }
-    details.field("decided by", optional(plan.counted_by.as_ref()));
+    details.field("autoscaler node", optional(plan.counted_by.as_ref()));
     if plan.connections > 0 {
         let text = format!("{} WebSockets and event streams", plan.connections);
-        details.field("open", text);
+        details.field("connections", text);
     }
     let table = context
         .table(&plan.nodes, |node| &node.node)
@@ -108,20 +109,20 @@ async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
         .column("READY", |node| node.ready)
         .column("STARTING", |node| node.coming)
         .column("EVENTS", |node| node.events)
-        .column("WHY", placement_reason);
+        .column("REASON", placement_reason);
     context.show(&plan, &plan.component, format!("{details}\n\n{table}"))
 }
 
 /// Explains why a node does not run more instances.
 fn placement_reason(node: &NodePlacementView) -> String {
     let refused = node.refused.as_ref().map(|reason| match node.planned {
-        0 => format!("none, because it {reason}"),
-        _ => format!("no more, because it {reason}"),
+        0 => format!("no instances, because the node {reason}"),
+        _ => format!("no more instances, because the node {reason}"),
     });
     let waits = node.waits_for.as_ref();
-    let waits = waits.map(|what| format!("waits for {what}"));
+    let waits = waits.map(|what| format!("waiting for {what}"));
     match (refused, waits) {
-        (None, None) if node.planned == 0 => "not needed".to_owned(),
+        (None, None) if node.planned == 0 => "eligible, no instances assigned".to_owned(),
         (refused, waits) => Vec::from_iter(refused.into_iter().chain(waits)).join("; "),
     }
 }

@@ -66,7 +66,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if !args.path.starts_with('/') {
         return Err(Failure::usage(format!(
-            "--path is {:?}; it must look like /PATH[?QUERY]",
+            "invalid --path {:?}: expected /PATH[?QUERY]",
             args.path
         )));
     }
@@ -117,10 +117,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             Exit::Failure,
             format!("component {} returned {status}", args.name),
         )
-        .hint(format!(
-            "`maelctl logs {}` shows the output of its instances",
-            args.name
-        )));
+        .hint(format!("check the logs with `maelctl logs {}`", args.name)));
     }
     Ok(())
 }
@@ -130,7 +127,7 @@ async fn schedule_once(args: Args, body: Option<Bytes>, context: &Context) -> Re
     let at = match (args.at, args.after) {
         (Some(at), _) => Wall::parse(&at).ok_or_else(|| {
             Failure::usage(format!(
-                "--at is {at:?}; it must be a time such as 2030-01-31T08:00:00Z"
+                "invalid --at {at:?}: expected a time such as 2030-01-31T08:00:00Z"
             ))
         })?,
         (None, after) => context.now.after(after.unwrap_or_default()),
@@ -211,9 +208,9 @@ async fn structured(response: InvokeResponse, context: &Context) -> Result<(), F
         if whole.len() > INVOKE_BODY_MAX {
             return Err(Failure::new(
                 Exit::Failure,
-                format!("the response is larger than {INVOKE_BODY_MAX} bytes"),
+                format!("the response exceeds the limit of {INVOKE_BODY_MAX} bytes"),
             )
-            .hint("without -o, responses can have any size"));
+            .hint("omit -o to stream a response of any size"));
         }
     }
     let mut shown = serde_json::Map::new();

@@ -107,7 +107,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         context.print_status(&no_lines_message(&components, args.access));
     } else if count == TAIL_MAX && args.tail.is_none() {
         context.print_status(&format!(
-            "these are the last {TAIL_MAX} lines; --until shows earlier ones"
+            "showing the last {TAIL_MAX} lines; use --until to see earlier lines"
         ));
     }
     if partial {
@@ -125,7 +125,7 @@ fn no_lines_message(names: &[String], access: bool) -> String {
     };
     if access {
         format!(
-            "no log lines{of}; `maelctl comp set NAME --access-log combined` switches an access log on"
+            "no log lines{of}; enable the access log with `maelctl comp set NAME --access-log combined`"
         )
     } else {
         format!("no log lines{of}")

@@ -72,7 +72,7 @@ pub(crate) async fn run(command: OffsiteCommand, context: &Context) -> Result<()
         OffsiteCommand::Rm => {
             let view = context.client.delete_offsite().await?;
             let text = format!(
-                "off-site backup stopped; existing backups remain in {}",
+                "off-site backup disabled; existing backups remain in {}",
                 view.url
             );
             context.show(&view, &view.url, text)
@@ -103,12 +103,12 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     let view = result?;
     if file.url != spec.url {
         context.print_status(&format!(
-            "warning: {path} has a different address; update its url field"
+            "warning: recovery file {path} refers to a different backup repository; update the `url` field in the file"
         ));
     }
     let text = format!(
-        "backing up to {}\nStore {path} and the storage credentials outside the cluster: a recovery \
-         needs both.\nRun `maelctl offsite run` to make a complete backup now.",
+        "backing up to {}\nStore {path} and the storage credentials outside the cluster: disaster \
+         recovery requires both.\nRun `maelctl offsite run` to make a complete backup now.",
         view.url
     );
     context.show(&view, &view.url, text)
@@ -122,7 +122,7 @@ fn read_or_create(path: &Path, url: &str) -> io::Result<(RecoveryFile, bool)> {
     let mut password = [0; 32];
     SystemRandom::new()
         .fill(&mut password)
-        .map_err(|_| io::Error::other("the system returned no random bytes"))?;
+        .map_err(|_| io::Error::other("failed to generate random bytes"))?;
     let file = RecoveryFile {
         url: url.to_owned(),
         password: hex::encode(password),

@@ -44,7 +44,7 @@ fn ports(text: &str) -> anyhow::Result<(u16, NonZeroU16)> {
     let (local, port) = text.split_once(':').unwrap_or((text, text));
     let local = if local.is_empty() { "0" } else { local };
     let ports = local.parse().ok().zip(port.parse().ok());
-    ports.context("use PORT, LOCAL:PORT or :PORT, with ports from 1 to 65535")
+    ports.context("must be PORT, LOCAL:PORT or :PORT, with ports from 1 to 65535")
 }
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
@@ -53,7 +53,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     context.client.component(&name).await?;
     let failed = |error| {
         let message = format!("cannot listen on 127.0.0.1:{local}: {error}");
-        let hint = format!("`maelctl port-forward {name} :{port}` takes a free port");
+        let hint = format!("to use any free port, run `maelctl port-forward {name} :{port}`");
         Failure::new(Exit::Failure, message).hint(hint)
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await;
@@ -69,7 +69,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             Some(ended) = connections.join_next() => {
                 if let Ok(Err(error)) = ended {
-                    context.print_status(&format!("a connection failed: {}", Failure::from(error).message()));
+                    context.print_status(&format!("connection failed: {}", Failure::from(error).message()));
                 }
             }
         }

@@ -132,7 +132,7 @@ impl ConfirmArgs {
                 .lines()
                 .for_each(|line| context.print_status(line)),
         }
-        self.confirm("Carry this out?", context).map(|()| true)
+        self.confirm("Apply these changes?", context).map(|()| true)
     }
 }
 
@@ -169,7 +169,7 @@ pub(super) fn plan_text(plan: &ProjectPlan) -> String {
     lines.extend(plan.volumes.iter().map(volume_line));
     if let Some(node) = &plan.image_volume_node {
         lines.push(format!(
-            "  volumes that images declare default to node {node}"
+            "  volumes declared by images will be placed on node {node} by default"
         ));
     }
     Vec::from_iter(lines.iter().map(|line| sanitized(line))).join("\n")
@@ -184,10 +184,10 @@ fn volume_line(volume: &PlannedVolume) -> String {
     let state = if volume.new { "will be" } else { "is" };
     let protection = match (volume.snapshot, &volume.unprotected) {
         (false, None) => String::new(),
-        (true, None) => "; a snapshot is taken first".to_owned(),
+        (true, None) => "; a snapshot will be taken first".to_owned(),
         (false, Some(reason)) => format!("; unprotected: {reason}"),
         (true, Some(reason)) => {
-            format!("; a snapshot is attempted but not required; unprotected: {reason}")
+            format!("; a best-effort snapshot will be taken first; unprotected: {reason}")
         }
     };
     format!(
@@ -232,7 +232,11 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("URL", |project| {
             optional(project.sources.values().find(|one| one.starts_with("http")))
         });
-    context.list(&list, &table, "no projects; `maelctl apply` puts one")
+    context.list(
+        &list,
+        &table,
+        "no projects; deploy one with `maelctl apply`",
+    )
 }
 
 async fn history(name: &str, context: &Context) -> Result<(), Failure> {
@@ -242,7 +246,7 @@ async fn history(name: &str, context: &Context) -> Result<(), Failure> {
         .column("RELEASE", |release| release.number)
         .column("STATE", |release| {
             let current = if release.current { "current, " } else { "" };
-            let undo = optional(release.undo_to.map(|to| format!(" (undo to {to})")));
+            let undo = optional(release.undo_to.map(|to| format!(" (rollback to {to})")));
             format!("{current}{}{undo}", release.state)
         })
         .column("AGE", |release| context.ago(&release.began_at))
@@ -259,14 +263,14 @@ fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
     let lines = |all: &BTreeMap<String, String>| {
         Vec::from_iter(all.iter().map(|(name, text)| format!("{name}: {text}"))).join("\n")
     };
-    let undo = if view.undo { " (undo)" } else { "" };
+    let undo = if view.undo { " (rollback)" } else { "" };
     let mut details = DetailView::default();
     details
         .field("name", &view.name)
         .field(
             "release",
             format!(
-                "{}{undo}, began {} ago",
+                "{}{undo}, started {} ago",
                 view.number,
                 context.ago(&view.began_at)
             ),
@@ -274,7 +278,7 @@ fn show(view: &ProjectView, context: &Context) -> Result<(), Failure> {
         .field("state", view.state)
         .field("expires", optional(view.expires_at.as_ref()))
         .field("problem", problem(view))
-        .field("kept", lines(&view.kept))
+        .field("not rolled back", lines(&view.kept))
         .field("snapshots", lines(&view.snapshots))
         .field("restore", view.restore_commands.join("\n"))
         .field("waiting", view.waiting.join("\n"))
@@ -304,7 +308,7 @@ async fn undo(args: RollbackArgs, context: &Context) -> Result<(), Failure> {
     };
     if let Some(open) = &plan.release {
         confirm.confirm(
-            &format!("A release of {name} is under way. End it, and go back?"),
+            &format!("A release of {name} is in progress. Cancel it and roll back?"),
             context,
         )?;
         context.client.release(name, None, &query).await?;
@@ -312,7 +316,7 @@ async fn undo(args: RollbackArgs, context: &Context) -> Result<(), Failure> {
         return context.show(
             &view,
             name,
-            format!("project {name}: release {} was taken back", view.number),
+            format!("project {name}: release {} was rolled back", view.number),
         );
     }
     if !confirm.plan(&plan, context)? {
@@ -360,7 +364,8 @@ pub(super) async fn remove(
     let view = context.client.remove_project(name).await?;
     if !volumes.is_empty() {
         context.print_status(&format!(
-            "note: its volumes stay; when its instances have ended, `maelctl volume rm {volumes}` removes them"
+            "note: the project's volumes were kept; after the instances stop, you can delete the \
+             volumes with `maelctl volume rm {volumes}`"
         ));
     }
     context.show(&view, name, format!("project {name} removed"))
@@ -408,7 +413,7 @@ pub(super) async fn begun(
         }
         None => {
             let text = format!(
-                "project {name}: the release has begun; `maelctl project show {name} --wait` follows it"
+                "project {name}: release started; watch its progress with `maelctl project show {name} --wait`"
             );
             context.show(&context.client.project(name).await?, name, text)
         }
@@ -423,12 +428,13 @@ async fn follow(
     context: &Context,
 ) -> Result<ProjectView, Failure> {
     let hint = format!(
-        "the release goes on; `maelctl project show {name} --wait` follows it, and `maelctl project undo {name}` ends it"
+        "the release continues in the background; watch its progress with `maelctl project show \
+         {name} --wait`, or cancel it with `maelctl project undo {name}`"
     );
     let (mut printed, mut is_lost, problem) = (
         None::<ProjectView>,
         false,
-        format!("the release of {name} has not ended"),
+        format!("the release of {name} is still in progress"),
     );
     let mut waiting = BTreeMap::<String, u32>::new();
     let mut watched = None;
@@ -439,7 +445,7 @@ async fn follow(
             Err(error) => {
                 if !std::mem::replace(&mut is_lost, true) {
                     context.print_status(&format!(
-                        "{error}; the release goes on, and this command keeps asking"
+                        "{error}; reconnecting (the release continues in the background)"
                     ));
                 }
                 tokio::time::sleep(std::time::Duration::from_secs(1)).await;
@@ -450,12 +456,12 @@ async fn follow(
         is_lost = false;
         if view.release != release {
             let text = format!(
-                "somebody else has begun release {} of project {name}, which replaces this one",
+                "this release was superseded by release {} of project {name}",
                 view.number
             );
-            return Err(
-                Failure::new(Exit::Conflict, text).hint("`maelctl diff` shows what differs now")
-            );
+            return Err(Failure::new(Exit::Conflict, text).hint(
+                "run `maelctl diff` to compare your Compose files with the deployed project",
+            ));
         }
         for (volume, outcome) in &view.snapshots {
             if printed
@@ -521,7 +527,8 @@ async fn warn_about_queues(view: &ProjectView, context: &Context) {
         match tokio::try_join!(context.client.queues(), context.client.sources()) {
             Ok(lists) => lists,
             Err(error) => {
-                return context.print_status(&format!("warning: cannot check the queues: {error}"));
+                return context
+                    .print_status(&format!("warning: cannot check queue status: {error}"));
             }
         };
     for source in sources.items {
@@ -582,7 +589,7 @@ async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Fai
             ),
         );
     }
-    let mut hint = "`maelctl events` shows what happened".to_owned();
+    let mut hint = "check `maelctl events` for details".to_owned();
     if let Some(component) = &view.failed {
         let query = LogQuery {
             tail: Some(FAILURE_LOG_LINES),
@@ -603,13 +610,13 @@ async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Fai
             }
         }
         hint = if problem(view).contains("exited with code 0") {
-            "if it is meant to end, add `x-maelstrom: {kind: job}` to the service".to_owned()
+            "if the service is expected to exit, add `x-maelstrom: {kind: job}` to the service definition".to_owned()
         } else {
-            format!("`maelctl logs {component}` shows more of its output")
+            format!("for more output, run `maelctl logs {component}`")
         };
     }
     let text = format!(
-        "release {number} of project {name} has failed, and was taken back: {}",
+        "release {number} of project {name} failed and was rolled back: {}",
         problem(view)
     );
     Err(Failure::new(Exit::Failure, text).hint(hint))

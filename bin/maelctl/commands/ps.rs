@@ -43,7 +43,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .wide("HANDLE", |instance| optional(instance.handle.as_ref()))
         .wide("VERSION", |instance| &instance.version)
         .column("AGE", |instance| context.ago(&instance.started_at));
-    let mut empty = "no instances; the next request starts one, or `maelctl invoke NAME`";
+    let mut empty = "no instances; to start one, send a request or run `maelctl invoke NAME`";
     for name in targets.iter().map(|target| &target.name) {
         if list.items.iter().all(|one| one.component != *name)
             && let Ok(view) = context.client.component(name).await
@@ -54,7 +54,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             } else {
                 "is stopped"
             };
-            context.print_status(&format!("{name} {state}; `maelctl start {name}` starts it"));
+            context.print_status(&format!(
+                "{name} {state}; start it with `maelctl start {name}`"
+            ));
             empty = "no instances";
         }
     }

@@ -109,14 +109,15 @@ async fn print_outputs(
             }
         }
     }
-    let hint = format!("`maelctl logs {name}` shows its output");
+    let hint = format!("check the job's output with `maelctl logs {name}`");
     context.print_status(&format!(
         "the connection to job {name} was lost; waiting for its exit code. {hint}"
     ));
     match exit_code(context).await {
         Some(code) => Ok(u8::try_from(code).unwrap_or(CLIENT_FAILURE_EXIT_CODE)),
         None => {
-            let message = format!("the result of job {name} is not known: its node is gone");
+            let message =
+                format!("the result of job {name} is unknown: the job's node is unreachable");
             Err(Failure::new(Exit::Failure, message).hint(hint))
         }
     }

@@ -96,9 +96,9 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
                         until_empty(name, args.time, context).await?;
                     }
                     let text = match response.changed {
-                        PutOutcome::Unchanged => format!("component {name} is stopped already"),
+                        PutOutcome::Unchanged => format!("component {name} is already stopped"),
                         PutOutcome::Created | PutOutcome::Updated => format!(
-                            "component {name} is stopped; `maelctl start {name}` starts it again"
+                            "component {name} is stopped; start it again with `maelctl start {name}`"
                         ),
                     };
                     context.show(&response, name, text)
@@ -130,8 +130,8 @@ async fn request_stop(name: &str, context: &Context) -> Result<StopResponse, Fai
 }
 
 async fn until_empty(name: &str, time: WaitOptions, context: &Context) -> Result<(), Failure> {
-    let problem = format!("component {name} still has instances");
-    let hint = "they end when their requests have ended; `maelctl ps` lists them";
+    let problem = format!("component {name} still has running instances");
+    let hint = "instances stop after their in-flight requests finish; list them with `maelctl ps`";
     let is_empty = async || {
         let view = context.client.component(name).await?;
         Ok((view.instances.values().sum::<u32>() == 0).then_some(()))
@@ -145,8 +145,8 @@ async fn until_gone(
     time: WaitOptions,
     context: &Context,
 ) -> Result<(), Failure> {
-    let problem = format!("instance {id} has not ended yet");
-    let hint = "it ends when its requests have ended";
+    let problem = format!("instance {id} has not stopped yet");
+    let hint = "the instance stops after its in-flight requests finish";
     let is_gone = async || {
         let list = context.client.instances(None).await?;
         let is_listed = list.items.iter().any(|instance| instance.id == id);
@@ -172,8 +172,8 @@ pub(crate) async fn start(args: &Start, context: &Context) -> Result<(), Failure
                 context.client.start(name).await?;
             }
             let text = match response.changed {
-                PutOutcome::Unchanged => format!("component {name} was not stopped"),
-                PutOutcome::Created | PutOutcome::Updated => format!("component {name} is started"),
+                PutOutcome::Unchanged => format!("component {name} is already started"),
+                PutOutcome::Created | PutOutcome::Updated => format!("component {name} started"),
             };
             context.show(&response, name, text)?;
             let has_dependents = targets.iter().any(|other| other.depends_on(target));

@@ -96,7 +96,7 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
                 );
             }
             context.print_status(&format!(
-                "token {name} is valid until {}, and is shown only now; use it as MAEL_TOKEN",
+                "token {name} is valid until {} and will not be shown again; to use the token, set the MAEL_TOKEN environment variable",
                 view.expires_at
             ));
             context.show(&view, &name, token)
@@ -122,17 +122,17 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
         Token::Revoke { names } => {
             let revoke = async |name: &String| {
                 let view = context.client.revoke_token(name).await?;
-                let others = view
-                    .also_revoked
-                    .iter()
-                    .map(|other| format!("\ntoken {other} revoked: {name} has created it"));
+                let others = view.also_revoked.iter().map(|other| {
+                    format!("\ntoken {other} revoked, because it was created by {name}")
+                });
                 context.show(
                     &view,
                     name,
                     format!("token {name} revoked{}", String::from_iter(others)),
                 )?;
                 if view.role == Role::Admin {
-                    context.print_status("note: an admin can have copied the secret of the cluster or created join tokens; `maelctl cluster rotate` ends both");
+                    context.print_status("note: the holder of an admin token may have copied the cluster \
+                        key or created join tokens; run `maelctl cluster rotate` to invalidate both");
                 }
                 Ok(())
             };

@@ -87,7 +87,7 @@ async fn watch(mut overview: Overview, context: &Context) -> Result<(), Failure>
             let response = match timeout(STALE_AFTER, &mut request).await {
                 Ok(response) => response,
                 Err(_) => {
-                    draw(&overview, Some("the node does not answer"), context)?;
+                    draw(&overview, Some("the node is not responding"), context)?;
                     request.await
                 }
             };

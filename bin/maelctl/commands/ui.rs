@@ -69,7 +69,7 @@ fn view(path: &str) -> Result<String, &'static str> {
     if path.starts_with('/') {
         Ok(utf8_percent_encode(path, ESCAPED).to_string())
     } else {
-        Err("must begin with a slash, such as /c/NAME, /schedules or /logs")
+        Err("must be a path that starts with a slash, such as /c/NAME, /schedules or /logs")
     }
 }
 
@@ -79,7 +79,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let port = args.port.unwrap_or(0);
     let failed = |error| {
         let message = format!("cannot listen on 127.0.0.1:{port}: {error}");
-        Failure::new(Exit::Failure, message).hint("without --port a free port is taken")
+        Failure::new(Exit::Failure, message).hint("omit --port to use any free port")
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(failed)?;
@@ -89,9 +89,9 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     context.print(url(&key))?;
     let is_opened = !args.no_open && open_browser(&url(&ticket));
     context.print_status(if is_opened {
-        "opening this address in your browser; Ctrl-C ends the page"
+        "opening this URL in your browser; press Ctrl-C to stop the dashboard"
     } else {
-        "open this address in a browser; Ctrl-C ends the page"
+        "open this URL in a browser; press Ctrl-C to stop the dashboard"
     });
     let proxy = Arc::new(DashboardProxy {
         client: context.client.clone(),
@@ -113,7 +113,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 fn random_key() -> Result<String, Failure> {
     let mut bytes = [0; 18];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| Failure::new(Exit::Failure, "the system gives no random numbers"))?;
+    filled.map_err(|_| Failure::new(Exit::Failure, "failed to generate random bytes"))?;
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 
@@ -176,13 +176,15 @@ impl DashboardProxy {
             return Ok(self.redirect());
         }
         if !timing_safe_eq(key, &self.key) {
-            return denied("the key is wrong; open the address that `maelctl ui` has printed");
+            return denied("invalid dashboard access key; open the URL printed by `maelctl ui`");
         }
         if target.is_empty() {
             return Ok(self.redirect());
         }
         if request.method() != Method::GET || !is_dashboard_path(target) {
-            return denied("`maelctl ui` passes on only what the page reads");
+            return denied(
+                "request not allowed: `maelctl ui` only proxies read-only dashboard requests",
+            );
         }
         match self.client.page(target).await {
             Ok(response) => Ok(response.map(Either::Left)),

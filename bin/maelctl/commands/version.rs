@@ -20,13 +20,13 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     match response {
         Ok(node) if node.version != client_version => {
             context.print_status(&format!(
-                "warning: maelctl has version {client_version}, but the node has {}",
+                "warning: maelctl version {client_version} differs from node version {}",
                 node.version
             ));
         }
         Ok(_) => {}
         // An unreachable node is not a failure, because the client version has been printed.
-        Err(error) => context.print_status(&format!("cannot get the version of the node: {error}")),
+        Err(error) => context.print_status(&format!("cannot get the node version: {error}")),
     }
     Ok(())
 }

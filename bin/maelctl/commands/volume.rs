@@ -63,10 +63,10 @@ pub(crate) enum Volume {
     #[command(
         aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl volume rm pgdata\n  maelctl volume rm pgdata --on node2\n",
-        after_help = "You cannot remove a volume that a component uses, but you can remove the old \
-                      copy left by `maelctl volume move`. If a volume no longer exists on its \
-                      node, `maelctl volume rm` deletes the cluster's record of the volume. The \
-                      snapshots of a removed volume are kept for 7 days."
+        after_help = "You cannot remove a volume that a component uses, but you can remove the stale copy \
+            left by `maelctl volume move`. If a volume no longer exists on its node, `maelctl volume rm` \
+            deletes the cluster's record of the volume. The snapshots of a removed volume are kept for 7 \
+            days."
     )]
     Rm(VolumeSelector),
 }
@@ -115,7 +115,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
             _ if volume.recreated => "no (recreated)",
             _ if volume.missing => "no (missing)",
             (true, _) => "moving",
-            (false, true) => "no (old copy)",
+            (false, true) => "no (stale copy)",
             (false, false) if volume.in_use => "yes",
             (false, false) => "no",
         })
@@ -183,7 +183,7 @@ async fn accept(args: &VolumeSelector, context: &Context) -> Result<(), Failure>
                 .accept_volume(name, args.on.as_deref())
                 .await?;
             let text = format!(
-                "volume {name} on node {} accepted; failed starts are retried within 30 s",
+                "current contents of volume {name} on node {} accepted; instances that failed to start will be retried within 30s",
                 volume.node
             );
             context.show(&volume, &volume.name, text)?;

@@ -23,7 +23,7 @@ impl DetailView {
     /// shown below is in effect.
     pub(crate) fn conflict(&mut self, noun: &str, others: &str) -> &mut Self {
         let text = format!(
-            "changed on two nodes at the same time. The {noun} below is in use; a new put resolves \
+            "modified concurrently on two nodes. The {noun} below is in effect; run `put` again to resolve \
              the conflict. {others}"
         );
         self.field("conflict", text)

@@ -70,7 +70,7 @@ pub(super) async fn obtain(
         let state = if consent.covers(permission) {
             "allowed"
         } else {
-            "needs consent"
+            "requires consent"
         };
         context.print_status(&format!("{state}: {permission}"));
     }
@@ -80,8 +80,13 @@ pub(super) async fn obtain(
     if !context.is_interactive() || !context.confirm("Grant these permissions? [y/N] ")? {
         let kinds = BTreeSet::from_iter(missing.iter().map(|one| one.kind.to_string()));
         let kinds = Vec::from_iter(kinds).join(",");
-        let hint = format!("nothing was changed; if you trust the file, add `--allow {kinds}`");
-        return Err(Failure::new(Exit::Failure, "the Compose file needs your consent").hint(hint));
+        let hint =
+            format!("nothing was changed; if you trust the Compose file, add `--allow {kinds}`");
+        return Err(Failure::new(
+            Exit::Failure,
+            "the Compose file requests permissions that require your consent",
+        )
+        .hint(hint));
     }
     consent.granted.extend(missing.iter().copied().cloned());
     Ok(missing.iter().any(|one| one.kind.is_local()))

@@ -96,7 +96,7 @@ pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Fa
     {
         return Err(
             Failure::usage(format!("{} is not a directory or zip file", path.display()))
-                .hint("name the directory that contains the code, or a Compose file with -f"),
+                .hint("specify the directory that contains the code, or a Compose file with -f"),
         );
     }
     let dir = if path.is_dir() {
@@ -121,8 +121,8 @@ pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Fa
     if let Some(file) = which.files.first().or(found.as_ref()) {
         if service != ServiceArgs::default() {
             return Err(
-                Failure::usage(format!("{} already defines the project", file.display()))
-                    .hint("edit that file, and omit flags such as --handler, --command and --env"),
+                Failure::usage(format!("cannot use service flags: {} already defines the project", file.display()))
+                    .hint("edit the Compose file instead of passing flags such as --handler, --command and --env"),
             );
         }
         if print {
@@ -173,7 +173,7 @@ pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Fa
         .push(AllowRule::Kind(PermissionKind::HostProcess));
     if app["build"].is_object() {
         context.print_status(
-            "note: dependencies are installed with the local Docker; --no-install skips this",
+            "note: dependencies are installed with the local Docker daemon; use --no-install to skip this step",
         );
     }
     super::apply(apply, context).await
@@ -209,10 +209,14 @@ impl ServiceArgs {
             service["x-maelstrom"] = json!({"code": code});
             service
         } else {
-            return Err(Failure::usage(format!("{} has no Compose file or Dockerfile", path.display())).hint(
-                "add `--handler FILE.FUNCTION` for a Lambda function, or `--command 'CMD ARGS'` for a host process; \
-                 or build an image with buildpacks (`pack build NAME --builder heroku/builder:24`) and run \
-                 `maelctl comp put NAME --image NAME`",
+            return Err(Failure::usage(format!(
+                "no Compose file or Dockerfile found in {}",
+                path.display()
+            ))
+            .hint(
+                "add `--handler FILE.FUNCTION` for a Lambda function, or `--command 'CMD ARGS'` \
+                 for a host process. Alternatively, build an image with buildpacks (`pack build \
+                 NAME --builder heroku/builder:24`) and run `maelctl comp put NAME --image NAME`",
             ));
         };
         let mut own = match &self.handler {
@@ -267,7 +271,7 @@ fn check_build_context(dir: &Path) -> Result<(), Failure> {
     }
     let rules = rules
         .build()
-        .map_err(|error| Failure::new(Exit::Failure, format!(".dockerignore: {error}")))?;
+        .map_err(|error| Failure::new(Exit::Failure, format!("invalid .dockerignore: {error}")))?;
     let mut names = file_names(dir);
     names.retain(|name| {
         (name == ".git" || is_env_file(name)) && rules.matched(name, false).is_none()
@@ -278,20 +282,20 @@ fn check_build_context(dir: &Path) -> Result<(), Failure> {
     Err(Failure::new(
         Exit::Failure,
         format!(
-            "the Dockerfile would copy {} into the image",
+            "possible secret leak: the Dockerfile would copy {} into the image",
             names.join(", ")
         ),
     )
     .hint(
-        "nothing was changed; add each name to .dockerignore, or write !NAME there to include it",
+        "nothing was changed; exclude each file in .dockerignore, or add a `!NAME` line to include the file explicitly",
     ))
 }
 
 /// The error for a forgotten `--env-file`, which would remove the secrets of the running version.
 pub(super) fn missing_env_file(inputs: &BTreeSet<String>) -> Failure {
     let names = Vec::from_iter(inputs.iter().map(String::as_str)).join(",");
-    Failure::new(Exit::Failure, "an earlier release had an env file, but --env-file is missing")
-        .hint(format!("nothing was changed; add --env-file, or deploy without its variables by adding `--unset {names}`"))
+    Failure::new(Exit::Failure, "--env-file is required, because an earlier release was deployed with an env file")
+        .hint(format!("nothing was changed; add --env-file, or remove the environment variables with `--unset {names}`"))
 }
 
 /// The sorted names in a directory. Packaging reports one that is unreadable.

@@ -63,8 +63,13 @@ impl Runtime {
             None => code.join(name).is_file(),
         };
         let Some((module, _)) = handler.rsplit_once('.').filter(|_| !exists(handler)) else {
-            return Err(Failure::usage(format!("handler {handler} does not name a function"))
-                .hint("write FILE.FUNCTION, such as app.handler for `handler` in app.py; a compiled function needs --runtime"));
+            return Err(Failure::usage(format!(
+                "invalid handler {handler}: missing function name"
+            ))
+            .hint(
+                "use FILE.FUNCTION, such as app.handler for `handler` in app.py; for \
+                    compiled languages, add --runtime",
+            ));
         };
         let module = module.trim_start_matches("./").replace('.', "/");
         let found = DEFAULTS
@@ -72,10 +77,10 @@ impl Runtime {
             .find(|(suffix, ..)| exists(&format!("{module}{suffix}")));
         let (_, language, version) = found.ok_or_else(|| {
             Failure::usage(format!(
-                "handler {handler}: {} has no {module}.py, .js, .mjs, .cjs or .rb",
+                "cannot find handler {handler}: {} contains no {module}.py, .js, .mjs, .cjs or .rb",
                 code.display()
             ))
-            .hint("check the name; for another language, or a handler in a layer, add --runtime")
+            .hint("check the handler name; for other languages, or a handler in a Lambda layer, add --runtime")
         })?;
         Ok(Self {
             language,
@@ -119,8 +124,9 @@ impl Runtime {
                 .then(|| format!("{start}{copies}{install}\nWORKDIR /var/task\n")));
         }
         if self.language == "nodejs" && has("package.json") {
-            let package: Value = serde_json::from_str(&read("package.json")?)
-                .map_err(|error| Failure::new(Exit::Failure, format!("package.json: {error}")))?;
+            let package: Value = serde_json::from_str(&read("package.json")?).map_err(|error| {
+                Failure::new(Exit::Failure, format!("invalid package.json: {error}"))
+            })?;
             let groups = ["dependencies", "optionalDependencies"]
                 .into_iter()
                 .filter_map(|key| package[key].as_object());

@@ -36,17 +36,17 @@ pub(super) async fn attach(
             .filter(|old| deployed.contains_key(*old))
         {
             let problem = format!(
-                "volume {old} holds the data of {path}, and a named volume would take it over"
+                "volume name conflict: volume {old} already stores the data of bind mount {path}, and cannot also be a named volume"
             );
             return Err(Failure::new(Exit::Failure, problem)
-                .hint("nothing was changed; rename the named volume"));
+                .hint("nothing was changed; rename the named volume in the Compose file"));
         }
         for (nested, is_file) in &mut tree.mount_points {
             *is_file |= absent_files.values().any(|one| one.path == *nested);
         }
         let failed = |error: std::io::Error| {
             Failure::new(Exit::Failure, format!("cannot upload {path}: {error}"))
-                .hint("nothing was changed; run this as a user who can read the files, or list them in .maelignore")
+                .hint("nothing was changed; rerun the command as a user with read access, or add the unreadable files to .maelignore")
         };
         let listing = tree.list().map_err(failed)?.into_volume();
         let (index, is_empty) = listing.index().map_err(failed)?;
@@ -64,7 +64,7 @@ pub(super) async fn attach(
             {
                 if is_empty && !old.is_empty {
                     context.print_status(&format!(
-                        "note: {path} is missing or empty; volume {volume} keeps its files"
+                        "note: {path} is missing or empty; the contents of volume {volume} are left unchanged"
                     ));
                 }
                 old

@@ -55,7 +55,7 @@ pub(crate) async fn upload_local_image(
         // The real request reports any error.
         Ok(_) | Err(_) => return Ok(()),
     }
-    context.print_status(&format!("note: image {name} comes from the local Docker"));
+    context.print_status(&format!("note: using local image {name}"));
     doc["image"] = name.as_str().into();
     let mut project = Project::default();
     let component = ComponentSpec {
@@ -190,16 +190,17 @@ impl LocalArtifacts {
         );
         if let Some(other) = others.first() {
             let problem = format!(
-                "image {name} is made for {architecture}, and nodes have {}",
+                "platform mismatch: image {name} is built for {architecture}, but the nodes run {}",
                 others.join(" and ")
             );
             if !self.architectures.contains(architecture) {
-                let hint =
-                    format!("nothing was sent; build or pull it with `--platform linux/{other}`");
+                let hint = format!(
+                    "nothing was uploaded; build or pull the image with `--platform linux/{other}`"
+                );
                 return Err(Failure::new(Exit::Failure, problem).hint(hint));
             }
             context.print_status(&format!(
-                "warning: {problem}; keep it from those with `x-maelstrom: {{constraints: [...]}}`"
+                "warning: {problem}; exclude incompatible nodes with `x-maelstrom: {{constraints: [...]}}`"
             ));
         }
         let manifest = match self.docker.remembered(image) {
@@ -243,7 +244,7 @@ impl LocalArtifacts {
         if !missing.is_empty() {
             let (count, of) = (missing.len(), all.blobs.len());
             context.print_status(&format!(
-                "sending {}: {count} of {of} layers and files",
+                "uploading {}: {count} of {of} layers and files",
                 round_bytes(total)
             ));
         }
@@ -274,10 +275,13 @@ impl LocalArtifacts {
                         return Err(ClientError::Api(error).into());
                     }
                     Err(error) if tries < UPLOAD_ATTEMPTS => {
-                        bar.suspend(|| context.print_status(&format!("{error}; sending again")));
+                        bar.suspend(|| {
+                            context.print_status(&format!("{error}; retrying the upload"))
+                        });
                     }
                     Err(error) => {
-                        let hint = "nothing was changed; running the command again sends only what is still missing";
+                        let hint =
+                            "nothing was changed; run the command again to resume the upload";
                         return Err(Failure::from(error).hint(hint));
                     }
                 }

@@ -27,9 +27,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     }
     let empty = if args.secrets_only {
         list.items.retain(|setting| setting.secret);
-        "no secrets; `maelctl secret put NAME --file PATH` creates one"
+        "no secrets; create one with `maelctl secret put NAME --file PATH`"
     } else {
-        "no settings; `maelctl cfg put NAME=VALUE` creates one"
+        "no settings; create one with `maelctl cfg put NAME=VALUE`"
     };
     let state = |setting: &SettingView| match setting.conflict {
         Some(_) => "conflict",

@@ -74,12 +74,13 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 /// Parses an env file. Validates all variables before any is written.
 fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
     let text = String::from_utf8(input::read(path, BODY_MAX)?);
-    let text = text.map_err(|_| Failure::new(Exit::Failure, format!("{path} is not UTF-8")))?;
+    let text =
+        text.map_err(|_| Failure::new(Exit::Failure, format!("{path} is not valid UTF-8")))?;
     let diagnostics = Diagnostics::default();
     let mut all = read_env_file(&text, path, input::environment(), &diagnostics);
     if all.remove("PORT").is_some() {
         context.print_status(
-            "note: PORT is left out; `maelctl comp set NAME --port` sets the port of a component",
+            "note: skipped PORT, which is a reserved variable; set a component's port with `maelctl comp set NAME --port`",
         );
     }
     let all = report_diagnostics(
@@ -103,23 +104,25 @@ fn value(what: &str, file: Option<&str>) -> Result<(CfgName, Vec<u8>), Failure> 
         .map_err(|problem| Failure::usage(format!("name {given:?} {problem}")))?;
     let value = match (value, file) {
         (Some(_), Some(_)) => {
-            return Err(
-                Failure::usage(format!("{name} has both a value and a --file"))
-                    .hint("use only one of them"),
-            );
+            return Err(Failure::usage(format!(
+                "cannot set {name}: an inline value and --file are mutually exclusive"
+            ))
+            .hint("use either NAME=VALUE or --file PATH"));
         }
         (None, None) => {
-            return Err(Failure::usage(format!("{name} has no value")).hint(format!(
-                "use {name}=VALUE or --file PATH; --file - reads stdin"
-            )));
+            return Err(
+                Failure::usage(format!("no value specified for {name}")).hint(format!(
+                    "use {name}=VALUE or --file PATH (`--file -` reads from stdin)"
+                )),
+            );
         }
         (Some(value), None) => value.as_bytes().to_vec(),
         (None, Some(file)) => input::read(file, BODY_MAX)?,
     };
     if value.len() > VALUE_MAX {
-        let message = format!("{name} is too large: a setting has at most {VALUE_MAX} bytes");
+        let message = format!("{name} is too large: the maximum size is {VALUE_MAX} bytes");
         return Err(Failure::new(Exit::Failure, message)
-            .hint("use a volume, or put the file into the image"));
+            .hint("store large files in a volume or in the image"));
     }
     Ok((name, value))
 }

@@ -18,8 +18,8 @@ pub(crate) struct Args {
     names: Vec<CfgName>,
     #[command(flatten)]
     scope: ScopeArgs,
-    /// Remove the configuration value or secret even if components still reference it. Components
-    /// that reference a removed value cannot start new instances
+    /// Remove the configuration value or secret even if it is in use. Components that reference it
+    /// cannot start new instances, and routes reject the credentials that it held
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -33,7 +33,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         .field("users", setting.users.join(", "));
     if let Some(conflict) = &setting.conflict {
         let others = conflict.others.join("\n");
-        details.conflict("value", &format!("Other versions:\n{others}"));
+        details.conflict("value", &format!("Conflicting versions:\n{others}"));
     }
     details.field("value", ls::value(&setting));
     context.show(&setting, &setting.name, details)

@@ -34,15 +34,15 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .wide("VERSION", |component| &component.version)
         .column("AGE", |component| context.ago(&component.updated_at))
         .wide("PROBLEM", problem);
-    let empty = "no components; `maelctl comp put NAME --image IMAGE` creates one";
+    let empty = "no components; create one with `maelctl comp put NAME --image IMAGE`";
     context.list(&list, &table, empty)?;
     recent.name_missing(context);
     let exposed = list.items.iter().filter(|one| !one.exposed_on.is_empty());
     for component in exposed {
         let (name, nodes) = (&component.name, component.exposed_on.join(", "));
         context.print_status(&format!(
-            "warning: {name} listens on every address of node {nodes}, so other machines reach it \
-             without the node; let it listen on 127.0.0.1"
+            "warning: {name} listens on all interfaces of node {nodes}, so remote clients can \
+             bypass the ingress; configure the application to listen on 127.0.0.1"
         ));
     }
     Ok(())
@@ -94,14 +94,14 @@ impl RecentMetrics {
             self.p95(component),
         );
         self.cell(component, |_, _| {
-            format!("{requests} in the last 5m, {errors} with a 5xx or no answer, p95 {p95}")
+            format!("{requests} in the last 5m, {errors} failed (5xx or no response), p95 {p95}")
         })
     }
 
     fn name_missing(&self, context: &Context) {
         if !self.0.missing.is_empty() && !self.0.rates.is_empty() {
             context.print_status(&format!(
-                "the requests of node {} are missing",
+                "request metrics from node {} are unavailable",
                 self.0.missing.join(", ")
             ));
         }

@@ -61,7 +61,7 @@ impl ComponentMetrics {
         details
             .field("slowest paths", self.table(&self.paths.slowest, style))
             .field("failing paths", self.table(&self.paths.failing, style))
-            .field("no metrics from", Vec::from_iter(missing).join(", "));
+            .field("nodes not reporting", Vec::from_iter(missing).join(", "));
     }
 
     fn table(&self, paths: &[PathMetrics], style: Style) -> String {

@@ -86,8 +86,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let document = document(args, file)?;
     if document.is_empty() {
         return Err(Failure::usage("an image or a command is required").hint(
-            "use --image IMAGE, --command 'CMD ARGS' or -f FILE; `maelctl comp put --help` has \
-             examples",
+            "use --image IMAGE, --command 'CMD ARGS' or -f FILE; see `maelctl comp put --help` for examples",
         ));
     }
     let (kind, mut document) = (DefinitionKind::Component, document.into_value());
@@ -113,8 +112,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .is_some_and(|kind| kind == "worker")
         {
             context.print_status(&format!(
-                "note: component {name} listens on no port, so it is a worker and gets no events; \
-                 with kind: worker in its definition it is ready sooner"
+                "note: component {name} does not listen on a port, so it is a worker and receives \
+                 no requests; set `kind: worker` to skip port detection"
             ));
         }
     }
@@ -124,7 +123,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 async fn purge_asset_cache(name: &str, context: &Context) -> Result<(), Failure> {
     for node in context.client.purge_assets(name).await?.items {
         context.print_status(&format!(
-            "note: node {node} did not answer; it keeps the old files for a day at most"
+            "note: cannot purge cached static assets on node {node}: the node did not respond; the assets expire within 24 hours"
         ));
     }
     Ok(())
@@ -153,8 +152,8 @@ pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     if changes.is_empty() {
-        return Err(Failure::usage("there is nothing to change")
-            .hint("give the new values as flags; `maelctl comp set --help` has examples"));
+        return Err(Failure::usage("no changes specified")
+            .hint("pass the new values as flags; see `maelctl comp set --help` for examples"));
     }
     let mut changes = changes.into_value();
     let check = PutQuery {
@@ -206,8 +205,7 @@ where
             tokio::time::sleep(BUSY_RETRY_INTERVAL).await;
         }
     };
-    let interrupt_message =
-        "no job was running for this change; `maelctl comp show` says whether it was made";
+    let interrupt_message = "no pre-deploy job to cancel; run `maelctl comp show` to check whether the change was applied";
     interrupt::cancel_on_interrupt(response, interrupt_message, context).await
 }
 
@@ -222,7 +220,7 @@ pub(super) async fn with_slow_notice<T>(response: impl Future<Output = T>, conte
         () = tokio::time::sleep(SLOW_THRESHOLD) => {}
     }
     context.print_status(
-        "still waiting: the node asks the registry for the image, takes a snapshot, or runs the job in `before`",
+        "still waiting: the node is resolving the image, taking a volume snapshot, or running the pre-deploy (`before`) job",
     );
     response.await
 }
@@ -256,8 +254,8 @@ fn document(args: Args, mut doc: Document) -> Result<Document, Failure> {
     if args.fields.password_stdin {
         if args.put.reads_stdin() {
             return Err(
-                Failure::usage("--password-stdin and `-f -` cannot both read stdin")
-                    .hint("write the definition to a file"),
+                Failure::usage("--password-stdin and `-f -` cannot both read from stdin")
+                    .hint("save the component definition to a file and use -f FILE"),
             );
         }
         doc.set("credentials.password", password()?);
@@ -279,7 +277,7 @@ fn password() -> Result<String, Failure> {
     })?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
-        return Err(Failure::usage("there is no password on stdin")
+        return Err(Failure::usage("no password provided on stdin")
             .hint("try: echo \"$PASSWORD\" | maelctl comp put ..."));
     }
     Ok(password.to_owned())
@@ -359,7 +357,7 @@ mod tests {
             ("--port 70000", "70000 is not in 0..=65535"),
             ("--min x", "invalid value 'x' for '--min <N>'"),
             ("--min 1 --min 2", "cannot be used multiple times"),
-            ("--env A", "must be NAME=VALUE"),
+            ("--env A", "must be in the format NAME=VALUE"),
             ("--username u", "--password-stdin"),
         ] {
             let error = parse(flags).expect_err(flags).to_string();

@@ -38,7 +38,7 @@ async fn confirm(args: &Args, context: &Context) -> Result<bool, Failure> {
             context.print_status(&format!("  setting {}", setting.name));
         }
     }
-    context.confirm("Remove all of this? [y/N] ")
+    context.confirm("Remove these resources? [y/N] ")
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {

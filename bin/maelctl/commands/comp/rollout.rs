@@ -131,7 +131,7 @@ pub(in crate::commands) async fn wait(
     let (mut was_ready, mut inconclusive_polls) = (false, 0);
     let problem = format!("component {name} is not ready yet");
     let hint = format!(
-        "the rollout continues; `maelctl comp rollout status {name}` says what it waits for"
+        "the rollout continues in the background; check its progress with `maelctl comp rollout status {name}`"
     );
     let view = time.until(&problem, &hint, async || {
         let view = context.client.rollout(name).await?;
@@ -153,7 +153,7 @@ pub(in crate::commands) async fn wait(
         let is_inconclusive = view.bake.is_some_and(|bake| bake.in_doubt);
         if is_inconclusive && inconclusive_polls == 0 {
             context.print_status(&format!(
-                "revision {} fails requests; waiting for the verdict",
+                "revision {} is returning errors; waiting for the error rate analysis",
                 view.revision
             ));
         }
@@ -184,10 +184,7 @@ fn check_outcome(view: &RolloutView) -> Result<(), Failure> {
             Exit::Failure,
             format!("component {}: {}", view.name, view.message),
         )
-        .hint(format!(
-            "`maelctl logs {}` shows the output of its instances",
-            view.name
-        ))),
+        .hint(format!("check the logs with `maelctl logs {}`", view.name))),
         RolloutState::Done
         | RolloutState::Rolling
         | RolloutState::Failing
@@ -201,7 +198,7 @@ fn show(view: &RolloutView, context: &Context) -> Result<(), Failure> {
     }
     let updated = context.ago(&view.updated_at);
     let instances = |ready: u32, starting: u32, old: u32| {
-        format!("new: {ready} ready, {starting} starting; old: {old} running")
+        format!("new instances: {ready} ready, {starting} starting; old instances: {old} running")
     };
     let nodes = view.nodes.iter().map(|node| {
         let problem = node.problem.as_ref();
@@ -234,7 +231,7 @@ async fn history(args: &HistoryArgs, context: &Context) -> Result<(), Failure> {
         let Some(revision) = list.items.iter().find(|item| item.revision == wanted) else {
             let kept = list.items.iter().map(|item| item.revision.to_string());
             let text = format!(
-                "component {} has no revision {wanted}; available: {}",
+                "component {} has no revision {wanted}; available revisions: {}",
                 args.name,
                 Vec::from_iter(kept).join(", ")
             );
@@ -268,7 +265,7 @@ fn show_revision(item: &RevisionView, context: &Context) -> Result<(), Failure> 
     details
         .field("revision", item.revision)
         .field("state", state(item))
-        .field("put", format!("{} ago", context.ago(&item.at)))
+        .field("created", format!("{} ago", context.ago(&item.at)))
         .field("reason", &item.reason)
         .field("problem", optional(item.problem.as_ref()))
         .definition(&item.definition);

@@ -36,22 +36,22 @@ fn describe_binding(component: &str, binding: &NodeBindingView) -> String {
     let NodeBindingView { id, node, .. } = binding;
     let reason = match binding.volumes.as_slice() {
         [] if binding.paths.is_empty() => {
-            "a constraint names it, or it publishes the ports".to_owned()
+            "required by a placement constraint or published ports".to_owned()
         }
-        [] => format!("it has the host path {}", binding.paths.join(", ")),
-        volumes => format!("it has the volume {}", volumes.join(", ")),
+        [] => format!("stores host path {}", binding.paths.join(", ")),
+        volumes => format!("stores volume {}", volumes.join(", ")),
     };
     let removed = if binding.removed && !binding.volumes.is_empty() {
         format!(
-            "; that node was removed, so the component waits until its machine joins again, or until \
-             you run `maelctl volume restore {}`",
+            "; the node was removed, so the component cannot start until the host rejoins or you run \
+             `maelctl volume restore {}`",
             binding.volumes.join(" ")
         )
     } else if binding.removed {
         format!(
-            "; that node was removed, so the component waits until its machine joins again, or until \
-             `maelctl comp set {component} --constraint node=OTHER` starts it on another node with \
-             the data that are there"
+            "; the node was removed, so the component cannot start until the host rejoins. To \
+             start the component on another node without its existing data, run `maelctl comp set \
+             {component} --constraint node=OTHER`"
         )
     } else {
         String::new()
@@ -79,7 +79,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     details
         .field("sources", component.sources.join(", "))
         .field(
-            "home",
+            "pinned to",
             optional(
                 component
                     .home
@@ -89,7 +89,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         );
     if let Some(problem) = &component.problem {
         let retry = problem.retry_in_ms.map(age);
-        let retry = optional(retry.map(|age| format!("; next try in {age}")));
+        let retry = optional(retry.map(|age| format!("; retrying in {age}")));
         let (phase, at) = (&problem.phase, context.ago(&problem.at));
         let text = format!("{} (phase {phase}, {at} ago{retry})", problem.message);
         details.field("problem", text);
@@ -113,7 +113,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             }
         });
         let others: String = others.collect();
-        details.conflict("definition", &format!("The other one:{others}"));
+        details.conflict("definition", &format!("Conflicting version:{others}"));
     }
     details.definition(&component.definition);
     let shown = ComponentView {

@@ -25,7 +25,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("AGE", |source| context.ago(&source.updated_at))
         .wide("PROBLEM", |source| optional(source.problem.as_ref()));
     let empty =
-        "no event sources; `maelctl es put NAME --component C --http-path /PATH` creates one";
+        "no event sources; create one with `maelctl es put NAME --component C --http-path /PATH`";
     context.list(&list, &table, empty)
 }
 

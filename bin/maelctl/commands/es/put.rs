@@ -264,12 +264,13 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let (name, dry_run, expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
     let document = document(args)?;
     if !Trigger::NAMES.iter().any(|trigger| document.has(trigger)) {
-        return Err(
-            Failure::usage("a route, a port, a schedule or a queue is required").hint(
-                "use --http-host or --http-path, --tcp, --cron, --sqs, or -f FILE; `maelctl es put \
-                 --help` has examples",
-            ),
-        );
+        return Err(Failure::usage(
+            "missing event source type: specify a route, TCP port, schedule or queue",
+        )
+        .hint(
+            "use --http-host or --http-path, --tcp, --cron, --sqs, or -f FILE; see `maelctl es put \
+                 --help` for examples",
+        ));
     }
     let response = context
         .client
@@ -313,8 +314,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
     if let (Some((first, ..)), Some((second, ..))) = (&kind, kinds.next()) {
         return Err(
             Failure::usage(format!("flags for {first} and {second} cannot be combined")).hint(
-                "an event source has one kind; `maelctl es put --help` lists the flags of each \
-                 kind",
+                "an event source has exactly one type; see `maelctl es put --help` for the flags of each type",
             ),
         );
     }
@@ -329,13 +329,13 @@ fn document(mut args: Args) -> Result<Document, Failure> {
     if let Some(port) = args.port {
         let section = ["http", "tcp"].into_iter().find(|name| doc.has(name));
         let section =
-            section.ok_or_else(|| Failure::usage("--port only works with a route or --tcp"))?;
+            section.ok_or_else(|| Failure::usage("--port requires an HTTP route or --tcp"))?;
         doc.set(&format!("{section}.port"), port);
     }
     if let Some(method) = args.method {
         let section = ["http", "cron"].into_iter().find(|name| doc.has(name));
         let section =
-            section.ok_or_else(|| Failure::usage("--method only works with a route or --cron"))?;
+            section.ok_or_else(|| Failure::usage("--method requires an HTTP route or --cron"))?;
         doc.set(&format!("{section}.method"), method);
     }
     let RequestFlags { path, timeout } = args.request;
@@ -345,10 +345,8 @@ fn document(mut args: Args) -> Result<Document, Failure> {
             .iter()
             .find(|name| !["http", "tcp"].contains(name) && doc.has(name))
         else {
-            return Err(
-                Failure::usage(format!("{flag} only works with --cron or --sqs"))
-                    .hint("for an HTTP route, use --http-path"),
-            );
+            return Err(Failure::usage(format!("{flag} requires --cron or --sqs"))
+                .hint("for an HTTP route, use --http-path"));
         };
         doc.set(&format!("{section}.{field}"), value);
     }

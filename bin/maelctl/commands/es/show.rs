@@ -32,12 +32,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     details.field("problem", optional(source.problem.as_ref()));
     if let Some(conflict) = &source.conflict {
         let others = conflict.others.join(", ");
-        details.conflict("definition", &format!("Other versions: {others}"));
+        details.conflict("definition", &format!("Conflicting versions: {others}"));
     }
     context.warn_missing(&source.missing_nodes);
     for poller in &source.pollers {
         let mut line = format!(
-            "{} read by {} (partition {}): {} of at most {} in flight, {} received, {} deleted, {} failed",
+            "{} polled by {} (partition {}): {} of at most {} in flight, {} received, {} deleted, {} failed",
             poller.queue,
             poller.node,
             poller.partition,
@@ -56,10 +56,10 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             line.push_str(&format!(", {count} {what}"));
         }
         if let Some(oldest) = poller.oldest_ms {
-            line.push_str(&format!(", the oldest is {}s old", oldest / 1000));
+            line.push_str(&format!(", oldest message {}s old", oldest / 1000));
         }
         if let Some(backlog) = poller.backlog {
-            line.push_str(&format!(", about {backlog} in the queue"));
+            line.push_str(&format!(", about {backlog} messages in the queue"));
         }
         line.push_str(&format!("; {} API calls", poller.api_calls));
         details.field("queue", line);

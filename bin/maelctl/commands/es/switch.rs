@@ -38,8 +38,9 @@ pub(crate) async fn hold(args: &Args, is_held: bool, context: &Context) -> Resul
         let mut source = context.client.source(name).await?;
         let Some(http) = source.definition.get_mut("http") else {
             return Err(
-                Failure::usage(format!("event source {name} is no HTTP route"))
-                    .hint(format!("`maelctl es disable {name}` pauses it")),
+                Failure::usage(format!("event source {name} is not an HTTP route")).hint(format!(
+                    "to pause the event source, run `maelctl es disable {name}`"
+                )),
             );
         };
         http["hold"] = is_held.into();
@@ -52,9 +53,11 @@ pub(crate) async fn hold(args: &Args, is_held: bool, context: &Context) -> Resul
             false,
         );
         let text = if is_held {
-            format!("event source {name} holds its requests until `maelctl es resume {name}`")
+            format!(
+                "event source {name} paused; requests are queued until you run `maelctl es resume {name}`"
+            )
         } else {
-            format!("event source {name} passes its requests on")
+            format!("event source {name} resumed")
         };
         context.show(&put.await?, name, text)
     };

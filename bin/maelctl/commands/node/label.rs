@@ -41,7 +41,7 @@ fn label(text: &str) -> Result<(String, Option<String>), &'static str> {
         .split_once('=')
         .map(|(key, value)| (key.to_owned(), Some(value.to_owned())));
     set.or_else(|| Some((text.strip_suffix('-')?.to_owned(), None)))
-        .ok_or("must be KEY=VALUE, or KEY- to remove it")
+        .ok_or("must be KEY=VALUE, or KEY- to remove a label")
 }
 
 /// Formats a node's labels as comma-separated `key=value` pairs.
@@ -87,6 +87,6 @@ pub(crate) async fn rename(
     context.show(
         &node,
         &node.name,
-        format!("node {name} is now {}", node.name),
+        format!("node {name} renamed to {}", node.name),
     )
 }

@@ -20,7 +20,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let queried = list.items.iter().find(|node| node.own);
     let reached = |node: &NodeView| match queried {
         Some(queried) if !node.answered && node.state == NodeState::Alive => {
-            format!("{}, not reached from {}", node.state, queried.name)
+            format!("{}, unreachable from {}", node.state, queried.name)
         }
         Some(_) | None => state(node),
     };
@@ -29,8 +29,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let shared = shared_names(&list.items);
     for name in &shared {
         context.print_status(&format!(
-            "several nodes are named {name}: commands need their IDs; `maelstromd serve --name` gives a \
-             node another name"
+            "multiple nodes are named {name}; refer to them by ID, or rename one with `maelctl node rename`"
         ));
     }
     let name = |node: &NodeView| {
@@ -86,7 +85,7 @@ fn shared_names(nodes: &[NodeView]) -> BTreeSet<&str> {
 /// Formats the membership state, noting an unresponsive runtime.
 pub(super) fn state(node: &NodeView) -> String {
     if node.runtime_lost {
-        format!("{}, {} does not answer", node.state, node.runtime)
+        format!("{}, {} is not responding", node.state, node.runtime)
     } else {
         node.state.to_string()
     }

@@ -28,7 +28,8 @@ pub(crate) struct DrainArgs {
     #[arg(long)]
     wait: bool,
     /// Move the node's volumes to other nodes without prompting. The volumes of a project move to
-    /// the same node, and their components are stopped during the copy
+    /// the same node, and their components are stopped during the copy. Stale copies on that node
+    /// are deleted only if you confirm it
     #[arg(long)]
     move_volumes: bool,
     #[command(flatten)]
@@ -104,17 +105,17 @@ async fn offer_moves(
         let volumes = proposal.volumes.join(", ");
         let Some(to) = &proposal.to else {
             let problem = proposal.problem.unwrap_or_default();
-            context.print_status(&format!("volume {volumes} cannot move: {problem}"));
+            context.print_status(&format!("cannot move volume {volumes}: {problem}"));
             continue;
         };
         let prompt = format!(
-            "Move volume {volumes} to node {to}? Its components stop during the copy. [y/N] "
+            "Move volume {volumes} to node {to}? Components that mount the volume are stopped during the copy. [y/N] "
         );
         // With --force, the user has already chosen to stop the components instead.
         let may_prompt = context.is_interactive() && !args.which.force;
         if !(args.move_volumes || (may_prompt && context.confirm(&sanitized(&prompt))?)) {
             context.print_status(&format!(
-                "`maelctl node drain {name} --move-volumes` moves volume {volumes} to node {to}"
+                "to move volume {volumes} to node {to}, run `maelctl node drain {name} --move-volumes`"
             ));
             continue;
         }
@@ -128,7 +129,8 @@ async fn offer_moves(
         node.proposed_moves.retain(|one| *one != proposal);
     }
     if args.move_volumes && !node.proposed_moves.is_empty() {
-        let text = format!("node {name} is draining, but still stores volumes");
+        let text =
+            format!("node {name} is draining, but still stores volumes that have not been moved");
         return Err(Failure::new(Exit::Partial, text));
     }
     Ok(())
@@ -140,9 +142,13 @@ fn warn_bound_components(node: &NodeView, force: bool, context: &Context) {
     let name = &node.name;
     for component in &node.bound {
         let what = if force {
-            format!("it stops last, and does not run until `maelctl node uncordon {name}`")
+            format!(
+                "the component will be stopped last, and will remain stopped until you run `maelctl node uncordon {name}`"
+            )
         } else {
-            format!("it stays there; `maelctl node drain {name} --force` stops it after all others")
+            format!(
+                "the component keeps running unless you run `maelctl node drain {name} --force`"
+            )
         };
         context.print_status(&format!(
             "component {component} can only run on {name}: {what}"
@@ -163,7 +169,7 @@ async fn poll_drained(
     Ok((is_gone || is_done).then_some(node))
 }
 
-/// Error for a drain that cannot complete without `--force`.
+/// Error for a drain that leaves pinned components behind.
 fn partial_drain_error(node: &NodeView) -> Failure {
     let (name, bound) = (&node.name, node.bound.join(", "));
     let text = format!("node {name} still runs {bound}: no other node can run it now");
@@ -176,7 +182,7 @@ fn partial_drain_error(node: &NodeView) -> Failure {
 fn show(node: &NodeView, context: &Context) -> Result<(), Failure> {
     let left = match (node.mode, node.answered, node.instances) {
         (NodeMode::Active, ..) | (_, false, _) => String::new(),
-        (_, true, 0) => ", without instances".to_owned(),
+        (_, true, 0) => ", with no instances".to_owned(),
         (_, true, 1) => ", with 1 instance".to_owned(),
         (_, true, count) => format!(", with {count} instances"),
     };

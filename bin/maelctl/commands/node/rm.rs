@@ -9,7 +9,8 @@ use crate::exit::Failure;
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  maelctl node rm node2\n",
-    after_help = "Only nodes in the `down` or `left` state can be removed. A removed node can \
+    after_help = "Only nodes in the `down` or `left` state can be removed. The node's logs and \
+                  metrics stay in its data directory, and can no longer be queried. A removed node can \
                   never rejoin with the same node ID. Removing a node also invalidates all \
                   existing join tokens. If someone else may have access to the node's disk, also \
                   run `maelctl cluster rotate`. To reuse the machine, join it again with an empty \
@@ -40,8 +41,9 @@ async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<
         if binding.volumes.is_empty() {
             if !binding.paths.is_empty() {
                 context.print_status(&format!(
-                    "component {name} had its data on {node} (host path {paths}). It stays stopped \
-                     until you choose a node: `maelctl comp set {name} --constraint node=OTHER`",
+                    "component {name} cannot start: its data is on removed node {node} (host path \
+                     {paths}). To start the component on another node, run `maelctl comp set \
+                     {name} --constraint node=OTHER`",
                     name = component.name,
                     node = binding.node,
                     paths = binding.paths.join(", "),
@@ -50,9 +52,9 @@ async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<
             continue;
         }
         context.print_status(&format!(
-            "component {name} had its data on {node} (volume {volumes}). It starts nowhere until that \
-             machine joins again with its volumes. To start it on another node from the latest \
-             snapshot: `maelctl volume restore {volumes}`",
+            "component {name} cannot start: its data is on removed node {node} (volume \
+             {volumes}). Rejoin the host with its volumes, or restore the latest snapshot on \
+             another node with `maelctl volume restore {volumes}`",
             name = component.name,
             node = binding.node,
             volumes = binding.volumes.join(" "),

@@ -31,7 +31,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .field("labels", super::label::all(&node))
         .field("peer address", &node.peer);
     if !node.answered {
-        let note = "the node did not answer, so the other values are unknown";
+        let note = "details are unavailable because the node did not respond";
         details.field("note", note);
         return context.show(&node, &node.name, details);
     }
@@ -43,7 +43,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .field(
             "runtime",
             if node.runtime_lost {
-                format!("{}, which does not answer", node.runtime)
+                format!("{} (not responding)", node.runtime)
             } else {
                 node.runtime.clone()
             },
@@ -58,8 +58,8 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .field("memory reserved", bytes(memory.reserved));
     }
     details
-        .field("round trip", ls::rtt(&node))
-        .field("registry lag", ls::lag(&node))
+        .field("round-trip time", ls::rtt(&node))
+        .field("replication lag", ls::lag(&node))
         .field("clock offset", ls::offset(&node));
     for (controller, last) in &node.controller_errors {
         let subject = format!("{controller} {}", last.key);

@@ -8,7 +8,10 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let list = context.client.queues().await?;
     for queue in &list.items {
         if let Some(problem) = &queue.problem {
-            context.print_status(&format!("warning: source {}: {problem}", queue.source));
+            context.print_status(&format!(
+                "warning: event source {}: {problem}",
+                queue.source
+            ));
         }
     }
     let table = context
@@ -24,6 +27,6 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("DEAD", |queue| optional(queue.dlq_messages))
         .wide("RECEIVES", |queue| optional(queue.max_receives))
         .wide("URL", |queue| optional(queue.url.as_ref()));
-    let empty = "no event source reads a queue; `maelctl es put NAME --sqs QUEUE ...` creates one";
+    let empty = "no queues; to consume an SQS queue, run `maelctl es put NAME --sqs QUEUE ...`";
     context.list(&list, &table, empty)
 }

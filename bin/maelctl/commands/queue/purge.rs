@@ -29,7 +29,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         "queue"
     };
     context.require_confirmation(
-        &format!("Delete all messages of {what} {queue}? This cannot be undone."),
+        &format!("Delete all messages in {what} {queue}? This cannot be undone."),
         args.yes,
     )?;
     let query = PurgeQuery {

@@ -35,7 +35,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .max
         .map_or_else(|| "all".to_owned(), |max| format!("up to {max}"));
     context.require_confirmation(
-        &format!("Move {amount} dead letters back to queue {queue}?"),
+        &format!("Move {amount} messages from the dead-letter queue back to queue {queue}?"),
         args.yes,
     )?;
     let mut moved = 0;
@@ -62,10 +62,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     };
     let RedriveResponse { queue, dlq, .. } = &redriven;
     let text = if redriven.started {
-        format!(
-            "the queue service now moves the messages of {dlq} back; `maelctl queue ls` shows the \
-             progress"
-        )
+        format!("redrive of {dlq} started; check its progress with `maelctl queue ls`")
     } else {
         format!("{} moved from {dlq} to {queue}", messages(moved))
     };

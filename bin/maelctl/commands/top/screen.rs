@@ -72,7 +72,7 @@ impl<'a> Screen<'a> {
         let max_lines = max_lines.unwrap_or(3);
         for part in parts.iter_mut().filter(|part| part.len() > max_lines) {
             let hidden = part.drain(max_lines - 1..).count();
-            part.push(format!("... {hidden} more lines: maelctl top --once"));
+            part.push(format!("... {hidden} more lines; see `maelctl top --once`"));
         }
         let lines = parts.join(&String::new());
         let lines = lines.iter().take(rows);
@@ -96,7 +96,9 @@ impl<'a> Screen<'a> {
         } = self.overview;
         let at = Wall(self.overview.at / 1000 * 1000);
         let headline = match (self.stale_reason, health.verdict) {
-            (Some(why), _) => self.painted(RED, &format!("Unknown: {why}. This is from {at}.")),
+            (Some(why), _) => {
+                self.painted(RED, &format!("Health unknown: {why}. Last updated {at}."))
+            }
             (None, Verdict::Healthy) => self.painted(GREEN, &health.summary),
             (None, Verdict::Unknown) => self.painted(YELLOW, &health.summary),
             (None, Verdict::Problems) => self.painted(RED, &health.summary),
@@ -122,7 +124,10 @@ impl<'a> Screen<'a> {
         let title = format!("! {} (for {})", problem.title, self.since(problem.since));
         let before = problem.before.iter().map(|event| {
             let ago = self.since(event.at);
-            format!("Just before, {ago} ago: {} {}", event.subject, event.text)
+            format!(
+                "Possible cause ({ago} ago): {} {}",
+                event.subject, event.text
+            )
         });
         let width = self.columns.min(TEXT_WIDTH).saturating_sub(2);
         let texts = [problem.text.clone()].into_iter().chain(before);
@@ -187,7 +192,7 @@ impl<'a> Screen<'a> {
                 _ if component.stopped => "stopped".to_owned(),
                 all if all.contains(&InstanceState::Ready) => "ready".to_owned(),
                 [first, ..] => first.to_string(),
-                [] => "asleep".to_owned(),
+                [] => "scaled to zero".to_owned(),
             })
             .column("REQ/S", |it| rate(it.0, |r| format!("{:.1}", r.requests)))
             .column("ERRORS", |it| rate(it.0, error_rate))
@@ -198,7 +203,7 @@ impl<'a> Screen<'a> {
             })
             .column("INSTANCES", |it| states(it.0).len())
             .column("REVISION", |(_, component)| match component.rolling {
-                Some([new, all]) => format!("{} ({new} of {all})", component.revision),
+                Some([new, all]) => format!("{} ({new}/{all} updated)", component.revision),
                 None => component.revision.to_string(),
             });
         self.table(&table)
@@ -215,7 +220,7 @@ impl<'a> Screen<'a> {
                 let last = schedule.runs.last();
                 optional(last.map(|run| format!("{} {}", run.status, ago(run.planned))))
             })
-            .column("LAST OK", |it| optional(it.1.last_ok.map(ago)))
+            .column("LAST SUCCESS", |it| optional(it.1.last_ok.map(ago)))
             .column("NEXT", |it| optional(it.1.next.map(ahead)))
             .column("COMPONENT", |it| &it.1.component);
         self.table(&table)
@@ -228,8 +233,8 @@ impl<'a> Screen<'a> {
             .column("QUEUE", |it| it.0)
             .column("WAITING", |it| it.1.waiting)
             .column("IN FLIGHT", |it| it.1.in_flight)
-            .column("DONE", |it| it.1.done)
-            .column("DEAD", |it| it.1.dead)
+            .column("PROCESSED", |it| it.1.done)
+            .column("DEAD LETTERS", |it| it.1.dead)
             .column("COMPONENT", |it| &it.1.component);
         self.table(&table)
     }
@@ -366,8 +371,8 @@ mod tests {
             ..Overview::default()
         };
         let mut screen = Screen::new(&overview, style(false), 80);
-        assert_eq!(screen.lines(24)[0], "All green.");
-        screen.stale_reason = Some("no answer");
-        assert!(screen.lines(24)[0].starts_with("Unknown: no answer."));
+        assert_eq!(screen.lines(24)[0], "Healthy.");
+        screen.stale_reason = Some("no response");
+        assert!(screen.lines(24)[0].starts_with("Health unknown: no response."));
     }
 }

@@ -20,12 +20,11 @@ const PROGRESS_EVERY: u32 = 10;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl volume move pgdata node2\n  maelctl volume rm pgdata --on node1    # delete the old copy after the move\n",
-    after_help = "Components that mount the volume are stopped during the move, and their other \
-                  volumes move with them. Requests and other events for the stopped components are \
-                  queued while the volume is copied. If the move fails, the components restart on \
-                  the original node. The old copy of the volume stays on the original node until \
-                  you remove it."
+    before_help = "Examples:\n  maelctl volume move pgdata node2\n  maelctl volume rm pgdata --on node1    # delete the stale copy after the move\n",
+    after_help = "Components that mount the volume are stopped during the move, and their other volumes \
+        move with them. Requests and other events for the stopped components are queued while the volume is \
+        copied. If the move fails, the components restart on the original node. A stale copy of the volume \
+        stays on the original node until you remove it."
 )]
 pub(crate) struct Args {
     /// Name of the volume
@@ -45,7 +44,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 /// Describes the result of [`move_volume`].
 pub(crate) fn summary(volume: &str, moved: &VolumeMoveView) -> String {
     if moved.number == 0 {
-        format!("volume {volume} is on node {} already", moved.to)
+        format!("volume {volume} is already on node {}", moved.to)
     } else {
         format!(
             "volume {} moved to node {}",
@@ -65,23 +64,24 @@ pub(crate) async fn move_volume(
     if started.number == 0 {
         return Ok(started);
     }
-    let detach_message = "the move goes on; the same command shows its progress again";
+    let detach_message =
+        "the volume move continues in the background; rerun the command to watch its progress";
     let finished =
         interrupt::detach_on_interrupt(watch(volume, started, context), detach_message).await?;
     let from = &finished.from;
     if finished.state == MoveState::Stalled {
-        let text = format!("node {from}, which has volume {volume}, is down");
-        let hint =
-            "the move ends when that node is back; if it is lost, run `maelctl volume restore`";
+        let text = format!("node {from}, which stores volume {volume}, is down");
+        let hint = "the volume move cannot finish until the source node is back online; if the \
+             node is permanently lost, run `maelctl volume restore`";
         return Err(Failure::new(Exit::Failure, text).hint(hint));
     }
     if let Some(problem) = &finished.problem {
-        let text = format!("volume {volume} stays on node {from}: {problem}");
+        let text = format!("move failed, so volume {volume} stays on node {from}: {problem}");
         return Err(Failure::new(Exit::Failure, text));
     }
     let volumes = finished.volumes.join(" ");
     context.print_status(&format!(
-        "node {from} keeps an old copy; `maelctl volume rm {volumes} --on {from}` removes it"
+        "a stale copy of the volume remains on node {from}; delete it with `maelctl volume rm {volumes} --on {from}`"
     ));
     Ok(finished)
 }
@@ -123,8 +123,8 @@ async fn watch(
             Ok(next) if next.number == view.number => view = next,
             Ok(next) if next.number < view.number => {}
             Ok(_) => {
-                let text = format!("somebody else has begun another move of volume {volume}");
-                let hint = "`maelctl volume ls` shows where it is";
+                let text = format!("this move was superseded by another move of volume {volume}");
+                let hint = "check the volume's location with `maelctl volume ls`";
                 return Err(Failure::new(Exit::Conflict, text).hint(hint));
             }
             Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => {}

@@ -21,7 +21,10 @@ pub(crate) async fn watch(
     context: &Context,
     operation: OperationView,
 ) -> Result<OperationView, Failure> {
-    let detach_message = format!("the operation continues on node {}", operation.node);
+    let detach_message = format!(
+        "the volume operation continues in the background on node {}",
+        operation.node
+    );
     interrupt::detach_on_interrupt(follow(context, operation), &detach_message).await
 }
 
@@ -72,7 +75,7 @@ async fn poll(context: &Context, view: &OperationView) -> Result<OperationView, 
             match context.client.operation(view).await {
                 Ok(next) => return Ok(next),
                 Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => {
-                    let text = format!("node {} restarted during the operation", view.node);
+                    let text = format!("node {} restarted during the volume operation", view.node);
                     return Err(outcome_unknown(Exit::Failure, text));
                 }
                 Err(ClientError::Api(error)) if error.code.status().is_client_error() => {
@@ -85,11 +88,13 @@ async fn poll(context: &Context, view: &OperationView) -> Result<OperationView, 
     };
     let result = tokio::time::timeout(RETRY_TIMEOUT, attempts).await;
     result.unwrap_or_else(|_| {
-        let text = format!("the result of the operation is unknown: {cause}");
+        let text = format!("the result of the volume operation is unknown: {cause}");
         Err(outcome_unknown(Exit::Timeout, text))
     })
 }
 
 fn outcome_unknown(exit: Exit, text: String) -> Failure {
-    Failure::new(exit, text).hint("check `maelctl volume ls`, and repeat the command if necessary")
+    Failure::new(exit, text).hint(
+        "check the volume status with `maelctl volume ls`, and rerun the command if necessary",
+    )
 }

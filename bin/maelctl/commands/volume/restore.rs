@@ -109,7 +109,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         return context.show(
             &plan,
             "",
-            "no selected volume is lost, so nothing was restored",
+            "nothing was restored: none of the selected volumes is missing or on an unavailable node",
         );
     }
     if args.dry_run {
@@ -167,17 +167,17 @@ pub(super) fn print_plan(plan: &RestorePlan, options: &RestoreOptions, context: 
                 } => (
                     format!("snapshot {id} ({} old)", context.ago(created_at)),
                     format!(
-                        "changes from the last {} are lost",
+                        "changes from the last {} will be lost",
                         context.ago(verified_at)
                     ),
                 ),
                 VolumeContent::Archive => (
                     "archive".to_owned(),
-                    "the current data is replaced".to_owned(),
+                    "the current data will be overwritten".to_owned(),
                 ),
                 VolumeContent::Empty => (
-                    "no snapshot, starts empty".to_owned(),
-                    "all data is lost".to_owned(),
+                    "no snapshot available, will be recreated empty".to_owned(),
+                    "all data will be lost".to_owned(),
                 ),
             };
             let effect = match &volume.from {
@@ -190,7 +190,7 @@ pub(super) fn print_plan(plan: &RestorePlan, options: &RestoreOptions, context: 
         if !step.components.is_empty() {
             let components = step.components.join(", ");
             context.print_status(&format!(
-                "components that restart on node {to}: {components}"
+                "components that will restart on node {to}: {components}"
             ));
         }
     }
@@ -201,7 +201,7 @@ pub(super) fn print_plan(plan: &RestorePlan, options: &RestoreOptions, context: 
         context.print_status(&format!("warning: {warning}"));
     }
     if options.no_snapshot {
-        context.print_status("warning: with --no-snapshot, replaced data cannot be recovered");
+        context.print_status("warning: with --no-snapshot, overwritten data cannot be recovered");
     }
 }
 
@@ -218,7 +218,7 @@ pub(super) async fn watch(
             .filter(|volume| !volume.lost && volume.from.as_ref() == Some(&finished.node));
         let names = Vec::from_iter(replaced.map(|volume| volume.name.as_str())).join(" ");
         context.print_status(&format!(
-            "to undo this, run `maelctl volume restore {names} --at {id}`"
+            "to undo the restore, run `maelctl volume restore {names} --at {id}`"
         ));
     }
     Ok(())
@@ -269,7 +269,7 @@ async fn wait_for_component(
     wait: WaitOptions,
     context: &Context,
 ) -> Result<(), Failure> {
-    let not_ready = format!("the data was written, but component {name} is not ready");
+    let not_ready = format!("the volume data was restored, but component {name} is not ready");
     let hint = format!("check `maelctl logs {name}` and `maelctl explain {name}`");
     let (component, mut failed_polls) = (name.parse().ok(), 0);
     wait.until(&not_ready, &hint, async || {

@@ -81,7 +81,7 @@ pub(super) async fn take(args: &TakeArgs, context: &Context) -> Result<(), Failu
                 && list.items.iter().any(|one| one.id == id && one.stored_on == [done.node.as_str()])
             {
                 context.print_status(&format!(
-                    "warning: the snapshot is stored only on node {} and will not survive the loss of its disk",
+                    "warning: the snapshot is stored only on node {} and will be lost if that node's disk fails",
                     done.node
                 ));
             }
@@ -137,7 +137,7 @@ pub(super) async fn note_retention(volume: &str, context: &Context) {
         let age = context.ago(&latest.verified);
         let days = RETIRED_RETENTION.as_secs() / 86_400;
         context.print_status(&format!(
-            "note: existing snapshots are kept for {days} days, and the latest is {age} old; see `maelctl volume snapshots {volume}`"
+            "note: existing snapshots are kept for {days} days, and the latest snapshot is {age} old; see `maelctl volume snapshots {volume}`"
         ));
     }
 }
@@ -149,7 +149,7 @@ pub(super) fn describe(policy: &SnapshotPolicyView) -> String {
     let method = if policy.has_command {
         "dump command".to_owned()
     } else {
-        format!("max freeze {}", duration(policy.max_freeze_ms))
+        format!("max freeze time {}", duration(policy.max_freeze_ms))
     };
     format!("{every}, keep {}, {method}", age(policy.keep_ms))
 }

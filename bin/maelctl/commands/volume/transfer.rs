@@ -66,7 +66,7 @@ pub(crate) async fn export(args: &ExportArgs, context: &Context) -> Result<(), F
         }
     } else if context.terminal {
         return Err(Failure::usage("refusing to write an archive to a terminal")
-            .hint("name a file, or redirect stdout"));
+            .hint("specify an output file, or redirect stdout"));
     } else {
         download(args, io::stdout(), context).await?
     };
@@ -129,7 +129,7 @@ pub(crate) async fn import(args: &ImportArgs, context: &Context) -> Result<(), F
     let replace = volumes.clone().any(|volume| volume.from.is_some());
     if replace {
         context.require_confirmation(
-            &format!("Replace the data of volume {volume}?"),
+            &format!("Overwrite the contents of volume {volume}?"),
             options.yes,
         )?;
     }
@@ -157,7 +157,7 @@ async fn open(path: &Path) -> Result<(Box<dyn AsyncRead + Unpin + Send>, Option<
         if io::stdin().is_terminal() {
             return Err(
                 Failure::usage("refusing to read an archive from a terminal")
-                    .hint("name a file, or redirect stdin"),
+                    .hint("specify an input file, or redirect stdin"),
             );
         }
         return Ok((Box::new(tokio::io::stdin()), None));
@@ -172,7 +172,7 @@ async fn open(path: &Path) -> Result<(Box<dyn AsyncRead + Unpin + Send>, Option<
     let metadata = file.metadata().await.map_err(failed)?;
     if metadata.is_dir() {
         return Err(failed(io::ErrorKind::IsADirectory.into())
-            .hint("pipe `tar -C DIRECTORY -c .` into this command"));
+            .hint("to import a directory, pipe `tar -C DIRECTORY -c .` into this command"));
     }
     Ok((Box::new(file), metadata.is_file().then_some(metadata.len())))
 }
