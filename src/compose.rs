@@ -153,7 +153,7 @@ impl ComposeFiles {
                     .find(|path| escapes(path, boundary))
             {
                 diagnostics.fail(format!(
-                    "{} resolves outside the project directory; to use it, name the files with -f",
+                    "{} resolves outside the project directory; to allow this path, specify the Compose files with -f",
                     path.display()
                 ));
                 return None;
@@ -194,7 +194,7 @@ impl ComposeFiles {
         });
         if let Err(error) = check_name(&name) {
             diagnostics.fail(format!(
-                "the name of the project, {name:?}, {error}; choose one with --project-name"
+                "project name {name:?} {error}; set a different name with --project-name"
             ));
         }
         // Without any, the profile with the empty name is active, which `${PROFILE:-}` relies on.
@@ -247,7 +247,7 @@ fn find(from: &Path, listed: Option<&str>, diagnostics: &Diagnostics) -> Option<
         .flat_map(|dir| FILE_NAMES.map(|name| dir.join(name)));
     let Some(first) = candidates.find(|path| path.is_file()) else {
         diagnostics.fail(format!(
-            "there is no {} here or in a folder above; name the file with -f",
+            "no {} found in this directory or its parents; specify the Compose file with -f",
             FILE_NAMES.join(", ")
         ));
         return None;
@@ -259,7 +259,7 @@ fn find(from: &Path, listed: Option<&str>, diagnostics: &Diagnostics) -> Option<
     if let Some(second) = &second {
         let first = first.file_name().unwrap_or_default().display();
         diagnostics.note_global(format!(
-            "{second} is merged in, as docker compose does; `-f {first}` leaves it out"
+            "merging {second}, as Docker Compose does; use `-f {first}` to ignore the override file"
         ));
     }
     let second = second.map(|name| first.with_file_name(name));

@@ -58,10 +58,10 @@ impl Service<'_> {
             let mut context = node.text().unwrap_or_default().to_owned();
             if name.contains('=') {
                 self.diagnostics
-                    .error(&node, "the name of a build context cannot contain =");
+                    .error(&node, "a build context name must not contain `=`");
             } else if context.starts_with("service:") {
-                let text = "a service as a build context is not supported; run `docker compose build`, and then \
-                            `maelctl apply --no-build`";
+                let text = "using a service as a build context is not supported; run `docker \
+                            compose build`, and then `maelctl apply --no-build`";
                 self.diagnostics.error(&node, text);
             } else if !is_url(&context) || std::path::Path::new(&context).exists() {
                 let path = files.local_path(&context);
@@ -108,7 +108,7 @@ impl Service<'_> {
             format!("env={}", spec.add_variable(value))
         } else {
             let text = format!(
-                "build secret {name} needs a `file` or `environment` under the top-level `secrets`"
+                "build secret {name} must set `file` or `environment` under the top-level `secrets`"
             );
             self.diagnostics.error(item, text);
             return false;

@@ -116,7 +116,7 @@ impl Diagnostics {
     pub(super) fn charge(&self, bytes: usize) -> bool {
         self.expanded.set(self.expanded.get().saturating_add(bytes));
         if self.is_exhausted() {
-            self.fail(format!("the project expands to more than {EXPANSION_MAX} bytes; use fewer aliases and variables"));
+            self.fail(format!("the project expands to more than {EXPANSION_MAX} bytes; use fewer YAML aliases and variables"));
         }
         !self.is_exhausted()
     }
@@ -137,7 +137,7 @@ impl Diagnostics {
         let harmless = Vec::from_iter(self.harmless.take());
         if !harmless.is_empty() {
             self.note_global(format!(
-                "not needed here, and ignored: {}",
+                "ignored keys that have no effect in Maelstrom: {}",
                 harmless.join(", ")
             ));
         }

@@ -39,9 +39,9 @@ const CREDENTIAL_SUFFIXES: [&str; 13] = [
 pub enum DockerError {
     #[error("cannot run docker on this machine: {0}")]
     Spawn(io::Error),
-    #[error("`docker {command}` has failed\n{stderr}")]
+    #[error("`docker {command}` failed\n{stderr}")]
     Failed { command: String, stderr: String },
-    #[error("cannot keep the image in {dir}: {0}", dir = std::env::temp_dir().display())]
+    #[error("cannot save the image to {dir}: {0}", dir = std::env::temp_dir().display())]
     Archive(io::Error),
 }
 
@@ -247,12 +247,14 @@ pub(super) fn split(file: &Arc<File>) -> io::Result<(Digest, Vec<Blob>)> {
     let blob = |name: &String| {
         let name = PathBuf::from(name);
         let part = parts.get(links.get(&name).unwrap_or(&name));
-        let (offset, size) =
-            part.ok_or_else(|| io::Error::other(format!("`docker save` has left out {name:?}")))?;
+        let (offset, size) = part.ok_or_else(|| {
+            io::Error::other(format!("the output of `docker save` is missing {name:?}"))
+        })?;
         Blob::within(file, *offset, *size)
     };
     let index = serde_json::from_slice::<Vec<SavedManifestEntry>>(&index)?.pop();
-    let index = index.ok_or_else(|| io::Error::other("`docker save` has written no image"))?;
+    let index =
+        index.ok_or_else(|| io::Error::other("the output of `docker save` contains no image"))?;
     let (config, mut blobs) = (
         blob(&index.config)?,
         index

@@ -43,8 +43,9 @@ pub fn check_inputs(
         if value.is_empty() {
             if required.contains(&name) {
                 let text = format!(
-                    "{name} was provided to an earlier release, but is missing or empty here; restore the env \
-                     file or export the variable, or deploy without it by adding `--unset {name}`"
+                    "variable {name} is unset or empty, but was provided to an earlier release; \
+                     set the variable in the env file or shell, or pass `--unset {name}` to \
+                     remove it"
                 );
                 diagnostics.add(Severity::Error, location.as_ref(), text);
             }

@@ -25,7 +25,7 @@ use KeySupport::{Harmless, Ignored, Supported, Unsupported};
 pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("image", Supported("Sets the component field `image`. A local image is uploaded to the cluster if no registry has it")),
     ("build build.context build.dockerfile build.args build.target build.network build.pull build.no_cache build.dockerfile_inline build.extra_hosts build.shm_size build.ulimits build.isolation platform", Supported("The image is built by your local Docker daemon and uploaded to the cluster")),
-    ("build.additional_contexts build.secrets build.ssh build.privileged build.entitlements", Supported("Passed to `docker build`, which needs Buildx for them. SSH access and entitlements need `--allow build`. A `service:` context is rejected")),
+    ("build.additional_contexts build.secrets build.ssh build.privileged build.entitlements", Supported("Passed to `docker build` and requires Buildx. SSH access and entitlements require `--allow build`. A `service:` context is rejected")),
     ("pull_policy pull_refresh_after", Supported("Image tags are resolved on every `maelctl apply`, regardless of the pull policy")),
     ("command entrypoint init user hostname read_only cap_add cap_drop security_opt ulimits sysctls shm_size pids_limit extra_hosts devices labels", Supported("Maps to the component field of the same name")),
     ("working_dir", Supported("Sets the component field `cwd`")),
@@ -46,24 +46,24 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("stop_signal stop_grace_period", Supported("Sets the component field `stop`")),
     ("logging logging.driver logging.options", Supported("Sets the component field `log`")),
     ("profiles extends label_file", Supported("Works as in Docker Compose")),
-    ("privileged tty stdin_open domainname dns dns_search dns_opt group_add cpu_shares cpuset memswap_limit mem_swappiness oom_kill_disable oom_score_adj device_cgroup_rules runtime volumes[].bind.propagation volumes[].bind.selinux", Supported("Passed to Docker. Values that affect the node need consent")),
-    ("network_mode pid ipc uts userns_mode cgroup", Supported("`host` needs consent. `service:NAME` and `container:NAME` are rejected")),
+    ("privileged tty stdin_open domainname dns dns_search dns_opt group_add cpu_shares cpuset memswap_limit mem_swappiness oom_kill_disable oom_score_adj device_cgroup_rules runtime volumes[].bind.propagation volumes[].bind.selinux", Supported("Passed to Docker. Values that affect the node require approval (`--allow`)")),
+    ("network_mode pid ipc uts userns_mode cgroup", Supported("`host` requires approval (`--allow`). `service:NAME` and `container:NAME` are rejected")),
     ("gpus deploy.resources.reservations.devices", Supported("Sets the component field `gpus`")),
     ("cpu_period cpu_quota", Supported("Sets the component field `cpu`")),
     ("attach develop annotations cpu_count cpu_percent deploy.endpoint_mode deploy.rollback_config deploy.placement.preferences deploy.update_config.parallelism deploy.update_config.delay deploy.update_config.failure_action deploy.update_config.monitor deploy.update_config.max_failure_ratio deploy.restart_policy.delay deploy.restart_policy.max_attempts deploy.restart_policy.window deploy.resources.reservations.cpus depends_on.*.restart healthcheck.start_interval ports[].mode ports[].name volumes[].consistency networks.*.priority networks.*.gw_priority build.cache_from build.cache_to build.tags build.labels build.platforms build.provenance build.sbom secrets[].uid secrets[].gid secrets[].mode configs[].uid configs[].gid configs[].mode", Harmless),
-    ("networks.*.ipv4_address networks.*.ipv6_address networks.*.link_local_ips networks.*.mac_address networks.*.driver_opts networks.*.interface_name mac_address", Ignored("an instance has no fixed address; call the service by its name")),
+    ("networks.*.ipv4_address networks.*.ipv6_address networks.*.link_local_ips networks.*.mac_address networks.*.driver_opts networks.*.interface_name mac_address", Ignored("container addresses are assigned dynamically; connect to the service by name")),
     ("external_links", Supported("Adds an alias for a service of another project on a shared network")),
     ("deploy.labels", Supported("Labels of Traefik and caddy-docker-proxy, here or in `labels`, create HTTP routes")),
-    ("cpu_rt_period cpu_rt_runtime blkio_config storage_opt cgroup_parent", Ignored("only memory and processor time are limited; use `cpus` and `mem_limit`")),
-    ("deploy.placement.max_replicas_per_node", Ignored("instances may share a node; write `x-maelstrom: {instances: {per_node: N}}`")),
-    ("volumes[].bind.recursive", Ignored("Docker's default applies; leave the key out")),
+    ("cpu_rt_period cpu_rt_runtime blkio_config storage_opt cgroup_parent", Ignored("only CPU and memory limits are supported; use `cpus` and `mem_limit`")),
+    ("deploy.placement.max_replicas_per_node", Ignored("multiple instances may run on one node; to set a per-node limit, use `x-maelstrom: {instances: {per_node: N}}`")),
+    ("volumes[].bind.recursive", Ignored("the Docker default is used; remove this key")),
     ("post_start pre_stop", Unsupported("remove the hook, and run its command from `command` or `entrypoint`")),
-    ("volumes[].volume.subpath volumes[].image", Unsupported("only whole volumes are mounted; use a volume of its own")),
-    ("isolation credential_spec", Unsupported("it applies only to Windows containers; remove it")),
-    ("use_api_socket", Unsupported("registry logins are not copied into containers; mount /var/run/docker.sock instead")),
-    ("deploy.resources.reservations.generic_resources", Unsupported("it applies only to Docker Swarm; request a GPU with `gpus: all` instead")),
-    ("models provider", Unsupported("Docker Compose plugins do not run on the nodes; add the server as a service with an image")),
-    ("pre_start", Unsupported("move each step into a service of its own, and depend on it with `condition: service_completed_successfully`")),
+    ("volumes[].volume.subpath volumes[].image", Unsupported("only whole volumes can be mounted; use a separate volume")),
+    ("isolation credential_spec", Unsupported("this key applies only to Windows containers; remove the key")),
+    ("use_api_socket", Unsupported("registry credentials are not copied into containers; mount /var/run/docker.sock instead")),
+    ("deploy.resources.reservations.generic_resources", Unsupported("this key applies only to Docker Swarm; request a GPU with `gpus: all` instead")),
+    ("models provider", Unsupported("Docker Compose plugins do not run on the nodes; define the dependency as a regular service with an image")),
+    ("pre_start", Unsupported("move each step into a separate service, and depend on it with `condition: service_completed_successfully`")),
 ];
 
 /// The top-level keys.
@@ -77,7 +77,7 @@ pub(super) const TOP_LEVEL_KEYS: &[(&str, KeySupport)] = &[
     ("configs configs.*.file configs.*.content configs.*.environment configs.*.external configs.*.name", Supported("Defines configuration files that services can mount")),
     ("version volumes.*.labels networks.*.driver_opts networks.*.attachable networks.*.labels networks.*.ipam networks.*.enable_ipv4 networks.*.enable_ipv6 secrets.*.labels configs.*.labels", Harmless),
     ("include", Supported("Works as in Docker Compose for local files")),
-    ("models", Unsupported("no model is run; add its server as a service")),
+    ("models", Unsupported("Docker Model Runner is not available; add the model server as a service")),
 ];
 
 /// Keys whose value must be a scalar.
@@ -141,7 +141,7 @@ pub(super) fn check(
                     .unwrap_or_default();
                 diagnostics.error(
                     value,
-                    format!("{display_name} is not a key of a compose file{near}"),
+                    format!("{display_name} is not a valid Compose key{near}"),
                 );
             }
             Some(_) if matches!(value.value, Value::Null) => {}
@@ -155,7 +155,10 @@ pub(super) fn check(
             Some(Supported(_))
                 if SCALAR_KEYS.split(' ').any(|key| key == path) && value.text().is_none() =>
             {
-                diagnostics.error(value, format!("{display_name} must be a single value"));
+                diagnostics.error(
+                    value,
+                    format!("{display_name} must be a single value, not a list or map"),
+                );
             }
             Some(Supported(_)) if MAP_KEYS.split(' ').any(|key| key == path) && !value.is_map() => {
                 diagnostics.error(value, format!("{display_name} must be a map"));

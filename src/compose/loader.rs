@@ -72,7 +72,7 @@ impl Loader<'_> {
         let entry = self.files.variables.interpolated(entry, self.diagnostics);
         if depth >= CHAIN_MAX {
             let text =
-                format!("include forms a cycle, or is nested more than {CHAIN_MAX} levels deep");
+                format!("`include` forms a cycle or is nested more than {CHAIN_MAX} levels deep");
             self.diagnostics.error(&entry, text);
             return None;
         }
@@ -166,8 +166,9 @@ impl Loader<'_> {
                     .get("services")
                     .and_then(|all| all.child(name));
                 let Some(mut base) = base.filter(|_| depth < CHAIN_MAX).cloned() else {
-                    let text =
-                        format!("extends: there is no service {name:?}, or it extends this one");
+                    let text = format!(
+                        "extends: service {name:?} does not exist, or the reference is circular"
+                    );
                     self.diagnostics.error(&extends, text);
                     return None;
                 };
@@ -185,7 +186,7 @@ impl Loader<'_> {
         let Some(text) = node.text().filter(|text| !is_url(text)) else {
             self.diagnostics.error(
                 node,
-                "expected a local path; to use a remote Compose file, download it into the project",
+                "remote Compose files are not supported; download the file into the project and use a local path",
             );
             return None;
         };

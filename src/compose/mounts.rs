@@ -227,11 +227,12 @@ fn check_volumes_from(service: &Service<'_>, services: &BTreeMap<&str, Node>) {
         };
         if services.get(other).is_some_and(has_mounts) {
             let text = format!(
-                "volumes_from omits volumes that only the image of {other} declares; list those under its `volumes`"
+                "volumes_from omits volumes that are declared only by the image of {other}; add \
+                 them to that service's `volumes`"
             );
             service.diagnostics.warn(item, text);
         } else {
-            let text = "volumes_from needs a service of this project that lists its `volumes`; mount the same named volume in both";
+            let text = "volumes_from must refer to a service in this project that defines `volumes`; mount the same named volume in both services instead";
             service.diagnostics.error(item, text);
         }
     }
@@ -322,7 +323,7 @@ impl MountTranslator<'_> {
             } else {
                 service.diagnostics.error(
                     item,
-                    "this is not a mount; write SOURCE:TARGET or SOURCE:TARGET:ro",
+                    "invalid mount: expected SOURCE:TARGET or SOURCE:TARGET:ro",
                 );
             }
         }
@@ -339,7 +340,7 @@ impl MountTranslator<'_> {
                     "writable"
                 };
                 let text = format!(
-                    "the unknown mount option {unknown} is ignored, as in Docker Compose; the mount is {access}"
+                    "unknown mount option {unknown} is ignored, as in Docker Compose; the mount is {access}"
                 );
                 service.diagnostics.warn(mount.node, text);
             }
@@ -369,7 +370,7 @@ impl MountTranslator<'_> {
     fn named(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
         let Some(declared) = self.top.get("volumes").and_then(|all| all.child(source)) else {
             let text = format!(
-                "volume {source} is not listed under `volumes` at the top; a path begins with ./ or /"
+                "volume {source} is not defined in the top-level `volumes`; a host path must start with ./ or /"
             );
             return service.diagnostics.error(mount.node, text);
         };
@@ -421,7 +422,7 @@ impl MountTranslator<'_> {
                 let target = target.to_string_lossy().into_owned();
                 if !outer.read_only {
                     let text = format!(
-                        "{target} is a mount point of volume {name}, so renames and hard links cannot cross it"
+                        "{target} is a separate mount (volume {name}), so renames and hard links across this mount point will fail"
                     );
                     service.diagnostics.note(outer.node, text);
                 }
@@ -447,12 +448,14 @@ impl MountTranslator<'_> {
         if withheld.contains(path) {
             diagnostics.warn(
                 node,
-                format!("{source} may contain secrets, so it is empty in a preview"),
+                format!("the contents of {source} are omitted from the preview because they may include secrets"),
             );
         } else if withheld.untracked {
             diagnostics.note(
                 node,
-                format!("{source} is writable, so a preview omits the files that Git ignores"),
+                format!(
+                    "Git-ignored files in the writable mount {source} are omitted from the preview"
+                ),
             );
         }
         let tree = LocalTree {
@@ -472,7 +475,7 @@ impl MountTranslator<'_> {
         } else if !path.exists() && (name.is_none() || path.extension().is_some()) {
             diagnostics.warn(
                 node,
-                format!("{source} does not exist; as in Docker, it starts as an empty directory"),
+                format!("bind mount source {source} does not exist; mounting an empty directory, as Docker does"),
             );
         }
         let may_read =
@@ -489,16 +492,21 @@ impl MountTranslator<'_> {
             .get(&name)
             .is_some_and(|first| first.path != path)
         {
-            let text =
-                "which another folder of this file is too; rename one, or use a named volume";
-            return diagnostics.error(node, format!("{source} would be the volume {name}, {text}"));
+            let text = "which is already used for another directory; rename one of the directories, or use a named volume";
+            return diagnostics.error(
+                node,
+                format!("volume name conflict: {source} maps to volume {name}, {text}"),
+            );
         }
         let advice = if !mount.read_only && (path.is_file() || has_entries(path)) {
-            "; if nothing writes to it, :ro lets the service run on any node"
+            "; if the service does not write to this mount, add :ro so that the service can run on any node"
         } else {
             ""
         };
-        diagnostics.note(node, format!("{source} becomes the volume {name}{advice}"));
+        diagnostics.note(
+            node,
+            format!("bind mount {source} is converted to volume {name}{advice}"),
+        );
         local_volume(service, mount, &name, path);
         if may_read {
             // The upload reports unreadable files.
@@ -534,7 +542,7 @@ impl MountTranslator<'_> {
     fn scan(&self, service: &mut Service<'_>, node: &Node, path: &Path, listing: &Listing) {
         let (files, env) = (listing.files(), path.join(".env"));
         if files.contains(env.as_path()) {
-            let text = "is uploaded and stored unencrypted; if the program does not read it, list it in .maelignore";
+            let text = "is uploaded and stored unencrypted; if the application does not need this file, add it to .maelignore";
             service
                 .diagnostics
                 .warn(node, format!("{} {text}", env.display()));
@@ -558,7 +566,7 @@ impl MountTranslator<'_> {
         let Some(declared) = self.top.get(kind).and_then(|all| all.child(source)) else {
             return service.diagnostics.error(
                 item,
-                format!("{source} is not listed under `{kind}` at the top"),
+                format!("{source} is not defined in the top-level `{kind}`"),
             );
         };
         let directory = Path::new(if kind == "secrets" {
@@ -578,7 +586,8 @@ impl MountTranslator<'_> {
             && let Some(at) = ["uid", "gid", "mode"].iter().find_map(|key| item.get(key))
         {
             let text = format!(
-                "uid, gid and mode of {source} are ignored; if the program checks them, copy the file in its entrypoint"
+                "uid, gid and mode of {source} are ignored; if the application requires specific \
+                 file permissions, copy the file in the entrypoint and set them on the copy"
             );
             service.diagnostics.warn(at, text);
         }
@@ -623,13 +632,13 @@ impl MountTranslator<'_> {
                 let name = declared.get_text("name").unwrap_or(source);
                 return service.push("cfg", item, json!({"name": name, "file": target}));
             }
-            _ => Err(format!("{source} has neither file nor environment")),
+            _ => Err(format!("{source} must set `file` or `environment`")),
         };
         match value {
             Ok(value) if value.len() > VALUE_MAX => {
                 service.diagnostics.error(
                     declared,
-                    format!("{source} has more than {VALUE_MAX} bytes; mount it under volumes"),
+                    format!("{source} exceeds the size limit of {VALUE_MAX} bytes; mount the file with `volumes` instead"),
                 );
             }
             Ok(value) if !service.diagnostics.charge(value.len()) => {}

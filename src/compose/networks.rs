@@ -12,7 +12,7 @@ impl Service<'_> {
         let node = self.node.clone();
         if node.get_text("network_mode").is_some() {
             if let Some(links) = node.get("external_links") {
-                let text = "external_links needs a shared network; replace network_mode with an external network in both projects";
+                let text = "external_links requires a shared network; replace network_mode with an external network in both projects";
                 self.diagnostics.error(links, text);
             }
             return;
@@ -34,7 +34,7 @@ impl Service<'_> {
             } else if key != "default" {
                 self.diagnostics.error(
                     entry,
-                    format!("network {key} is not listed under `networks` at the top"),
+                    format!("network {key} is not defined in the top-level `networks`"),
                 );
             }
             if self.doc.get("image").is_none() {
@@ -72,8 +72,9 @@ impl Service<'_> {
             && self.extension("network").is_none()
         {
             let text = format!(
-                "a {name} network belongs to one machine; create it on the nodes with `docker network create`, \
-                 and add `x-maelstrom: {{network: NAME}}` to its services"
+                "cannot create a cluster-wide {name} network; run `docker network create` on each \
+                 node, and add `x-maelstrom: {{network: NAME}}` to the services that use the \
+                 network"
             );
             self.diagnostics.error(driver, text);
         }
@@ -93,7 +94,7 @@ impl Service<'_> {
             self.set("internal", flag, true);
             if let Some(ports) = self.node.take("ports") {
                 let text =
-                    "as in Docker, ports has no effect if all networks of a service are internal";
+                    "`ports` has no effect because all of the service's networks are internal";
                 self.diagnostics.note(&ports, text);
             }
         }

@@ -74,8 +74,8 @@ impl Service<'_> {
         self.set("network", at, mode);
         if mode == "host" {
             let text = format!(
-                "{} listens on the addresses of its node. Through localhost it reaches only the ports that are \
-                 published on that node, and no routes or private ports",
+                "service {} uses the host network: only ports published on the same node are \
+                 reachable on localhost, not HTTP routes or unpublished ports",
                 self.name
             );
             self.diagnostics.note(at, text);
@@ -83,7 +83,7 @@ impl Service<'_> {
         if self.is_detached() {
             self.node.take("expose");
             if let Some(ports) = self.node.take("ports") {
-                let text = format!("as in Docker, ports has no effect with network_mode {mode}");
+                let text = format!("`ports` has no effect with network_mode {mode}");
                 self.diagnostics.note(&ports, text);
             }
         }
@@ -151,13 +151,14 @@ impl Service<'_> {
             return;
         }
         let text = format!(
-            "volume {name} has a driver or driver options, so it has no snapshots and cannot be moved"
+            "snapshots and moves are not supported for volume {name} because it sets a driver or driver options"
         );
         self.diagnostics.note(declared, text);
         for (key, value) in options.into_iter().flat_map(Node::entries) {
             if is_secret(key, value.text().unwrap_or_default()) {
-                let text = "driver_opts is not encrypted, and `comp show` prints it; to keep this password secret, \
-                            create the volume with `docker volume create` and set `external: true`";
+                let text = "driver_opts is not encrypted and is visible in `maelctl comp show`; \
+                            to keep the password secret, create the volume with `docker volume \
+                            create` and set `external: true`";
                 self.diagnostics.warn(value, text);
             }
         }
@@ -174,8 +175,9 @@ impl Service<'_> {
             self.set("host_access", mount, true);
         }
         if is_socket {
-            let text = "the Docker socket shows only the containers of one node, which are named \
-                        maelstrom-INSTANCE and are replaced if they stop";
+            let text = "the mounted Docker socket exposes only the local node's containers; \
+                        Maelstrom names its containers maelstrom-INSTANCE and replaces any that \
+                        are stopped";
             self.diagnostics.warn(mount, text);
         }
         let is_system = ["/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"]

@@ -49,8 +49,10 @@ impl Service<'_> {
             };
             let paths: Option<Vec<_>> = node.items().iter().map(Node::text).collect();
             let Some(paths) = paths else {
-                self.diagnostics
-                    .error(&node, format!("{key} must name directories or zip files"));
+                self.diagnostics.error(
+                    &node,
+                    format!("{key} must be paths to directories or zip files"),
+                );
                 continue;
             };
             let mut paths = Vec::from_iter(paths.into_iter().map(|path| files.local_path(path)));
@@ -89,7 +91,7 @@ impl Service<'_> {
                 );
                 names.extend((package.omitted.len() > OMITTED_SHOWN).then_some("..."));
                 self.diagnostics.note_global(format!(
-                    "not uploaded: {}; to include a path of a directory, add !PATH to {MAELIGNORE}",
+                    "not uploaded: {}; to include an excluded path, add !PATH to {MAELIGNORE}",
                     names.join(", ")
                 ));
             }
@@ -104,7 +106,7 @@ impl Service<'_> {
             } else {
                 self.diagnostics.error(
                     &node,
-                    "layers need an image; list them under `code` instead",
+                    "`layers` requires an image; set `image`, or move the layer paths to `code`",
                 );
             }
             blobs.push(blob);
@@ -149,7 +151,7 @@ impl Package {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "the size limit of {} is exceeded at {name:?}; list what is not needed in {MAELIGNORE}, or build an image",
+            "the code package exceeds the size limit of {} at file {name:?}; add unneeded files to {MAELIGNORE}, or build an image",
             round_bytes(SIZE_MAX)
         )))
     }
@@ -222,7 +224,7 @@ impl Package {
                 .all(|part| matches!(part, Part::Normal(_)))
             {
                 let text = format!(
-                    "entry {written:?} is absolute or contains `..`; create the zip file from inside the code directory"
+                    "zip entry {written:?} is an absolute path or contains `..`; create the zip file from inside the code directory"
                 );
                 return Err(io::Error::other(text));
             }
@@ -239,7 +241,7 @@ impl Package {
                 .map_err(at(&name))?;
             if content.len() as u64 != size {
                 return Err(io::Error::other(format!(
-                    "entry {name:?} does not have its declared size"
+                    "zip entry {name:?} does not match its declared size"
                 )));
             }
             for dir in name.ancestors().skip(1) {
@@ -273,7 +275,7 @@ impl Package {
                     && !matches!(self.entries.get(dir), Some(Entry::Directory))
                 {
                     return Err(io::Error::other(format!(
-                        "{name:?} is inside {dir:?}, which is not a directory"
+                        "path conflict: {name:?} is inside {dir:?}, which is not a directory"
                     )));
                 }
                 let path = PathBuf::from_iter(Path::new(CONTENT_ENTRY).iter().chain(name));
@@ -323,7 +325,7 @@ impl Entry {
                 )?;
                 if content.limit() > 0 || content.get_ref().metadata()?.len() != *size {
                     return Err(io::Error::other(
-                        "changed while it was being read; try again",
+                        "file changed while it was being read; try again",
                     ));
                 }
                 Ok(())

@@ -164,7 +164,8 @@ impl Service<'_> {
         let mut all = Vec::new();
         for node in self.node.list("ports") {
             let text = format!(
-                "this is not [[ADDRESS:]PUBLISHED:]PORT[/udp], with at most {RANGE_MAX} ports in a range"
+                "invalid port mapping: expected [[ADDRESS:]PUBLISHED:]PORT[/udp], with at most {RANGE_MAX} \
+                 ports in a range"
             );
             all.extend(parse(node).unwrap_or_else(|| {
                 self.diagnostics.error(node, text);
@@ -179,7 +180,7 @@ impl Service<'_> {
             {
                 self.diagnostics.error(
                     node,
-                    format!("this is not a port, or a range of at most {RANGE_MAX} ports"),
+                    format!("invalid port: expected a port number or a range of at most {RANGE_MAX} ports"),
                 );
             }
         }
@@ -308,13 +309,13 @@ impl Service<'_> {
         }
         let (target, listen) = (port.target, mapping.host_port);
         let mut text = format!(
-            "Docker publishes {mapping} on the node of {}, which the constraint node=NAME selects",
+            "Docker publishes {mapping} only on the node that runs {} (choose the node with the placement constraint node=NAME)",
             self.name
         );
         if !port.is_udp {
             text += &format!(
-                "; to serve it on all nodes instead, add `http: {{host: HOST, port: {target}}}` or \
-                 `tcp: {{listen: {listen}, port: {target}}}` to x-maelstrom"
+                "; to expose the port on all nodes instead, add `http: {{host: HOST, port: \
+                 {target}}}` or `tcp: {{listen: {listen}, port: {target}}}` to x-maelstrom"
             );
         }
         self.diagnostics.note(&port.node, text);
@@ -327,14 +328,13 @@ impl Service<'_> {
             || format!("{target}:{target}{protocol}"),
             |one| one.to_string(),
         );
-        let mut text = format!("port {target}{protocol} stays private");
+        let mut text = format!("port {target}{protocol} is not published");
         if !port.is_udp {
-            text += &format!(
-                "; `maelctl port-forward {component} {target}` reaches it from this machine"
-            );
+            text += &format!("; to connect, run `maelctl port-forward {component} {target}`");
         }
         if self.doc.get("image").is_some() {
-            text += &format!("; `x-maelstrom: {{publish: ['{mapping}']}}` publishes it");
+            text +=
+                &format!("; to publish the port, add `x-maelstrom: {{publish: ['{mapping}']}}`");
         }
         self.diagnostics.note(&port.node, text);
     }
@@ -362,10 +362,10 @@ impl Service<'_> {
         {
             http["upstream_tls"] = true.into();
         }
-        let change = "to let Docker publish it instead, set its `app_protocol: tcp`";
+        let change = "to publish a plain TCP port instead, set `app_protocol: tcp` on the port";
         if let Some(address) = port.bound_address() {
             let text = format!(
-                "port {target} is bound to {address}, but serves {host} on every node; {change}"
+                "bind address {address} is ignored: port {target} is routed as HTTP for {host} on every node; {change}"
             );
             self.diagnostics.warn(node, text);
         } else if port.app_protocol().is_none() {
@@ -446,7 +446,7 @@ pub(super) fn route(
             only.1 = Exposure::Route;
         } else if let (Some(first), Some(service)) = (candidates.first(), services.first()) {
             let text = format!(
-                "no port serves {host}; choose one with `x-maelstrom: {{http: {{host: {host}, port: PORT}}}}`"
+                "cannot determine the HTTP port for host {host}; set the port with `x-maelstrom: {{http: {{host: {host}, port: PORT}}}}`"
             );
             service.diagnostics.warn(&first.0.node, text);
         }
@@ -491,8 +491,8 @@ fn warn_about_udp(services: &[Service<'_>]) {
         let (name, port) = (service.name, service.udp_port());
         if port.is_some() || hosts.contains(name) {
             let text = format!(
-                "UDP between services is not supported, so packets sent to the name {name} are lost; \
-                 use TCP, or send them to a published port at its node's address"
+                "UDP between services is not supported, so packets sent to hostname {name} are \
+                 dropped; use TCP, or publish the UDP port and use the node's IP address"
             );
             service
                 .diagnostics

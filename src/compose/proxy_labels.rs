@@ -270,7 +270,10 @@ impl Proxies {
             let image = image_name(node.get_text("image").unwrap_or_default());
             let mounts = node.list("volumes");
             // Images that are built on nginx-proxy keep its socket path.
-            let is_derived = mounts.iter().filter_map(mount_paths).any(|(_, target)| target == "/tmp/docker.sock")
+            let is_derived = mounts
+                .iter()
+                .filter_map(mount_paths)
+                .any(|(_, target)| target == "/tmp/docker.sock")
                 && service.published().iter().any(|port| port.target == 80);
             let is_traefik = image == "traefik" || service.name == "traefik";
             let is_proxy = if !is_traefik && (is_derived || PROXY_IMAGES.contains(&image)) {
@@ -278,7 +281,8 @@ impl Proxies {
                     proxies.nginx_rules = Some(mount.clone());
                 }
                 let variables = node.get("environment").map(Node::pairs).unwrap_or_default();
-                mounts_docker_socket(service) || variables.iter().any(|(name, _)| name == "DOCKER_HOST")
+                mounts_docker_socket(service)
+                    || variables.iter().any(|(name, _)| name == "DOCKER_HOST")
             } else {
                 is_traefik && proxies.traefik.read(service, dir)
             };
@@ -286,8 +290,9 @@ impl Proxies {
                 return true;
             }
             let text = format!(
-                "the ingress replaces service {}, which is left out: labels become routes, served on ports 80 and 443 \
-                 if `https` is enabled on the nodes; its dashboard and the routes in its own files are not served",
+                "the built-in ingress replaces service {}, which is not deployed. Proxy labels \
+                 are converted to routes (on ports 80 and 443 if `https` is enabled on the \
+                 nodes). The proxy's dashboard and file-based routes are not available",
                 service.name
             );
             service.diagnostics.warn(node, text);
@@ -295,8 +300,9 @@ impl Proxies {
             false
         });
         if let Some((diagnostics, node)) = first.filter(|_| services.is_empty()) {
-            let text = "the project has only a proxy that the ingress replaces; apply the projects behind it directly, \
-                        or add `x-maelstrom: {kind: service}` to run it for the routes in its own files";
+            let text = "nothing to deploy: the project contains only a reverse proxy, which the \
+                built-in ingress replaces; apply the backend projects directly, or add \
+                `x-maelstrom: {kind: service}` to deploy the proxy";
             diagnostics.error(&node, text);
         }
         proxies
@@ -324,7 +330,7 @@ impl Proxies {
                     Ok(_) => service.diagnostics.error(
                         &service.node,
                         format!(
-                            "the labels define more than {ROUTES_MAX} routes; split the project"
+                            "the proxy labels define more than {ROUTES_MAX} routes; split the project"
                         ),
                     ),
                     Err(error) => {
@@ -353,7 +359,7 @@ impl Proxies {
                     })
                 {
                     let text = format!(
-                        "the access policy of {} also applies to this Path; use PathPrefix to exempt it and the paths below it",
+                        "the access policy of {} also applies to this Path rule; use PathPrefix to exempt the path and its subpaths",
                         outer.path
                     );
                     service.diagnostics.warn(&route.at, text);
@@ -365,8 +371,9 @@ impl Proxies {
                         .any(|other| other.covers(route) && route.is_stricter_than(other))
                 {
                     let text = format!(
-                        "routes match whole path segments, so a path such as {0}.php would lose its protection; if \
-                         only {0} and the paths below it need it, write {0}/",
+                        "the access policy would not cover paths such as {0}.php, because routes \
+                         match whole path segments; to protect only {0} and its subpaths, change \
+                         the prefix to {0}/",
                         route.path
                     );
                     service.diagnostics.error(&route.at, text);
@@ -404,7 +411,10 @@ impl Proxies {
         }
         let route = |host| {
             if let Some(mount) = &self.nginx_rules {
-                return unsupported(mount, "this mount of the proxy may restrict access");
+                return unsupported(
+                    mount,
+                    "cannot convert the mounted proxy configuration, which may contain access restrictions",
+                );
             }
             let mut route = Route::new(service, at, Some(host), get("VIRTUAL_PATH").unwrap_or("/"));
             for name in [
@@ -473,7 +483,9 @@ fn caddy_routes(service: &Service<'_>) -> Result<Vec<Route>, Unsupported> {
                 _ => {
                     return unsupported(
                         value,
-                        format!("label {site}.{key} has no equivalent, and may restrict access"),
+                        format!(
+                            "cannot convert unsupported label {site}.{key}, which may restrict access"
+                        ),
                     );
                 }
             }
@@ -556,8 +568,7 @@ impl Service<'_> {
         }
         // It would become a template, whose access policy does not cover the paths below it.
         if route.path.contains('{') {
-            let text =
-                "patterns in a path are not supported; list the route under `x-maelstrom.http`";
+            let text = "path patterns are not supported; define the route under `x-maelstrom.http`";
             self.diagnostics.error(&route.at, text);
         }
         self.set("max_body", &route.at, "unlimited");

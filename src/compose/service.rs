@@ -147,7 +147,7 @@ impl Service<'_> {
                 Some(bytes) => self.set(field, one, bytes),
                 None => self
                     .diagnostics
-                    .error(one, "this is not an amount of bytes, such as 512m or 2g"),
+                    .error(one, "invalid size: expected a value such as 512m or 2g"),
             }
         }
         if let Some(labels) = node.get("labels") {
@@ -162,7 +162,9 @@ impl Service<'_> {
             if !["always", "missing", "if_not_present", "never", "build"].contains(&text) {
                 self.diagnostics.warn(
                     policy,
-                    format!("pull_policy {text} is ignored: a tag is looked up at each apply"),
+                    format!(
+                        "pull_policy {text} is ignored: image tags are resolved on every apply"
+                    ),
                 );
             }
         }
@@ -232,7 +234,7 @@ impl Service<'_> {
             match (text.strip_prefix("node.labels."), text.strip_prefix("node.hostname")) {
                 (Some(label), _) => self.push("constraints", one, label),
                 (_, Some(name)) => self.push("constraints", one, format!("node{name}")),
-                _ => self.diagnostics.warn(one, "this constraint is ignored: all nodes are equal; use node.hostname or node.labels.NAME"),
+                _ => self.diagnostics.warn(one, "this placement constraint is ignored: nodes have no roles; use node.hostname or node.labels.NAME"),
             }
         }
     }
@@ -351,7 +353,7 @@ impl Service<'_> {
             if files.preview.is_some() {
                 self.diagnostics.note(
                     list,
-                    "in a preview, the variables of --env-file replace env_file",
+                    "env_file is ignored in a preview; the variables from --env-file are used instead",
                 );
                 let all = files.variables.of_preview().into_iter();
                 self.environment = all
@@ -386,12 +388,13 @@ impl Service<'_> {
                     self.environment.remove(&name);
                     self.diagnostics.note(
                         &value,
-                        format!("variable {name} has no value here, so it is not set"),
+                        format!("variable {name} has no value, so it is left unset"),
                     );
                 }
-                (Value::List(_) | Value::Map(_), _) => self
-                    .diagnostics
-                    .error(&value, format!("{name} must be a single value")),
+                (Value::List(_) | Value::Map(_), _) => self.diagnostics.error(
+                    &value,
+                    format!("{name} must be a single value, not a list or map"),
+                ),
             }
         }
         let made_of_secrets = self.find_secrets(files);
@@ -431,8 +434,9 @@ impl Service<'_> {
                     continue;
                 }
                 let text = format!(
-                    "{key} gets the value of {name}, which `comp show` and `export` then print; to keep it secret, \
-                     pass it in `environment`, and let a shell read $${name}"
+                    "{key} contains the value of {name}, which will be visible in `maelctl comp \
+                     show` and `maelctl export`; to keep the value secret, set the variable in \
+                     `environment` and reference $${name} from a shell command"
                 );
                 self.diagnostics.warn(node, text);
             }
@@ -466,7 +470,7 @@ impl Service<'_> {
                 match node.get("command") {
                     Some(command) => self.diagnostics.note(
                         command,
-                        format!("{lack}, so its command runs as a program, on nodes with `--runtime process`"),
+                        format!("{lack}, so its command runs as a host process on nodes with `--runtime process`"),
                     ),
                     None => self.diagnostics.error(&node, lack),
                 }
@@ -486,11 +490,12 @@ impl Service<'_> {
         let dir = files.local_path(context);
         let file = normal(&dir.join(build.get_text("dockerfile").unwrap_or("Dockerfile")));
         if !is_remote && !file.exists() && build.get("dockerfile_inline").is_none() {
-            let missing = format!("there is no {}", file.display());
+            let missing = format!("{} not found", file.display());
             match image {
-                Some(_) => self
-                    .diagnostics
-                    .note(build, format!("{missing}, so the image is used as it is")),
+                Some(_) => self.diagnostics.note(
+                    build,
+                    format!("{missing}; skipping the build and using the existing image"),
+                ),
                 None => self.diagnostics.error(build, missing),
             }
             return None;
@@ -556,8 +561,9 @@ impl Service<'_> {
                     continue;
                 }
                 let text = format!(
-                    "build argument {name} is visible in the process list during the build; if it is a \
-                     secret, export it in your shell, or end its name with _SECRET"
+                    "build argument {name} is visible in the process list during the build; to \
+                     hide the value, export the variable in your shell or add the suffix _SECRET \
+                     to the argument name"
                 );
                 self.diagnostics.warn(build, text);
             }

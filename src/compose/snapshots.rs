@@ -35,7 +35,7 @@ pub(super) fn policies(
                     let allowed = "every, keep, max_freeze, command";
                     diagnostics.error(
                         value,
-                        format!("{path} has no key {field}; allowed: {allowed}"),
+                        format!("{path} has an unknown key {field}; allowed: {allowed}"),
                     );
                     continue;
                 }

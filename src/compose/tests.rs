@@ -216,15 +216,15 @@ fn errors_include_line_numbers() {
             "services:\n\ta: {}".to_owned(),
             "error: compose.yaml:2: the line is indented with a tab",
         ),
-        (bomb, "the aliases repeat too much"),
-        (String::new(), "this is no compose file"),
+        (bomb, "YAML aliases exceed the expansion limit"),
+        (String::new(), "invalid Compose file"),
         (
             service("image: y"),
-            "error: compose.yaml:4: the key image is there a second time",
+            "error: compose.yaml:4: duplicate key image",
         ),
         (
             service("enviroment: []"),
-            "error: compose.yaml:4: enviroment is not a key of a compose file; did you mean environment?",
+            "error: compose.yaml:4: enviroment is not a valid Compose key; did you mean environment?",
         ),
         (
             service("command: a $UNSET"),
@@ -236,7 +236,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("user: ${U"),
-            "error: compose.yaml:4: a ${ is not closed",
+            "error: compose.yaml:4: unterminated ${",
         ),
         (
             service("cgroup_parent: a"),
@@ -244,7 +244,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("attach: true"),
-            "not needed here, and ignored: attach",
+            "ignored keys that have no effect in Maelstrom: attach",
         ),
         (
             service("stop_signal: NONE"),
@@ -256,19 +256,19 @@ fn errors_include_line_numbers() {
         ),
         (
             service("volumes: [data:/data]"),
-            "error: compose.yaml:4: volume data is not listed",
+            "error: compose.yaml:4: volume data is not defined",
         ),
         (
             service("volumes: [./no.conf:/etc/no.conf]"),
-            "warning: compose.yaml:4: ./no.conf does not exist",
+            "warning: compose.yaml:4: bind mount source ./no.conf does not exist",
         ),
         (
             service("ports: ['80:http']"),
-            "error: compose.yaml:4: this is not [[ADDRESS:]",
+            "error: compose.yaml:4: invalid port mapping: expected [[ADDRESS:]",
         ),
         (
             service("depends_on: [b]"),
-            "error: compose.yaml:4: a depends on b, and there is no such service",
+            "error: compose.yaml:4: a depends on undefined service b",
         ),
         (
             service("restart: alwys"),
@@ -276,11 +276,11 @@ fn errors_include_line_numbers() {
         ),
         (
             service("expose: [abc]"),
-            "error: compose.yaml:4: this is not a port",
+            "error: compose.yaml:4: invalid port: expected",
         ),
         (
             service("ports: ['80:80/sctp']"),
-            "error: compose.yaml:4: this is not [[ADDRESS:]",
+            "error: compose.yaml:4: invalid port mapping: expected [[ADDRESS:]",
         ),
         (
             service("ports: ['10.0.0.1:25:25']"),
@@ -288,18 +288,18 @@ fn errors_include_line_numbers() {
         ),
         (
             service("volumes: [./x:/x:/y]"),
-            "error: compose.yaml:4: this is not a mount",
+            "error: compose.yaml:4: invalid mount",
         ),
         (
             service("volumes: [./a/b:/x, ./a_b:/y]"),
-            "error: compose.yaml:4: ./a_b would be the volume p_a_b",
+            "error: compose.yaml:4: volume name conflict: ./a_b maps to volume p_a_b",
         ),
         (
             service("volumes: [./data:/x]\nvolumes: {data: }"),
-            "note: compose.yaml:4: ./data becomes the volume p_data__local",
+            "note: compose.yaml:4: bind mount ./data is converted to volume p_data__local",
         ),
-        (service("depends_on: [a]"), "a depend on each other"),
-        (service("extends: a"), "it extends this one"),
+        (service("depends_on: [a]"), "dependency cycle between a"),
+        (service("extends: a"), "the reference is circular"),
     ] {
         let diagnostics = read(&[("compose.yaml", &file)]).1;
         assert!(
@@ -621,7 +621,7 @@ fn value_derived_from_secret_is_secret_or_warns() {
         (".env", "DB_PASSWORD=hush\nTOKEN=a b"),
     ]);
     assert!(
-        diagnostics.contains("warning: compose.yaml:7: command gets the value of TOKEN"),
+        diagnostics.contains("warning: compose.yaml:7: command contains the value of TOKEN"),
         "{diagnostics}"
     );
     let project = project.expect(&diagnostics);
@@ -718,8 +718,8 @@ fn snapshot_settings_are_validated_and_keyed_by_volume_name() {
     assert!(policies("{name: pg, x-maelstrom: {keep: 30d}}").contains_key("pg"));
     for (settings, message) in [
         ("off", " must be a map"),
-        ("{evry: 1h}", " has no key evry"),
-        ("{keep: soon}", ".keep: is not a duration"),
+        ("{evry: 1h}", " has an unknown key evry"),
+        ("{keep: soon}", ".keep: is not a valid duration"),
         ("{command: [tar]}", ".command must be a string"),
     ] {
         let (project, text) = read(&[(
@@ -796,7 +796,7 @@ volumes:
     let (project, text) = read(&[("compose.yaml", file), ("data/a", "")]);
     let project = project.expect(&text);
     assert!(
-        text.contains("warning: compose.yaml:3: the unknown mount option roz"),
+        text.contains("warning: compose.yaml:3: unknown mount option roz"),
         "{text}"
     );
     for service in ["typo", "device"] {

@@ -77,9 +77,7 @@ impl ComposeFiles {
             if !["host", "infer"].contains(&&**key) {
                 diagnostics.error(
                     node,
-                    format!(
-                        "x-maelstrom has no key {key} at the top of a file; allowed: host, infer"
-                    ),
+                    format!("unknown key {key} in the top-level x-maelstrom; allowed: host, infer"),
                 );
             }
         }
@@ -142,7 +140,7 @@ impl ComposeFiles {
         let host = self.host_or_default(&project);
         if infers {
             let host = parse_host(&host)
-                .map_err(|error| diagnostics.fail(format!("the host name {error}")))
+                .map_err(|error| diagnostics.fail(format!("the hostname {error}")))
                 .ok()?;
             let found = services
                 .iter()
@@ -214,7 +212,7 @@ impl ComposeFiles {
             {
                 diagnostics.note(
                     node,
-                    format!("service {name} is left out; --profile starts it"),
+                    format!("service {name} is skipped because its profile is not active; enable the profile with --profile"),
                 );
                 continue;
             }
@@ -226,7 +224,7 @@ impl ComposeFiles {
             {
                 diagnostics.note(
                     &node,
-                    format!("service {name} is left out, because it has no replicas"),
+                    format!("service {name} is skipped because it has 0 replicas"),
                 );
                 continue;
             }
@@ -237,14 +235,11 @@ impl ComposeFiles {
                 name.to_ascii_lowercase().replace('.', "-")
             );
             if let Err(error) = crate::base::id::check_name(&component) {
-                diagnostics.error(
-                    &node,
-                    format!("the name of the component, {component}, {error}"),
-                );
+                diagnostics.error(&node, format!("component name {component} {error}"));
             } else if services.iter().any(|other| other.component == component) {
                 diagnostics.error(
                     &node,
-                    format!("two services would be the component {component}; rename one"),
+                    format!("two services map to the same component name {component}; rename one of the services"),
                 );
             } else if node.get("x-maelstrom").is_some_and(|own| !own.is_map()) {
                 diagnostics.error(&node, "x-maelstrom must be a map");
@@ -292,14 +287,11 @@ impl ComposeFiles {
                     None if is_optional => {}
                     None if is_omitted => diagnostics.warn(
                         &entry,
-                        format!("{} depends on {name}, which is left out", service.name),
+                        format!("{} depends on {name}, which is not enabled", service.name),
                     ),
                     None => diagnostics.error(
                         &entry,
-                        format!(
-                            "{} depends on {name}, and there is no such service",
-                            service.name
-                        ),
+                        format!("{} depends on undefined service {name}", service.name),
                     ),
                 }
             }
@@ -310,7 +302,8 @@ impl ComposeFiles {
                 Vec::from_iter(services.iter().filter(|one| names.contains(&one.component)));
             let names = Vec::from_iter(members.iter().map(|one| one.name)).join(", ");
             let text = format!(
-                "{names} depend on each other; remove one depends_on, because a call waits anyway"
+                "dependency cycle between {names}; remove one of the depends_on entries \
+                 (connections to a service wait until it is ready)"
             );
             members
                 .iter()
@@ -357,8 +350,9 @@ impl Service<'_> {
                 let time = if is_awaited { "2m" } else { "30s" };
                 self.set("start_timeout", &node, time);
                 let text = format!(
-                    "service {} names no port; if it opens none within {time}, it is taken for a worker. `expose` or \
-                     `x-maelstrom: {{kind: worker}}` says what it is",
+                    "service {} declares no port and will be treated as a worker unless it \
+                     listens on a port within {time}; set `expose` or `x-maelstrom: {{kind: \
+                     worker}}` to skip port detection",
                     self.name
                 );
                 self.diagnostics.note(&node, text);
@@ -510,7 +504,7 @@ impl Service<'_> {
             if !listed.insert(listed_route(route).0) {
                 self.diagnostics.error(
                     route,
-                    "another route has the same host, path and method; remove one of them",
+                    "duplicate route: another route has the same host, path and method; remove one of the routes",
                 );
             }
         }
@@ -563,10 +557,9 @@ impl Service<'_> {
                     self.diagnostics
                         .error(node.get(&error.field).unwrap_or(&node), error.to_string())
                 }),
-                Err(error) => self.diagnostics.error(
-                    &node,
-                    format!("the name of the event source, {name}, {error}"),
-                ),
+                Err(error) => self
+                    .diagnostics
+                    .error(&node, format!("event source name {name} {error}")),
             }
             (name, doc)
         };

@@ -137,7 +137,9 @@ impl LocalTree {
 
     fn walk(&self, root: Metadata, listing: &mut Listing) -> io::Result<()> {
         if !root.is_dir() && !root.is_file() {
-            return Err(at(&self.path)(io::Error::other("not a file or directory")));
+            return Err(at(&self.path)(io::Error::other(
+                "not a regular file or directory",
+            )));
         }
         let Listing { items, index } = listing;
         let (own, is_excluded) = Rules::above(MAELIGNORE, self);
@@ -232,7 +234,7 @@ impl Listing {
         let bytes = wire::encode(&index).map_err(io::Error::other)?;
         // The decoder counts integers at their full width.
         if bytes.len() > INDEX_MAX / 2 {
-            return Err(io::Error::other("too many files"));
+            return Err(io::Error::other("the directory contains too many files"));
         }
         Ok((Blob::of_bytes(&bytes)?, index.is_empty()))
     }

@@ -58,7 +58,7 @@ impl Variables {
         if names.is_empty() && !is_disabled && dir.join(".env").is_file() {
             if escapes(&dir.join(".env"), dir) {
                 diagnostics.fail(
-                    ".env resolves outside the project directory; to use it, add --env-file .env",
+                    ".env resolves outside the project directory; to load this file, add --env-file .env",
                 );
             } else {
                 base = dir;
@@ -198,7 +198,7 @@ pub(super) fn parse_env_file(
             diagnostics.add(
                 Severity::Error,
                 Some(&location),
-                "the line is not NAME=VALUE",
+                "invalid line: expected NAME=VALUE",
             );
             None
         } else if value.is_empty() {
@@ -223,7 +223,7 @@ pub(super) fn parse_env_file(
                     diagnostics.add(
                         Severity::Error,
                         Some(&location),
-                        format!("the quote of {name} is not closed"),
+                        format!("unterminated quote in the value of {name}"),
                     );
                     None
                 }
@@ -349,7 +349,7 @@ fn interpolate(
                 None => {
                     report(
                         Severity::Error,
-                        "a ${ is not closed; write $$ for a dollar sign".to_owned(),
+                        "unterminated ${; use $$ for a literal dollar sign".to_owned(),
                     );
                     return filled;
                 }
@@ -392,7 +392,8 @@ fn interpolate(
             (None, None) => report(
                 Severity::Warning,
                 format!(
-                    "variable {name} has no value, so it is empty; set it in .env, or write $$ for a dollar sign"
+                    "variable {name} has no value, defaulting to an empty string; set the \
+                     variable in .env, or use $$ for a literal dollar sign"
                 ),
             ),
             (Some(_), _) => report(Severity::Error, SYNTAX_HINT.to_owned()),
@@ -400,7 +401,7 @@ fn interpolate(
         if filled.len() > VALUE_MAX {
             report(
                 Severity::Error,
-                format!("the value has more than {VALUE_MAX} bytes"),
+                format!("the interpolated value exceeds the limit of {VALUE_MAX} bytes"),
             );
             return String::new();
         }
@@ -408,8 +409,8 @@ fn interpolate(
     filled + rest
 }
 
-const SYNTAX_HINT: &str = "a variable is written ${NAME}, ${NAME:-default}, ${NAME:+other} or ${NAME:?error}; write $$ for a \
-                     dollar sign";
+const SYNTAX_HINT: &str = "invalid interpolation: expected ${NAME}, ${NAME:-default}, ${NAME:+other} or \
+    ${NAME:?error}; use $$ for a literal dollar sign";
 
 fn name_length(text: &str) -> usize {
     let length = text

@@ -96,7 +96,7 @@ impl Node {
                 .unwrap_or_default();
             let has_tab = line.trim_start_matches(' ').starts_with('\t');
             let problem = if has_tab {
-                "the line is indented with a tab; YAML needs spaces"
+                "the line is indented with a tab; YAML requires spaces"
             } else {
                 &problem.to_string()
             };
@@ -398,7 +398,7 @@ pub(super) fn read_text(path: &Path) -> std::io::Result<String> {
         .read_to_string(&mut text)?;
     if text.len() as u64 > FILE_MAX {
         Err(std::io::Error::other(format!(
-            "it has more than {FILE_MAX} bytes"
+            "the file exceeds the size limit of {FILE_MAX} bytes"
         )))
     } else {
         Ok(text)
@@ -410,23 +410,23 @@ pub(super) fn read_text(path: &Path) -> std::io::Result<String> {
 enum ParseError {
     #[error("{0}")]
     Syntax(String),
-    #[error("this is no compose file, which begins with keys such as `services:`")]
+    #[error("invalid Compose file: expected top-level keys such as `services:`")]
     NotAMap,
-    #[error("a second document begins here; put it into a file of its own")]
+    #[error("multiple YAML documents are not supported; move this document to a separate file")]
     SecondDocument,
-    #[error("values are nested more than {DEPTH_MAX} levels deep")]
+    #[error("YAML values are nested more than {DEPTH_MAX} levels deep")]
     TooDeep,
-    #[error("an alias is inside its own anchor")]
+    #[error("a YAML alias refers to its own anchor")]
     RecursiveAlias,
-    #[error("the aliases repeat too much")]
+    #[error("YAML aliases exceed the expansion limit")]
     AliasExpansion,
-    #[error("a key must be a text")]
+    #[error("a YAML mapping key must be a string")]
     NonScalarKey,
-    #[error("the key {0} is there a second time")]
+    #[error("duplicate key {0}")]
     DuplicateKey(String),
-    #[error("a key has no value")]
+    #[error("a YAML mapping key has no value")]
     MissingValue,
-    #[error("<< needs a map, or a list of maps")]
+    #[error("the merge key << requires a map or a list of maps")]
     InvalidMerge,
 }
 

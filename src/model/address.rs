@@ -5,10 +5,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use crate::model::validation::ValueError;
 
 const HOST_FORM: &str =
-    "a host name without port such as api.example.com, *.example.com, or an IP address";
-const PREFIX_FORM: &str =
-    "a path such as /api/v1: starts with /, whole segments, percent-encoded, no query";
-const TARGET_FORM: &str = "a path such as /tasks/clean?all=1: starts with /, percent-encoded";
+    "a hostname without a port, such as api.example.com, *.example.com, or an IP address";
+const PREFIX_FORM: &str = "a percent-encoded absolute path without a query string, such as /api/v1";
+const TARGET_FORM: &str = "a percent-encoded absolute path, such as /tasks/clean?all=1";
 
 /// The longest host name and the longest label in it, in bytes (RFC 1035).
 const HOST_MAX: usize = 253;
@@ -25,43 +24,45 @@ const PATH_MAX: usize = 2048;
 pub fn parse_host(text: &str) -> Result<String, ValueError> {
     let reject = |problem: &str| Err(ValueError::new(problem, HOST_FORM));
     if text.contains('/') {
-        return reject(
-            "has a / in it; leave out http:// or https://, and put the path into its own field",
-        );
+        return reject("contains a /; omit http:// or https://, and set the path separately");
     }
     if let Some(inner) = text.strip_prefix('[') {
         return match inner.strip_suffix(']').map(str::parse::<Ipv6Addr>) {
             Some(Ok(address)) => Ok(format!("[{address}]")),
-            None if inner.contains("]:") => reject("has a port, but routes match any port"),
-            Some(Err(_)) | None => reject("is not an IPv6 address"),
+            None if inner.contains("]:") => {
+                reject("must not include a port (routes match any port)")
+            }
+            Some(Err(_)) | None => reject("is not a valid IPv6 address"),
         };
     }
     if let Ok(address) = text.parse::<Ipv6Addr>() {
         return Ok(format!("[{address}]"));
     }
     if text.contains(':') {
-        return reject("has a port, but routes match any port");
+        return reject("must not include a port (routes match any port)");
     }
     if !text.is_ascii() {
-        return reject("has non-ASCII letters; use its xn-- form");
+        return reject("contains non-ASCII characters; use the Punycode (xn--) form");
     }
     let host = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
     let domain = host.strip_prefix("*.").unwrap_or(&host);
     if domain.contains('*') {
         return reject(
-            "has a * that is not the whole first label; leave the host out to match any",
+            "has an invalid wildcard (* must be the entire first label); omit the host to match any host",
         );
     }
     if host.len() > HOST_MAX {
         return reject("is longer than 253 bytes");
     }
     if !domain.split('.').all(is_label) {
-        return reject("has a label that is not 1 to 63 of [a-z0-9_-] with no - at its ends");
+        return reject(
+            "has an invalid DNS label (1 to 63 characters of [a-z0-9_-], not starting or ending with -)",
+        );
     }
     let last = domain.rsplit('.').next().unwrap_or_default();
     let numeric = last.bytes().all(|b| b.is_ascii_digit());
     if numeric && (domain != host || domain.parse::<Ipv4Addr>().is_err()) {
-        return reject("ends with a number and is not an IPv4 address");
+        return reject("ends with a numeric label but is not a valid IPv4 address");
     }
     Ok(host)
 }
@@ -83,7 +84,7 @@ pub fn parse_prefix(text: &str) -> Result<String, ValueError> {
     let reject = |problem: &str| Err(ValueError::new(problem, PREFIX_FORM));
     check_characters(text, PREFIX_FORM)?;
     if text.contains('?') {
-        return reject("has a query, but routes match only the path");
+        return reject("must not include a query string (routes match only the path)");
     }
     let path = if text.len() > 1 {
         text.strip_suffix('/').unwrap_or(text)
@@ -93,14 +94,12 @@ pub fn parse_prefix(text: &str) -> Result<String, ValueError> {
     for segment in path.split('/').skip(1).filter(|_| text != "/") {
         let plain = segment.replace("%2e", ".").replace("%2E", ".");
         match plain.as_str() {
-            "" => return reject("has an empty segment"),
+            "" => return reject("contains an empty path segment"),
             "." | ".." => {
-                return reject(
-                    "has a . or .. segment, which clients resolve before they send a request",
-                );
+                return reject("must not contain a . or .. segment");
             }
             "*" | "**" => {
-                return reject("has a *, but a prefix already matches everything below it");
+                return reject("must not contain * (a path prefix already matches all subpaths)");
             }
             _ => {}
         }
@@ -119,7 +118,7 @@ pub fn target(text: &str) -> Result<String, ValueError> {
 fn check_characters(text: &str, form: &str) -> Result<(), ValueError> {
     let reject = |problem: String| Err(ValueError::new(problem, form));
     if !text.starts_with('/') {
-        return reject("does not start with /".to_owned());
+        return reject("must start with /".to_owned());
     }
     if text.len() > PATH_MAX {
         return reject(format!("is longer than {PATH_MAX} bytes"));
@@ -128,7 +127,7 @@ fn check_characters(text: &str, form: &str) -> Result<(), ValueError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(c);
     if let Some(found) = text.chars().find(|c| !is_allowed(*c)) {
         return reject(format!(
-            "has {found:?}, which must be percent-encoded in a path"
+            "contains {found:?}, which must be percent-encoded in a path"
         ));
     }
     let hex =
@@ -137,7 +136,10 @@ fn check_characters(text: &str, form: &str) -> Result<(), ValueError> {
         .match_indices('%')
         .any(|(at, _)| !hex(text.get(at + 1..at + 3)))
     {
-        return reject("has a % that is not followed by two hexadecimal digits".to_owned());
+        return reject(
+            "has invalid percent-encoding (% must be followed by two hexadecimal digits)"
+                .to_owned(),
+        );
     }
     Ok(())
 }

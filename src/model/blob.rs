@@ -56,8 +56,12 @@ impl FromStr for Digest {
 
     fn from_str(text: &str) -> Result<Self, ValueError> {
         let digest = text.strip_prefix("sha256:").and_then(Self::from_hex);
-        digest
-            .ok_or_else(|| ValueError::new("is not a digest", "sha256: and 64 hexadecimal digits"))
+        digest.ok_or_else(|| {
+            ValueError::new(
+                "is not a valid digest",
+                "sha256: followed by 64 hexadecimal digits",
+            )
+        })
     }
 }
 

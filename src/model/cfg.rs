@@ -35,15 +35,12 @@ pub fn check_variable(name: &str) -> Result<(), ValueError> {
     if !name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') || !name.bytes().all(inner)
     {
         return Err(ValueError::new(
-            "is not the name of an environment variable",
+            "is not a valid environment variable name",
             NAME_SYNTAX,
         ));
     }
     if name.starts_with(RESERVED_PREFIX) {
-        return Err(ValueError::new(
-            "is a name that Maelstrom sets itself",
-            NAME_SYNTAX,
-        ));
+        return Err(ValueError::new("is reserved by Maelstrom", NAME_SYNTAX));
     }
     Ok(())
 }
@@ -53,8 +50,8 @@ fn check_own_variable(name: &str) -> Result<(), ValueError> {
     check_variable(name)?;
     if name == "PORT" {
         return Err(ValueError::new(
-            "is the port of each instance and no setting",
-            "the field port of the component, or its env",
+            "is reserved for the instance's port",
+            "the component's `port` or `env` field",
         ));
     }
     if name.len() > NAME_MAX {
@@ -222,7 +219,7 @@ pub(in crate::model) fn check_path(text: &str) -> Result<String, ValueError> {
         return match crate::model::component::absolute_path(text) {
             Ok(path) if path != "/" => Ok(path),
             Ok(_) => Err(ValueError::new(
-                "is the root directory, which comes from the image",
+                "must not be the container's root directory",
                 PATHS,
             )),
             Err(error) => Err(ValueError::new(error.problem, PATHS)),
@@ -236,7 +233,7 @@ pub(in crate::model) fn check_path(text: &str) -> Result<String, ValueError> {
         && name != "..";
     is_valid
         .then(|| name.to_owned())
-        .ok_or_else(|| ValueError::new("is not a path or a name", PATHS))
+        .ok_or_else(|| ValueError::new("is not a valid path or file name", PATHS))
 }
 
 /// A setting and its value, for one instance. `Debug` does not show the value.
@@ -255,7 +252,9 @@ impl fmt::Debug for SettingValue {
 
 /// A binary setting cannot be delivered as an environment variable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("is not text, so it cannot be the environment variable {variable}; deliver it as a file")]
+#[error(
+    "contains binary data and cannot be injected as environment variable {variable}; mount the value as a file instead"
+)]
 pub struct NotTextError {
     variable: String,
 }

@@ -55,7 +55,7 @@ impl FromStr for Constraint {
     fn from_str(text: &str) -> Result<Self, ValueError> {
         let (left, value) = text
             .split_once('=')
-            .ok_or_else(|| invalid_constraint("is not a condition on a label"))?;
+            .ok_or_else(|| invalid_constraint("is not a valid label constraint"))?;
         let value = value.strip_prefix('=').unwrap_or(value);
         let (key, equal) = left
             .strip_suffix('!')
@@ -75,7 +75,7 @@ impl FromStr for Constraint {
 fn invalid_constraint(problem: &str) -> ValueError {
     ValueError::new(
         problem,
-        "KEY=VALUE or KEY!=VALUE, such as zone=a, of letters, digits and . _ / - each",
+        "KEY=VALUE or KEY!=VALUE, such as zone=a, using only letters, digits and . _ / -",
     )
 }
 

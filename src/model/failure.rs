@@ -42,16 +42,16 @@ pub enum Phase {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Failure {
     /// No event source matches.
-    #[error("no event source matches this host and path; `maelctl es ls` lists them")]
+    #[error("no event source matches this host and path; list the routes with `maelctl es ls`")]
     NoRoute,
     /// The source names a component that does not exist.
     #[error(
-        "the event source names component {0}, which does not exist; `maelctl comp put {0} ...` creates it"
+        "the event source targets component {0}, which does not exist; create it with `maelctl comp put {0} ...`"
     )]
     NoComponent(ComponentName),
     /// The component's queue is full, or the request was shed because of overload.
     #[error(
-        "component {component} is at its limit and its queue is full ({what}); try again in {retry_after:?}"
+        "component {component} is at capacity and its queue is full ({what}); try again in {retry_after:?}"
     )]
     QueueFull {
         component: ComponentName,
@@ -63,9 +63,7 @@ pub enum Failure {
         is_shed: bool,
     },
     /// The deadline expired. In phase `Handler`, the component may have processed the event.
-    #[error(
-        "component {component} did not answer within {limit:?}: the deadline passed in phase {phase}"
-    )]
+    #[error("request to component {component} timed out after {limit:?} in phase {phase}")]
     Deadline {
         component: ComponentName,
         /// The phase in which the timeout expired.
@@ -87,8 +85,8 @@ pub enum Failure {
     },
     /// This node lacks the memory for an instance. The event was not delivered.
     #[error(
-        "not enough memory for an instance of component {component}: it needs {reserve}, and this \
-         node has {left} of {capacity} left; `maelctl explain comp {component}` shows all nodes"
+        "not enough memory for an instance of component {component}: {reserve} requested, {left} \
+         of {capacity} available on this node; run `maelctl explain comp {component}` for details"
     )]
     NoRoom {
         component: ComponentName,
@@ -101,8 +99,7 @@ pub enum Failure {
     },
     /// This node has no instance of the component and cannot run one. The event was not delivered.
     #[error(
-        "no node can run component {component}: {reason}; `maelctl explain comp {component}` shows \
-         all nodes"
+        "no node can run component {component}: {reason}; run `maelctl explain comp {component}` for details"
     )]
     Nowhere {
         component: ComponentName,
@@ -110,7 +107,7 @@ pub enum Failure {
         reason: String,
     },
     /// The node is stopping.
-    #[error("this node is stopping; try again in a moment")]
+    #[error("this node is shutting down; try again in a moment")]
     Draining,
     /// The instance failed while handling the event.
     #[error("instance of component {component} failed: {reason}")]
@@ -121,7 +118,9 @@ pub enum Failure {
         reason: String,
     },
     /// The body is larger than the component allows.
-    #[error("the request body is larger than {limit} bytes, the max_body of component {component}")]
+    #[error(
+        "the request body exceeds the limit of {limit} bytes (max_body of component {component})"
+    )]
     BodyTooLarge {
         component: ComponentName,
         /// The limit in bytes.
@@ -129,22 +128,24 @@ pub enum Failure {
     },
     /// The client sent a truncated or invalid body. The component may have received part of it.
     #[error(
-        "the request body is incomplete or invalid, so component {0} did not get the whole request"
+        "the request body is incomplete or invalid, so component {0} did not receive the whole request"
     )]
     BrokenBody(ComponentName),
     /// The node handling the event was lost. The component may have processed the event.
     #[error(
-        "component {component} gave no answer: the node that had the request was lost: {reason}"
+        "component {component} did not respond: the node handling the request became unreachable: {reason}"
     )]
     NodeLost {
         component: ComponentName,
         reason: String,
     },
     /// The component is stopped. The event was not delivered.
-    #[error("component {0} is stopped; `maelctl start {0}` starts it")]
+    #[error("component {0} is stopped; start it with `maelctl start {0}`")]
     Stopped(ComponentName),
     /// An operator terminated the instance handling the event. The event may have been processed,
     /// and must not be retried.
-    #[error("component {0} gave no answer: an operator stopped the instance that had the event")]
+    #[error(
+        "component {0} did not respond: an operator stopped the instance that was handling the event"
+    )]
     Ended(ComponentName),
 }

@@ -40,13 +40,13 @@ impl ImageRef {
     pub fn parse(text: &str) -> Result<Self, ValueError> {
         let reject = |problem: &str| ValueError::new(problem, REFERENCE_SYNTAX);
         if text.contains("://") {
-            return Err(reject("has a scheme such as https://; leave it out"));
+            return Err(reject("must not include a scheme such as https://"));
         }
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) if is_digest(digest) => (rest, Some(digest)),
             Some(_) => {
                 return Err(reject(
-                    "has no digest such as sha256:<64 hexadecimal digits> after its @",
+                    "has an invalid digest (expected sha256:<64 hexadecimal digits>)",
                 ));
             }
             None => (text, None),
@@ -57,21 +57,23 @@ impl ImageRef {
         };
         let (name, tag) = match rest.split_once(':') {
             Some((name, tag)) if is_tag(tag) => (name, Some(tag)),
-            Some(_) => return Err(reject("has a tag that is not 1 to 128 of [A-Za-z0-9_.-]")),
+            Some(_) => {
+                return Err(reject(
+                    "has an invalid tag (expected 1 to 128 characters of [A-Za-z0-9_.-])",
+                ));
+            }
             None => (rest, None),
         };
         if registry.is_some_and(|host| !is_registry(host)) {
-            return Err(reject(
-                "has a registry that is not a host with an optional port",
-            ));
+            return Err(reject("has an invalid registry (expected HOST[:PORT])"));
         }
         if !name.split('/').all(is_component) {
             return Err(reject(
-                "has a name that is not parts of [a-z0-9] with single separators . _ __ - and /",
+                "has an invalid repository name (expected [a-z0-9] separated by . _ __ - or /)",
             ));
         }
         if registry.map_or(0, str::len) + name.len() > NAME_MAX {
-            return Err(reject("has a name of more than 255 bytes"));
+            return Err(reject("has a name longer than 255 bytes"));
         }
         let tag = if digest.is_none() {
             Some(tag.unwrap_or("latest"))

@@ -53,7 +53,7 @@ impl Errors {
     pub(in crate::model) fn finish<T>(mut self, parsed: Option<T>) -> Result<T, ValidationErrors> {
         if self.more > 0 {
             let problem = format!("has {} more errors", self.more);
-            let allowed = "none; the first ones are above".to_owned();
+            let allowed = "fix the errors above to see the rest".to_owned();
             self.list.push(FieldError {
                 field: "document".into(),
                 value: String::new(),
@@ -152,11 +152,11 @@ impl<'a> Object<'a> {
         }
         for (name, alias) in ALIASES.iter().filter(|(name, _)| known.contains(name)) {
             if self.at(name).is_given() && self.at(alias).is_given() {
-                let problem = format!("is given here and as {name}");
+                let problem = format!("is a duplicate of field {name}");
                 e.add(
                     alias,
                     String::new(),
-                    ValueError::new(problem, "one of the two"),
+                    ValueError::new(problem, "only one of the two fields"),
                 );
             }
         }
@@ -169,7 +169,10 @@ impl<'a> Object<'a> {
         let suggestion = suggestion.map_or_else(String::new, |suggestion| {
             format!(", did you mean {suggestion}?")
         });
-        let error = ValueError::new(format!("is not a field{suggestion}"), known.join(", "));
+        let error = ValueError::new(
+            format!("is not a known field{suggestion}"),
+            known.join(", "),
+        );
         let path = group.map_or_else(|| self.path.to_owned(), |group| join(self.path, group));
         e.add(&join(&path, name), shorten(name), error);
     }
@@ -307,12 +310,12 @@ impl<'a> Field<'a> {
             (Some(text), _) => Cow::Borrowed(text),
             (None, true) => Cow::Owned(value.to_string()),
             (None, false) => {
-                self.reject(e, "is not a text", "a text");
+                self.reject(e, "is not a string", "a string");
                 return None;
             }
         };
         if text.contains('\0') {
-            self.reject(e, "has a zero byte in it", "a text without zero bytes");
+            self.reject(e, "contains a NUL byte", "a string without NUL bytes");
             return None;
         }
         Some(text)
@@ -365,7 +368,7 @@ impl<'a> Field<'a> {
                 let problem = if plain {
                     "is out of range"
                 } else {
-                    "is not a whole number"
+                    "is not an integer"
                 };
                 ValueError::new(problem, format!("{} to {}", range.start(), range.end()))
             })
@@ -436,9 +439,10 @@ impl<'a> Field<'a> {
             let words = items.iter().filter_map(|item| item.scalar(e));
             return Some(words.map(Cow::into_owned).collect());
         }
-        let form = "a text such as \"server --port 80\" or a list such as [server, --port, \"80\"]";
+        let form =
+            "a string such as \"server --port 80\" or a list such as [server, --port, \"80\"]";
         if self.is_object() {
-            self.reject(e, "is not a command line", form);
+            self.reject(e, "is not a valid command line", form);
             return None;
         }
         let line = self.parsed(e, shell_words::split);
@@ -476,7 +480,7 @@ impl<'a> Field<'a> {
                     Some((key, text)) => {
                         given.push((key.to_owned(), Cow::Owned(text.to_owned()), item))
                     }
-                    None => item.reject(e, "has no =", "NAME=VALUE"),
+                    None => item.reject(e, "is missing an = sign", "NAME=VALUE"),
                 }
             }
         }
@@ -488,7 +492,7 @@ impl<'a> Field<'a> {
             match name(&key) {
                 Err(error) => e.add(&field.path, shorten(&key), error),
                 Ok(name) if pairs.contains_key(&name) => {
-                    let error = ValueError::new("is given twice", "each name once");
+                    let error = ValueError::new("is set more than once", "unique names");
                     e.add(&field.path, shorten(&key), error);
                 }
                 Ok(name) => drop(pairs.insert(name, text.into_owned())),
@@ -526,7 +530,10 @@ pub(in crate::model) fn choose<T: Copy>(text: &str, words: &[(&str, T)]) -> Resu
         let suggestion = suggestion.map_or_else(String::new, |suggestion| {
             format!(", did you mean {suggestion}?")
         });
-        ValueError::new(format!("is not a choice{suggestion}"), words.join(", "))
+        ValueError::new(
+            format!("is not a supported value{suggestion}"),
+            words.join(", "),
+        )
     })
 }
 

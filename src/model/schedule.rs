@@ -69,8 +69,8 @@ pub fn read(text: &str) -> Result<ParsedSchedule, ValueError> {
     let text = text.trim();
     if text.starts_with("CRON_TZ=") || text.starts_with("TZ=") {
         let allowed =
-            "the schedule without it; the time zone is the field `timezone` (--tz Europe/Berlin)";
-        return Err(ValueError::new("contains a time zone", allowed));
+            "a schedule without a time zone; use the `timezone` field (--tz Europe/Berlin)";
+        return Err(ValueError::new("must not include a time zone", allowed));
     }
     if let Some(word) = text.strip_prefix('@') {
         return read_word(text, word);
@@ -78,14 +78,14 @@ pub fn read(text: &str) -> Result<ParsedSchedule, ValueError> {
     match text.split_once('(') {
         Some(("rate", rest)) => read_rate(arguments(rest)?).map(ParsedSchedule::Every),
         Some(("cron", rest)) => CronExpression::aws(arguments(rest)?).map(ParsedSchedule::Fields),
-        Some(_) => Err(ValueError::new("is not a schedule", FORM)),
+        Some(_) => Err(ValueError::new("is not a valid schedule", FORM)),
         None => CronExpression::vixie(text).map(ParsedSchedule::Fields),
     }
 }
 
 fn arguments(rest: &str) -> Result<&str, ValueError> {
     rest.strip_suffix(')')
-        .ok_or_else(|| ValueError::new("does not end with a closing parenthesis", FORM))
+        .ok_or_else(|| ValueError::new("is missing a closing parenthesis", FORM))
 }
 
 /// Parses the inside of EventBridge's `rate(5 minutes)`.
@@ -111,8 +111,8 @@ fn read_word(text: &str, word: &str) -> Result<ParsedSchedule, ValueError> {
         })?;
         if every < EVERY_MIN {
             return Err(ValueError::new(
-                "runs more often than every second",
-                "@every 1s and more",
+                "has an interval shorter than 1 second",
+                "@every 1s or longer",
             ));
         }
         return Ok(ParsedSchedule::Every(every));
@@ -120,8 +120,8 @@ fn read_word(text: &str, word: &str) -> Result<ParsedSchedule, ValueError> {
     if let Some(at) = word.strip_prefix("at ") {
         return Wall::parse(at).map(ParsedSchedule::At).ok_or_else(|| {
             ValueError::new(
-                "has no time after @at",
-                "a time with its offset, such as @at 2030-01-31T08:00:00+01:00",
+                "requires a valid timestamp after @at",
+                "a time with a UTC offset, such as @at 2030-01-31T08:00:00+01:00",
             )
         });
     }
@@ -134,7 +134,7 @@ fn read_word(text: &str, word: &str) -> Result<ParsedSchedule, ValueError> {
             format!("; did you mean {suggestion}?")
         });
     Err(ValueError::new(
-        format!("is not a schedule{suggestion}"),
+        format!("is not a valid schedule{suggestion}"),
         FORM,
     ))
 }
@@ -153,7 +153,7 @@ pub fn parse_zone(text: &str) -> Result<String, ValueError> {
             format!("; did you mean {suggestion}?")
         });
     Err(ValueError::new(
-        format!("is not a time zone{suggestion}"),
+        format!("is not a known time zone{suggestion}"),
         "an IANA name such as UTC or Europe/Berlin",
     ))
 }
@@ -210,7 +210,7 @@ mod tests {
             ("cron(0 8 3W * ? *)", "L, W and # are not supported"),
             ("cron(0 8 ? * 6L *)", "L, W and # are not supported"),
             ("cron(0 8 ? * 3#2 *)", "L, W and # are not supported"),
-            ("cron(0 8 ? * 0 *)", "as its weekday"),
+            ("cron(0 8 ? * 0 *)", "in the weekday field"),
             ("cron(0 8 ? * 1 2101)", "year"),
             ("cron(0 8 ? * 1 2031-2030)", "year"),
             ("cron(0 8 1 * 2 *)", "exactly one"),
@@ -221,14 +221,14 @@ mod tests {
             ("rate(0 minutes)", "rate"),
             ("rate(1.5 hours)", "rate"),
             ("rate(30 seconds)", "rate"),
-            ("at(2030-01-31T08:00:00)", "not a schedule"),
+            ("at(2030-01-31T08:00:00)", "not a valid schedule"),
             ("0 0 31 2 *", "does not exist"),
             ("0 0 30 feb *", "does not exist"),
             ("0 0 31 4,6,9,11 *", "does not exist"),
             ("0 0 31 2 */2", "does not exist"),
             ("@at 1969-12-31T00:00:00Z", "after @at"),
-            ("@every", "not a schedule"),
-            ("@every 0s", "every second"),
+            ("@every", "not a valid schedule"),
+            ("@every 0s", "shorter than 1 second"),
             ("@every soon", "after @every"),
             ("@at tomorrow", "after @at"),
             ("@at 2030-01-31T08:00:00", "after @at"),

@@ -94,7 +94,7 @@ pub enum Frame {
 
 /// The received bytes are not a valid frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the other side has sent something that is not part of a session")]
+#[error("protocol error: received an invalid exec session frame")]
 pub struct MalformedFrame;
 
 impl Frame {

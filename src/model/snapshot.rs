@@ -175,7 +175,7 @@ pub enum SnapshotSupport {
     Available,
     #[strum(to_string = "restic 0.14 or later is not installed")]
     NoRestic,
-    #[strum(to_string = "maelstromd does not run as root")]
+    #[strum(to_string = "maelstromd is not running as root")]
     NotRoot,
     #[strum(to_string = "maelstromd does not use a local Docker engine")]
     NoLocalEngine,

@@ -99,8 +99,8 @@ impl Source {
             let (last, rest) = Trigger::NAMES.split_last().unwrap_or((&"", &[]));
             let rest = rest.join(", ");
             let problem = match given[..] {
-                [] => format!("has no {rest} or {last}"),
-                _ => format!("has {} together", given.join(" and ")),
+                [] => format!("must specify one of {rest} or {last}"),
+                _ => format!("must not combine {}", given.join(" and ")),
             };
             let allowed = format!("exactly one of {rest} and {last}");
             e.add("document", String::new(), ValueError::new(problem, allowed));

@@ -45,27 +45,28 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
     let reject = |problem: &str| ValueError::new(problem, DURATION_FORM);
     let mut rest = text.trim();
     if let Some((number, "")) = split_number(rest) {
-        let millis = scale(number, 1_000).ok_or_else(|| reject("is not a duration"))?;
+        let millis = scale(number, 1_000).ok_or_else(|| reject("is not a valid duration"))?;
         return exact(millis)
             .map(Duration::from_millis)
-            .ok_or_else(|| reject("is finer than a millisecond"));
+            .ok_or_else(|| reject("has sub-millisecond precision"));
     }
     let mut total: u64 = 0;
     let mut units = DURATION_UNITS.as_slice();
     while !rest.is_empty() {
-        let (number, after) = split_number(rest).ok_or_else(|| reject("is not a duration"))?;
+        let (number, after) =
+            split_number(rest).ok_or_else(|| reject("is not a valid duration"))?;
         let after = after.trim_start();
         let end = after
             .find(|c: char| !c.is_ascii_alphabetic())
             .unwrap_or(after.len());
         let (unit, after) = after.split_at(end);
         if !DURATION_UNITS.iter().any(|&(name, _)| name == unit) {
-            return Err(reject("is not a duration"));
+            return Err(reject("is not a valid duration"));
         }
         let at = units.iter().position(|&(name, _)| name == unit);
-        let at = at.ok_or_else(|| reject("has its units out of order or twice"))?;
+        let at = at.ok_or_else(|| reject("has repeated or out-of-order units"))?;
         let millis = scale(number, units[at].1).ok_or_else(|| reject("is too long"))?;
-        let millis = exact(millis).ok_or_else(|| reject("is finer than a millisecond"))?;
+        let millis = exact(millis).ok_or_else(|| reject("has sub-millisecond precision"))?;
         total = total
             .checked_add(millis)
             .ok_or_else(|| reject("is too long"))?;
@@ -73,7 +74,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
         rest = after.trim_start();
     }
     if units.len() == DURATION_UNITS.len() {
-        return Err(reject("is not a duration"));
+        return Err(reject("is not a valid duration"));
     }
     Ok(Duration::from_millis(total))
 }
@@ -105,8 +106,7 @@ pub fn format_duration(duration: Duration) -> String {
 /// Kubernetes as `1000 x 1000`.
 pub fn parse_bytes(text: &str) -> Result<u64, ValueError> {
     let reject = |problem: &str| ValueError::new(problem, BYTES_FORM);
-    let (number, unit) =
-        split_number(text.trim()).ok_or_else(|| reject("is not an amount of bytes"))?;
+    let (number, unit) = split_number(text.trim()).ok_or_else(|| reject("is not a valid size"))?;
     let unit = unit.trim_start();
     let same =
         |name: &str| name.eq_ignore_ascii_case(unit) || (unit.len() == 2 && is_binary(name, unit));
@@ -118,11 +118,9 @@ pub fn parse_bytes(text: &str) -> Result<u64, ValueError> {
                 .iter()
                 .any(|letter| letter.eq_ignore_ascii_case(unit)) =>
             {
-                return Err(reject(
-                    "does not say whether its unit counts by 1000 or by 1024",
-                ));
+                return Err(reject("has an ambiguous unit (decimal or binary)"));
             }
-            None => return Err(reject("is not an amount of bytes")),
+            None => return Err(reject("is not a valid size")),
         },
     };
     scale(number, factor)
@@ -300,7 +298,7 @@ mod tests {
             parse_bytes("128M")
                 .expect_err("M")
                 .problem
-                .contains("1000 or by 1024")
+                .contains("ambiguous unit")
         );
         for text in ["", "MiB", "-1", "12 apples", "99999999TiB", "1.MiB", "1e9"] {
             assert_eq!(parse_bytes(text).expect_err(text).allowed, BYTES_FORM);

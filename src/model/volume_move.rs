@@ -66,9 +66,9 @@ pub enum VolumeAccess {
 /// A failed precondition for starting a move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MovePreconditionError {
-    #[error("is being moved already")]
+    #[error("is already being moved")]
     InProgress,
-    #[error("has just moved; try again in a moment")]
+    #[error("was just moved to another node; try again in a moment")]
     Elsewhere,
 }
 

@@ -33,8 +33,9 @@ pub enum BootGate {
 
 impl BootGate {
     /// The reason for a start that the gate has refused.
-    pub const REASON: &str = "the node with its volume is fenced until it has synced with a majority of \
-        the nodes; start them, or run `maelctl node unfence NODE`";
+    pub const REASON: &str = "the node that stores the volume is fenced until it has synced with \
+        a majority of the nodes; start the offline nodes, or run `maelctl \
+        node unfence NODE`";
 }
 
 /// The restore epochs of one volume in one node's replica.
@@ -49,7 +50,7 @@ pub type VolumeEpochs = BTreeMap<String, Epochs>;
 
 /// Another restore of the named volume has won.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("another restore of volume {0} has superseded this one")]
+#[error("this restore was superseded by another restore of volume {0}")]
 pub struct Superseded(pub String);
 
 /// Collects the acknowledgments for one restore on its target node.

@@ -13,7 +13,7 @@ use crate::model::units::parse_duration;
 
 /// Warns about a setting that is known not to authorize requests.
 pub(super) fn ignore(service: &Service<'_>, at: &Node, what: &str) {
-    service.diagnostics.warn(at, format!("Traefik's {what} is ignored: the ingress has no equivalent; configure it in the application"));
+    service.diagnostics.warn(at, format!("Traefik's {what} is ignored: the built-in ingress has no equivalent; implement this feature in the application"));
 }
 
 impl Translator<'_, '_> {
@@ -32,14 +32,14 @@ impl Translator<'_, '_> {
             let definition = self.middleware(&name);
             if definition.0.is_empty() {
                 let hint = if name.ends_with("@file") {
-                    "; pass the YAML file that defines it with --traefik-config"
+                    "; pass the YAML file that defines the middleware with --traefik-config"
                 } else {
                     ""
                 };
                 return unsupported(
                     &at,
                     format!(
-                        "middleware {name} is not defined in this project, and may be a login{hint}"
+                        "middleware {name} is not defined in this project, and may enforce authentication{hint}"
                     ),
                 );
             }
@@ -74,7 +74,7 @@ impl Translator<'_, '_> {
                             Some(_) => {
                                 return unsupported(
                                     at,
-                                    "a route can strip only the PathPrefix of its rule",
+                                    "the prefix to strip must match the PathPrefix of the router rule",
                                 );
                             }
                             None => {}
@@ -126,7 +126,7 @@ impl Translator<'_, '_> {
                 if users.is_empty() || !users.iter().all(|user| user.contains(":$2")) {
                     return unsupported(
                         at,
-                        "basicauth needs bcrypt hashes from `htpasswd -nB USER`, with each $ doubled",
+                        "basicauth requires bcrypt hashes from `htpasswd -nB USER`, with each $ escaped as $$",
                     );
                 }
                 let name = format!("BASIC_AUTH_{:08X}", hash64(name.as_bytes()) >> 32);
@@ -144,7 +144,7 @@ impl Translator<'_, '_> {
                 else {
                     return unsupported(
                         at,
-                        "forwardauth needs the http:// address of a service in this project",
+                        "the forwardauth address must be the http:// URL of a service in this project",
                     );
                 };
                 route.http["forward_auth_headers"] = json!(options.list("authresponseheaders"));
@@ -152,7 +152,7 @@ impl Translator<'_, '_> {
             }
             _ => unsupported(
                 at,
-                format!("this {kind} middleware has no equivalent, and may restrict access"),
+                format!("cannot convert unsupported {kind} middleware, which may restrict access"),
             ),
         }
     }
@@ -303,7 +303,9 @@ fn headers(service: &Service<'_>, options: &Labels, http: &mut Json) -> Result<(
             _ if key == "allowedhosts" || key.starts_with("customrequestheaders.") => {
                 return unsupported(
                     at,
-                    format!("headers.{key} has no equivalent, and may restrict access"),
+                    format!(
+                        "cannot convert unsupported middleware option headers.{key}, which may restrict access"
+                    ),
                 );
             }
             _ => ignore(service, at, &format!("headers.{key}")),

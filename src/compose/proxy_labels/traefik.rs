@@ -13,8 +13,7 @@ use crate::compose::service::Service;
 use crate::compose::yaml::{Node, Value, read_text};
 use crate::model::source::Http;
 
-const NO_RULE: &str =
-    "Traefik's default rule creates no route; add the label traefik.http.routers.NAME.rule";
+const NO_RULE: &str = "no route created: Traefik's default rule is not supported; add the label traefik.http.routers.NAME.rule";
 
 /// The conventional names of the public entry points, without punctuation.
 const HTTP_ENTRY_POINTS: [&str; 4] = ["web", "http", "insecure", "webinsecure"];
@@ -216,7 +215,7 @@ impl Translator<'_, '_> {
         if let [_, second, ..] = &self.config.proxies[..] {
             return unsupported(
                 second,
-                "one ingress cannot keep the routes of several Traefik services apart",
+                "multiple Traefik instances are not supported, because their routes would share one ingress",
             );
         }
         for (_, at) in settings
@@ -227,7 +226,7 @@ impl Translator<'_, '_> {
             let Some((key, value)) = at.text().and_then(rule::parse_constraint) else {
                 return unsupported(
                     at,
-                    "only a constraint of the form Label(`KEY`,`VALUE`) is supported",
+                    "unsupported Traefik provider constraint: expected Label(`KEY`,`VALUE`)",
                 );
             };
             if Labels::of(service).text(&key.to_ascii_lowercase()) != Some(value) {
@@ -237,7 +236,7 @@ impl Translator<'_, '_> {
         if let Some(mount) = &self.config.opaque {
             return unsupported(
                 mount,
-                "this configuration may restrict access, but is not a YAML file in the project",
+                "cannot check the Traefik configuration for access restrictions: not a YAML file in the project",
             );
         }
         if let Some(at) = settings
@@ -258,7 +257,7 @@ impl Translator<'_, '_> {
                 && service.extension("publish").is_none()
             {
                 let text = format!(
-                    "Traefik's {protocol} routers are not supported; open the port with `x-maelstrom: {{publish: ['PORT:PORT/{protocol}']}}`"
+                    "Traefik's {protocol} routers are not supported; publish the port with `x-maelstrom: {{publish: ['PORT:PORT/{protocol}']}}`"
                 );
                 service.diagnostics.error(at, text);
             }
@@ -315,7 +314,7 @@ impl Translator<'_, '_> {
                 if backend.0.is_empty() {
                     return unsupported(
                         at("service"),
-                        format!("these labels do not define the Traefik service {name}"),
+                        format!("Traefik service {name} is not defined in this service's labels"),
                     );
                 }
                 backend
@@ -323,7 +322,7 @@ impl Translator<'_, '_> {
             None if backends.names().len() > 1 => {
                 return unsupported(
                     at("rule"),
-                    "the router must name one of its Traefik services",
+                    "multiple Traefik services are defined, so the router must set the `service` label",
                 );
             }
             None => backends.section(backends.names().first().copied().unwrap_or_default()),
@@ -337,7 +336,7 @@ impl Translator<'_, '_> {
         let Some(matches) = rule::parse(text) else {
             return unsupported(
                 at("rule"),
-                "a router needs a rule that consists of Host, PathPrefix, Path, Method (with Path), && and ||",
+                "missing or unsupported Traefik router rule: only Host, PathPrefix, Path, Method (with Path), && and || are supported",
             );
         };
         let mut middlewares = Vec::new();
@@ -352,7 +351,9 @@ impl Translator<'_, '_> {
                 if options.0.is_empty() || options.names().contains("clientauth") {
                     return unsupported(
                         at("tls.options"),
-                        format!("the TLS options {name} may require client certificates"),
+                        format!(
+                            "cannot convert Traefik TLS options {name}, which may require client certificates"
+                        ),
                     );
                 }
             }
@@ -366,7 +367,10 @@ impl Translator<'_, '_> {
         }
         let server = backend.section("loadbalancer.server");
         if let Some(url) = server.0.get("url") {
-            return unsupported(url, "a route leads to a port of its service, not to a URL");
+            return unsupported(
+                url,
+                "Traefik server URLs are not supported: a route must target a port of the service",
+            );
         }
         let mut routes = new_routes(
             service,
@@ -404,7 +408,7 @@ impl Translator<'_, '_> {
             Some(name) if public.is_empty() => unsupported(
                 at,
                 format!(
-                    "routes are public, but entry point {name} is not known to be published on port 80 or 443 of all addresses"
+                    "cannot create a public route: Traefik entry point {name} may be private (not known to be published on port 80 or 443 on all interfaces)"
                 ),
             ),
             _ => Ok(public),
@@ -420,7 +424,9 @@ impl Translator<'_, '_> {
                 _ => {
                     return unsupported(
                         at,
-                        format!("label traefik.{key} has no equivalent, and may restrict access"),
+                        format!(
+                            "cannot convert unsupported label traefik.{key}, which may restrict access"
+                        ),
                     );
                 }
             }
@@ -436,7 +442,7 @@ impl Translator<'_, '_> {
         let Some(matches) = rule::parse_v1(text) else {
             return unsupported(
                 at,
-                "a rule must consist of Host, PathPrefix and PathPrefixStrip",
+                "unsupported Traefik frontend rule: only Host, PathPrefix and PathPrefixStrip are supported",
             );
         };
         let mut routes = new_routes(

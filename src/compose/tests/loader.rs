@@ -78,7 +78,7 @@ fn extended_paths_are_relative_to_the_file_that_names_them() {
 fn include_cycles_and_fan_out_are_bounded() {
     let errors = read(&[("compose.yaml", "include: [compose.yaml]")]).1;
     assert!(
-        errors.contains("compose.yaml:1: include forms a cycle"),
+        errors.contains("compose.yaml:1: `include` forms a cycle"),
         "{errors}"
     );
     let many = |name: &str| json!({"include": vec![name; 1000]}).to_string();

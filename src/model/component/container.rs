@@ -238,7 +238,7 @@ fn ordered(
     e: &mut Errors,
     parse: impl Fn(&str) -> Result<String, ValueError>,
 ) -> Vec<String> {
-    let items = field.items(e, "a list of texts");
+    let items = field.items(e, "a list of strings");
     Vec::from_iter(items.iter().filter_map(|item| item.parsed(e, &parse)))
 }
 
@@ -254,7 +254,9 @@ fn one_of(text: &str, modes: &[&str]) -> Result<String, ValueError> {
 
 fn ip_address(text: &str) -> Result<String, ValueError> {
     let address = text.parse::<IpAddr>().is_ok().then(|| text.to_owned());
-    address.ok_or_else(|| ValueError::new("is not an IP address", "an address such as 192.0.2.53"))
+    address.ok_or_else(|| {
+        ValueError::new("is not a valid IP address", "an address such as 192.0.2.53")
+    })
 }
 
 fn swap_limit(text: &str) -> Result<i64, ValueError> {
@@ -269,15 +271,15 @@ fn oom_score(text: &str) -> Result<i64, ValueError> {
         .parse()
         .ok()
         .filter(|score| (-1000..=1000).contains(score));
-    score.ok_or_else(|| ValueError::new("is not an OOM score adjustment", "-1000 to 1000"))
+    score.ok_or_else(|| ValueError::new("is not a valid OOM score adjustment", "-1000 to 1000"))
 }
 
 fn hostname(text: &str) -> Result<String, ValueError> {
     let name = volumes::check_name(text).ok().filter(|_| text.len() <= 63);
     name.ok_or_else(|| {
         ValueError::new(
-            "is not a host name",
-            "up to 63 of A-Z, a-z, 0-9, _, . and -",
+            "is not a valid hostname",
+            "up to 63 characters of A-Z, a-z, 0-9, _, . and -",
         )
     })
 }
@@ -286,7 +288,12 @@ fn capability(text: &str) -> Result<String, ValueError> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
     let is_name = !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase() || b == b'_');
-    let error = || ValueError::new("is not a capability", "a name such as NET_ADMIN, or ALL");
+    let error = || {
+        ValueError::new(
+            "is not a valid Linux capability",
+            "a name such as NET_ADMIN, or ALL",
+        )
+    };
     is_name.then(|| name.to_owned()).ok_or_else(error)
 }
 
@@ -294,7 +301,7 @@ fn resource(text: &str) -> Result<String, ValueError> {
     const ALL: &str = "core, cpu, data, fsize, locks, memlock, msgqueue, nice, nofile, nproc, rss, \
                        rtprio, rttime, sigpending, stack";
     let known = ALL.split(", ").find(|name| *name == text);
-    (known.map(str::to_owned)).ok_or_else(|| ValueError::new("is not a resource", ALL))
+    (known.map(str::to_owned)).ok_or_else(|| ValueError::new("is not a known ulimit", ALL))
 }
 
 /// Parses `LIMIT` or `SOFT:HARD` into soft and hard limits. -1 means unlimited.
@@ -306,8 +313,8 @@ pub fn ulimit(text: &str) -> Result<(i64, i64), ValueError> {
     match (soft.parse(), hard.parse()) {
         (Ok(soft @ -1..), Ok(hard)) if hard == -1 || (0..=hard).contains(&soft) => Ok((soft, hard)),
         _ => Err(ValueError::new(
-            "is not a limit",
-            "LIMIT, or SOFT:HARD with SOFT not above HARD; -1 for no limit",
+            "is not a valid limit",
+            "LIMIT or SOFT:HARD, where SOFT must not exceed HARD; -1 for unlimited",
         )),
     }
 }
@@ -320,7 +327,7 @@ fn host_line(text: &str) -> Result<String, ValueError> {
         Some(format!("{name}:{address}"))
     });
     let allowed = "NAME:ADDRESS, or NAME:host-gateway for the node";
-    line.ok_or_else(|| ValueError::new("is not a name with an address", allowed))
+    line.ok_or_else(|| ValueError::new("is not a valid /etc/hosts entry", allowed))
 }
 
 fn device(text: &str) -> Result<String, ValueError> {
@@ -335,8 +342,8 @@ fn device(text: &str) -> Result<String, ValueError> {
     match [path, inside].map(volumes::absolute_path) {
         [Ok(path), Ok(inside)] => Ok(format!("{path}:{inside}:{mode}")),
         _ => Err(ValueError::new(
-            "is not a device",
-            "PATH[:PATH_INSIDE][:rwm], such as /dev/net/tun",
+            "is not a valid device mapping",
+            "HOST_PATH[:CONTAINER_PATH][:rwm], such as /dev/net/tun",
         )),
     }
 }

@@ -35,7 +35,7 @@ pub struct DeviceRequest {
 
 impl DeviceRequest {
     pub(super) fn read_all(field: &Field<'_>, e: &mut Errors) -> Vec<Self> {
-        let items = field.items(e, "a list of all, a number of GPUs, or objects");
+        let items = field.items(e, "a list whose items are `all`, a GPU count or an object");
         Vec::from_iter(items.iter().filter_map(|item| {
             if item.is_object() {
                 return item.object(e, |object, e| Some(Self::read(object, e)));
@@ -53,7 +53,7 @@ impl DeviceRequest {
         let count = device_count(&field, e);
         let device_ids = words(&object.get("device_ids"), e);
         if count.is_some() && !device_ids.is_empty() {
-            field.reject(e, "conflicts with device_ids", "one of the two");
+            field.reject(e, "conflicts with device_ids", "only one of the two fields");
         }
         let capabilities = object.get("capabilities").with(e, words);
         Self {
@@ -117,7 +117,7 @@ impl VolumeDriver {
     fn read(object: &Object<'_>, e: &mut Errors) -> Option<Self> {
         let driver = object
             .get("driver")
-            .parsed(e, |text| values::key(text, "a driver"));
+            .parsed(e, |text| values::key(text, "a driver name"));
         Some(Self {
             driver: driver.unwrap_or_else(|| "local".to_owned()),
             options: driver_options(object, e),

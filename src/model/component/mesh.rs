@@ -236,7 +236,7 @@ fn read_set<T: Ord>(
     let items = field.items(e, form);
     let all = BTreeSet::from_iter(items.iter().filter_map(|one| one.parsed(e, parse)));
     if all.len() > USES_MAX {
-        field.reject(e, "has too many names", format!("at most {USES_MAX}"));
+        field.reject(e, "has too many entries", format!("at most {USES_MAX}"));
     }
     Vec::from_iter(all)
 }
@@ -249,11 +249,11 @@ fn read_names(field: &Field<'_>, e: &mut Errors, max: usize) -> Vec<ServiceDepen
         .collect();
     let all = Vec::from_iter(all);
     if let Some(pair) = all.windows(2).find(|pair| pair[0].name == pair[1].name) {
-        let problem = format!("has the name {} twice", pair[0].name);
+        let problem = format!("contains the duplicate name {}", pair[0].name);
         field.reject(e, problem, "one component for each name");
     }
     if all.len() > max {
-        field.reject(e, "has too many names", format!("at most {max}"));
+        field.reject(e, "has too many entries", format!("at most {max}"));
     }
     all
 }
@@ -264,17 +264,14 @@ fn parse(text: &str) -> Result<ServiceDependency, ValueError> {
     let ports: Result<BTreeSet<NonZeroU16>, _> = parts.map(str::parse).collect();
     let Some(ports) = ports.ok().filter(|ports| ports.len() <= EXPOSE_MAX) else {
         let allowed = "[NAME=]COMPONENT[:PORT...], such as db, db=shop-db or api:8000";
-        return Err(ValueError::new(
-            "has something else than ports after a colon",
-            allowed,
-        ));
+        return Err(ValueError::new("has an invalid port number", allowed));
     };
     let (name, component) = text.split_once('=').unwrap_or((text, text));
     let component = component_name(component)?;
     if !ServiceDependency::is_valid_name(name) {
         return Err(ValueError::new(
-            format!("{name:?} cannot be the host name of a component"),
-            "NAME=COMPONENT with a name of a-z, 0-9, -, _ and . that has a letter, such as db=shop-db",
+            format!("{name:?} is not a valid hostname for a component"),
+            "NAME=COMPONENT where NAME consists of a-z, 0-9, -, _ and . and contains a letter, such as db=shop-db",
         ));
     }
     Ok(ServiceDependency {

@@ -44,7 +44,7 @@ impl FromStr for User {
                 Ok(Self::Named(user.to_owned(), Some(group.to_owned())))
             }
             _ => Err(ValueError::new(
-                "is not a user",
+                "is not a valid user",
                 "auto, own, USER or USER:GROUP",
             )),
         }
@@ -85,21 +85,21 @@ pub enum PrivilegeKind {
 impl PrivilegeKind {
     const fn description(self) -> &'static str {
         match self {
-            Self::DaemonUser => "the user of its node",
-            Self::RootUser => "the user root",
-            Self::HostPath => "a mount of a path of its node",
-            Self::Network => "a network of its node",
+            Self::DaemonUser => "the daemon's user",
+            Self::RootUser => "the root user",
+            Self::HostPath => "a host path mount",
+            Self::Network => "a host or custom Docker network",
             Self::Privileged => "privileged",
             Self::HostAccess => "host_access",
             Self::Capability => "cap_add",
             Self::Device => "devices",
             Self::SecurityOption => "security_opt",
             Self::Ulimit => "the ulimit rtprio or nice",
-            Self::Logging => "a log driver or its options",
-            Self::HostNamespace => "a namespace of its node",
+            Self::Logging => "a custom log driver or log options",
+            Self::HostNamespace => "a host namespace",
             Self::Priority => "a raised CPU or OOM priority",
             Self::Runtime => "runtime",
-            Self::VolumeDriver => "a volume driver or its options",
+            Self::VolumeDriver => "a volume driver or driver options",
         }
     }
 }

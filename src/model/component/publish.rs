@@ -110,7 +110,7 @@ impl Component {
         }
         let (problem, allowed) = if matches!(self.kind, Kind::Job | Kind::Function) {
             (
-                "does not work for a job or a function",
+                "is not supported for jobs and functions",
                 "kind: service or worker",
             )
         } else if self.uses_host_network() {
@@ -122,12 +122,12 @@ impl Component {
             && (self.min_instances == 0 || self.freeze_after.is_some())
         {
             (
-                "cannot wake an instance that is scaled to zero or frozen",
+                "cannot be combined with scale-to-zero or freezing, because traffic to a published port does not start or resume an instance",
                 "instances.min of 1 or more without idle.freeze, or a tcp event source instead",
             )
         } else if self.spans_nodes() && !self.is_global && self.has_shared_writes() {
             (
-                "needs a node for each replica, which would split the data in the volumes",
+                "cannot be combined with multiple replicas and writable volumes, because each replica would run on a different node with separate data",
                 "instances.max: 1, or a tcp event source instead",
             )
         } else {
@@ -140,7 +140,7 @@ impl Component {
 /// Reads `publish`, sorted and deduplicated.
 pub(super) fn read_mappings(field: &Field<'_>, e: &mut Errors) -> Vec<PortMapping> {
     let parse = |text: &str| {
-        PortMapping::parse(text).ok_or_else(|| ValueError::new("is not a port mapping", FORM))
+        PortMapping::parse(text).ok_or_else(|| ValueError::new("is not a valid port mapping", FORM))
     };
     let items = field.items(e, FORM);
     let all = BTreeSet::from_iter(items.iter().filter_map(|item| item.parsed(e, parse)));

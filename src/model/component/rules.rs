@@ -28,7 +28,7 @@ impl Component {
         self.check_global(top, e);
         self.check_published_ports(top, e);
         if self.before.as_ref() == Some(&self.name) {
-            let problem = "names this component itself";
+            let problem = "must not refer to the component itself";
             top.get("before").reject(e, problem, "the name of a job");
         }
         let port = fixed_port(&self.workload, self.named_port(), &self.network);
@@ -36,27 +36,26 @@ impl Component {
         if self.update_order == UpdateOrder::StartFirst {
             if let Some(port) = port {
                 let problem = format!(
-                    "would start the new instance while the old one still uses port {port} of the \
-                     node"
+                    "causes a port conflict: the new instance would start while the old instance still uses host port {port}"
                 );
                 order.reject(e, problem, "stop-first");
             }
             if self.singleton == Singleton::Strict {
-                let problem = "would run two instances of a strict singleton while one replaces \
-                               the other";
+                let problem = "is not supported for a strict singleton, because two instances would run during a rollout";
                 order.reject(e, problem, "stop-first");
             }
         }
         let per_node = top.get("instances.per_node");
         if let (Some(port), 2..) = (port, self.max_per_node.get()) {
-            let problem = format!("would start several instances on port {port} of one node");
-            per_node.reject(e, problem, "1; more only without a fixed port");
+            let problem = format!(
+                "causes a port conflict: multiple instances would listen on port {port} on the same node"
+            );
+            per_node.reject(e, problem, "1, unless you remove the fixed port");
         }
         if self.network.as_deref() == Some("none") && self.kind != Kind::Worker {
-            let problem =
-                "works only for a worker, because services and jobs are invoked over the network";
+            let problem = "is supported only for workers, because services and jobs are invoked over the network";
             top.get("network")
-                .reject(e, problem, "leave it out, or kind: worker");
+                .reject(e, problem, "omit this field, or set kind: worker");
         }
         if let Workload::Image(image) = &self.workload
             && image.container.internal
@@ -64,7 +63,7 @@ impl Component {
         {
             let problem = "cannot be combined with network or publish";
             top.get("internal")
-                .reject(e, problem, "false, or remove those fields");
+                .reject(e, problem, "false, or remove network and publish");
         }
         let health = &self.health;
         for (field, is_given) in [
@@ -73,7 +72,7 @@ impl Component {
         ] {
             if is_given && health.path.is_none() {
                 let problem = "requires health.path, which is not set";
-                (top.get(field)).reject(e, problem, "leave it out, or set health.path");
+                (top.get(field)).reject(e, problem, "omit this field, or set health.path");
             }
         }
         let is_process = matches!(self.workload, Workload::Command(_));
@@ -91,9 +90,9 @@ impl Component {
             ),
         ] {
             if is_given && is_process {
-                let problem = "only works with an image; a program uses the files and the network \
-                               of the node";
-                (top.at(field)).reject(e, problem, "leave it out, or add an image");
+                let problem =
+                    "requires an image; a host process uses the node's filesystem and network";
+                (top.at(field)).reject(e, problem, "omit this field, or set an image");
             }
         }
     }
@@ -104,8 +103,8 @@ impl Component {
         let is_wrong = |value: &String| value.parse::<NonZeroU16>().is_err();
         if self.kind == Kind::Service && value.is_some_and(is_wrong) {
             let error = ValueError::new(
-                "is not a port, and each instance is to listen there",
-                "1 to 65535; or leave it out, and a program gets a free port",
+                "is not a valid port to listen on",
+                "1 to 65535, or omit this field to assign a free port to a host process",
             );
             e.add("env.PORT", String::new(), error);
         }
@@ -133,7 +132,11 @@ impl Component {
         ];
         let mut reject = |fields: &[(&'static str, bool)], problem: &str, kind: &str| {
             for (field, _) in fields.iter().filter(|(_, is_given)| *is_given) {
-                (top.get(field)).reject(e, problem, format!("leave it out, or kind: {kind}"));
+                (top.get(field)).reject(
+                    e,
+                    problem,
+                    format!("omit this field, or set kind: {kind}"),
+                );
             }
         };
         if matches!(self.kind, Kind::Job | Kind::Function) {
@@ -142,22 +145,23 @@ impl Component {
                 ("expose", !self.expose.is_empty()),
                 ("protocol", self.protocol == Some(Protocol::Tcp)),
             ];
-            let problem = "does not work for a job or a function, which only get requests";
+            let problem = "is not supported for jobs and functions, which only receive requests";
             reject(&unsupported_fields, problem, "service");
         }
         match self.kind {
             Kind::Service => {}
             Kind::Job => {
-                let problem = "only works for a service; a job is started for each event and ends";
+                let problem = "applies only to services; a job runs to completion for each event";
                 reject(&server_fields, problem, "service");
                 reject(&long_running_fields, problem, "service");
             }
             Kind::Function => {
-                let problem = "only works for a service; a function asks for its events";
+                let problem =
+                    "applies only to services; a function polls the Lambda runtime API for events";
                 reject(&server_fields, problem, "service");
             }
             Kind::Worker => {
-                let problem = "only works for a service; a worker gets no requests";
+                let problem = "applies only to services; a worker receives no requests";
                 reject(&server_fields[..3], problem, "service");
                 let callee_fields = [
                     ("expose", !self.expose.is_empty()),
@@ -168,10 +172,11 @@ impl Component {
             }
         }
         if !is_function {
-            reject(&function_fields, "only works for a function", "function");
+            reject(&function_fields, "applies only to functions", "function");
         }
         if is_function && self.freeze_after.is_some_and(|after| !after.is_zero()) {
-            let problem = "is not possible: a function is frozen as soon as it asks for an event";
+            let problem =
+                "is not supported for functions, which are frozen as soon as they are idle";
             top.get("idle.freeze").reject(e, problem, "0s or never");
         }
     }
@@ -191,9 +196,9 @@ impl Component {
             .iter()
             .filter(|(_, is_set)| self.is_global && *is_set)
         {
-            let problem = "contradicts instances.global, which is one instance on each node";
+            let problem = "conflicts with instances.global, which runs one instance on each node";
             top.get(field)
-                .reject(e, problem, "leave out one of the two");
+                .reject(e, problem, "only one of the two fields");
         }
     }
 
@@ -201,39 +206,39 @@ impl Component {
         let reserve = self.memory_reserve;
         if (1..MEMORY_RESERVE_MIN).contains(&reserve) {
             let least = format_bytes(MEMORY_RESERVE_MIN);
-            let problem = "is too small (a bare number means bytes)";
-            (top.get("memory.reserve")).reject(e, problem, format!("0, or {least} or more"));
+            let problem = "is too small (a number without a unit is interpreted as bytes)";
+            (top.get("memory.reserve")).reject(e, problem, format!("0, or at least {least}"));
         }
         if self.memory_limit.is_some_and(|limit| limit < reserve) {
             let reserve = format_bytes(reserve);
-            let problem = format!("is below memory.reserve {reserve}");
+            let problem = format!("must not be less than memory.reserve ({reserve})");
             (top.get("memory.limit")).reject(e, problem, format!("{reserve} or more"));
         }
         let limit = self.concurrency;
         if self.concurrency_target > limit {
-            let problem = format!("is above concurrency.limit {limit}");
+            let problem = format!("must not exceed concurrency.limit ({limit})");
             (top.get("concurrency.target")).reject(e, problem, format!("1 to {limit}"));
         }
         let (min, max) = (self.min_instances, self.max_instances.get());
         if max < min {
-            let problem = format!("is below the minimum of {min}");
+            let problem = format!("must not be less than the minimum instance count ({min})");
             (top.get("instances.max")).reject(e, problem, format!("{min} or more"));
         }
         for (field, number) in [("instances.min", min), ("instances.max", max)] {
             let field = top.get(field);
             if self.singleton != Singleton::No && number > 1 && field.is_given() {
                 let problem = format!("is {number}, but a singleton has at most one instance");
-                field.reject(e, problem, "at most 1, or no singleton");
+                field.reject(e, problem, "at most 1, unless you remove singleton");
             }
         }
         let stop = self.idle_timeout;
         if self.freeze_after.is_some_and(|freeze| freeze >= stop) {
             let stop = format_duration(stop);
-            let problem = format!("is not below idle.stop {stop}");
+            let problem = format!("must be less than idle.stop ({stop})");
             (top.get("idle.freeze")).reject(e, problem, format!("less than {stop}, or never"));
         }
         if self.queue_limit == 0 && min == 0 {
-            let problem = "leaves no room for the request that starts the first instance";
+            let problem = "is too small to queue a request during a cold start";
             let allowed = "1 or more, or instances.min of 1 or more";
             top.get("queue").reject(e, problem, allowed);
         }
@@ -247,8 +252,8 @@ impl Component {
             let size = name.len() + value.len() + 1;
             if size > ENV_ENTRY_MAX {
                 let error = ValueError::new(
-                    format!("is {size} bytes long with its name"),
-                    format!("at most {ENV_ENTRY_MAX} bytes, the limit of the kernel"),
+                    format!("is {size} bytes long including its name"),
+                    format!("at most {ENV_ENTRY_MAX} bytes, the kernel's limit"),
                 );
                 e.add(&format!("env.{name:.60}"), String::new(), error);
             }
@@ -260,23 +265,28 @@ impl Component {
             if let Some(variable) = one.to.variable()
                 && !variables.insert(variable)
             {
-                let problem = format!("sets the variable {variable} a second time");
-                field.reject(e, problem, "each variable once, env included");
+                let problem = format!("sets the variable {variable} more than once");
+                field.reject(
+                    e,
+                    problem,
+                    "variable names that are unique across cfg and env",
+                );
             }
             let InjectionMode::File { path, .. } = &one.to else {
                 continue;
             };
             if !paths.insert(path) {
-                let problem = format!("uses the path {path} a second time");
+                let problem = format!("uses the path {path} more than once");
                 field.reject(e, problem, "one setting or volume for each path");
             }
             if is_process && path.starts_with('/') {
                 let name = path.rsplit('/').next().unwrap_or_default();
-                let problem =
-                    format!("has a file at {path}, but a program uses the files of the node");
+                let problem = format!(
+                    "cannot be mounted at {path}: file mounts are not supported for host processes"
+                );
                 let allowed = format!(
-                    "file: {name}, which is created in the directory $MAELSTROM_CFG; env can name \
-                     a variable for its path"
+                    "file: {name} (created in the $MAELSTROM_CFG directory; set env to get the \
+                     file path in an environment variable)"
                 );
                 field.reject(e, problem, allowed);
             }

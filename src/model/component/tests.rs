@@ -151,7 +151,7 @@ fn worker_always_runs_and_has_the_fingerprint_of_a_service() {
         let mut doc = worker.clone();
         doc[field] = value;
         assert!(
-            validation_error(doc).problem.contains("a worker gets"),
+            validation_error(doc).problem.contains("a worker receives"),
             "{field}"
         );
     }
@@ -189,7 +189,9 @@ fn job_handles_one_event_without_timeout_and_rejects_server_fields() {
         let mut doc = job.clone();
         doc[field] = value;
         assert!(
-            validation_error(doc).problem.contains("a job is started"),
+            validation_error(doc)
+                .problem
+                .contains("a job runs to completion"),
             "{field}"
         );
     }
@@ -280,7 +282,7 @@ fn a_singleton_has_one_instance_and_a_strict_one_is_replaced_old_one_first() {
         json!({"command": ["server"], "singleton": "best-effort", "instances": {"min": 2}}),
     );
     assert!(
-        kept.field == "instances.min" && kept.allowed.contains("no singleton"),
+        kept.field == "instances.min" && kept.allowed.contains("remove singleton"),
         "{kept:?}"
     );
     let overlap = validation_error(
@@ -368,9 +370,12 @@ fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
     assert_eq!(good(decided.clone()).notes(&decided), [""; 0]);
     let database = json!({"image": "postgres", "volumes": ["data:/data"]});
     let warnings = good(database.clone()).notes(&database).join("\n");
-    assert!(warnings.contains("before the new one starts"), "{warnings}");
+    assert!(
+        warnings.contains("before starting the new one"),
+        "{warnings}"
+    );
     assert_eq!(good(database).max_instances.get(), 1);
-    assert!(warnings.contains("unused for 5m"), "{warnings}");
+    assert!(warnings.contains("idle for 5m"), "{warnings}");
     let several = json!({"image": "a", "volumes": ["data:/data"], "max": 3});
     assert!(
         good(several.clone())
@@ -421,21 +426,21 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!("sometimes"),
             "pull",
             "\"sometimes\"",
-            "choice",
+            "supported value",
         ),
         (
             "cap_add",
             json!(["net admin"]),
             "cap_add[0]",
             "\"net admin\"",
-            "is not a capability",
+            "is not a valid Linux capability",
         ),
         (
             "command",
             json!("a | b"),
             "command",
             "\"a | b\"",
-            "outside of quotes",
+            "unquoted",
         ),
         ("command", json!(""), "command", "\"\"", "empty"),
         (
@@ -443,7 +448,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!([{}]),
             "entrypoint[0]",
             "an object of 0",
-            "not a text",
+            "not a string",
         ),
         ("port", json!(0), "port", "0", "out of range"),
         ("port", json!(65536), "port", "65536", "out of range"),
@@ -452,42 +457,48 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!("80/tcp"),
             "port",
             "\"80/tcp\"",
-            "whole number",
+            "not an integer",
         ),
         ("env", json!("A=1"), "env", "***", "not a list"),
         ("env", json!(["A"]), "env[0]", "***", "no ="),
-        ("env", json!(["A=1", "A=2"]), "env[1]", "\"A\"", "twice"),
+        (
+            "env",
+            json!(["A=1", "A=2"]),
+            "env[1]",
+            "\"A\"",
+            "more than once",
+        ),
         (
             "env",
             json!({"1A": "x"}),
             "env.1A",
             "\"1A\"",
-            "not the name",
+            "variable name",
         ),
         (
             "env",
             json!({"MAELSTROM_X": "x"}),
             "env.MAELSTROM_X",
             "\"MAELSTROM_X\"",
-            "sets itself",
+            "reserved by",
         ),
-        ("env", json!({"A": null}), "env.A", "***", "not a text"),
-        ("env", json!({"A": "a\u{0}b"}), "env.A", "***", "zero byte"),
+        ("env", json!({"A": null}), "env.A", "***", "not a string"),
+        ("env", json!({"A": "a\u{0}b"}), "env.A", "***", "NUL byte"),
         ("cfg", json!("A"), "cfg", "\"A\"", "not a list"),
-        ("cfg", json!(["1A"]), "cfg[0]", "\"1A\"", "not the name"),
+        ("cfg", json!(["1A"]), "cfg[0]", "\"1A\"", "variable name"),
         (
             "cfg",
             json!(["A", "B=A"]),
             "cfg",
             "a list of 2",
-            "variable A a second time",
+            "variable A more than once",
         ),
         (
             "cfg",
             json!(["A=/x", "B=/x"]),
             "cfg",
             "a list of 2",
-            "path /x a second time",
+            "path /x more than once",
         ),
         ("cfg", json!([{"env": "A"}]), "cfg[0].name", "", "missing"),
         (
@@ -495,7 +506,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!([{"name": "A", "file": "a/b"}]),
             "cfg[0].file",
             "\"a/b\"",
-            "not a path",
+            "not a valid path",
         ),
         (
             "cfg",
@@ -509,14 +520,14 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!("128M"),
             "memory",
             "\"128M\"",
-            "1000 or by 1024",
+            "ambiguous unit",
         ),
         (
             "memory",
             json!(128),
             "memory",
             "128",
-            "bare number means bytes",
+            "interpreted as bytes",
         ),
         (
             "memory",
@@ -530,7 +541,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"reserve": "2GiB", "limit": "1GiB"}),
             "memory.limit",
             "\"1GiB\"",
-            "below memory.reserve 2GiB",
+            "less than memory.reserve (2GiB)",
         ),
         ("cpu", json!(0), "cpu", "0", "cores"),
         ("cpu", json!(-1), "cpu", "-1", "cores"),
@@ -540,14 +551,14 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"limit": 5, "target": 6}),
             "concurrency.target",
             "6",
-            "above concurrency.limit 5",
+            "exceed concurrency.limit (5)",
         ),
         (
             "instances",
             json!({"min": 5, "max": 4}),
             "instances.max",
             "4",
-            "below the minimum of 5",
+            "minimum instance count (5)",
         ),
         (
             "instances",
@@ -569,9 +580,9 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"freeze": "5m"}),
             "idle.freeze",
             "\"5m\"",
-            "not below idle.stop 5m",
+            "less than idle.stop (5m)",
         ),
-        ("idle", json!(["5m"]), "idle", "a list of 1", "not a text"),
+        ("idle", json!(["5m"]), "idle", "a list of 1", "not a string"),
         (
             "start_timeout",
             json!("1ms"),
@@ -586,13 +597,13 @@ fn validation_errors_name_field_value_and_allowed_values() {
             "\"366d\"",
             "too long",
         ),
-        ("queue", json!(0), "queue", "0", "leaves no room"),
+        ("queue", json!(0), "queue", "0", "too small to queue"),
         (
             "max_body",
             json!("lots"),
             "max_body",
             "\"lots\"",
-            "amount of bytes",
+            "not a valid size",
         ),
         ("health", json!("up"), "health", "\"up\"", "start with /"),
         (
@@ -600,7 +611,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"interval": "5 parsecs"}),
             "health.interval",
             "\"5 parsecs\"",
-            "not a duration",
+            "not a valid duration",
         ),
         (
             "health",
@@ -621,7 +632,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!(["/a"]),
             "volumes[0]",
             "\"/a\"",
-            "not a volume",
+            "not a valid mount",
         ),
         (
             "volumes",
@@ -643,7 +654,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!(["a:/b", "c:/b/"]),
             "volumes[1]",
             "\"c:/b/\"",
-            "second time",
+            "duplicate mount target",
         ),
         (
             "volumes",
@@ -666,7 +677,13 @@ fn validation_errors_name_field_value_and_allowed_values() {
             "\"a\"",
             "tmpfs",
         ),
-        ("network", json!("a b"), "network", "\"a b\"", "not a name"),
+        (
+            "network",
+            json!("a b"),
+            "network",
+            "\"a b\"",
+            "not a valid Docker name",
+        ),
         (
             "log",
             json!("json-file"),
@@ -679,21 +696,21 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"options": {"a b": 1}}),
             "log.options.a b",
             "\"a b\"",
-            "not a key",
+            "not a valid key",
         ),
         (
             "labels",
             json!({"Maelstrom.x": "1"}),
             "labels.Maelstrom.x",
             "\"Maelstrom.x\"",
-            "sets itself",
+            "reserved by",
         ),
         (
             "stop",
             json!({"signal": "SIGFOO"}),
             "stop.signal",
             "\"SIGFOO\"",
-            "not a signal",
+            "not a supported stop signal",
         ),
         (
             "stop",
@@ -745,27 +762,24 @@ fn container_fields_are_rejected_for_a_process() {
     ] {
         let error = validation_error(json!({"command": "server", field: value}));
         assert_eq!(error.field, field);
-        assert!(
-            error.problem.contains("only works with an image"),
-            "{error}"
-        );
+        assert!(error.problem.contains("requires an image"), "{error}");
     }
     good(json!({"command": "server", "volumes": [], "log": {"options": {}}, "cwd": "/srv/"}));
     assert!(
         validation_error(json!({"command": []}))
             .problem
-            .contains("no program")
+            .contains("must specify an executable")
     );
     let file = validation_error(json!({"command": "server", "cfg": ["KEY=/etc/tls.key"]}));
     assert!(
-        file.problem.contains("uses the files of the node")
+        file.problem.contains("not supported for host processes")
             && file.allowed.contains("file: tls.key"),
         "{file}"
     );
     assert!(
         validation_error(json!({}))
             .problem
-            .contains("missing, and so is command")
+            .contains("required unless command is set")
     );
     assert_eq!(validation_error(json!("nginx")).field, "document");
 }

@@ -44,7 +44,7 @@ pub(super) fn image(text: &str) -> Result<String, ValueError> {
 /// e.g. after the tag was edited.
 pub(super) fn digest(text: &str, reference: &str) -> Result<Option<String>, ValueError> {
     let mut pinned = ImageRef::parse(text)?;
-    let form = "the image, @ and a digest such as sha256:<64 hexadecimal digits>";
+    let form = "IMAGE@sha256:<64 hexadecimal digits>";
     let digest = pinned.digest.take();
     let digest = digest.ok_or_else(|| ValueError::new("has no digest", form))?;
     // A missing tag defaults to `latest`, as in the `image` field.
@@ -56,7 +56,7 @@ pub(super) fn handler(text: &str) -> Result<String, ValueError> {
     let fits = (1..=255).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
     let form = "1 to 255 visible ASCII characters, such as app.handler";
     fits.then(|| text.to_owned())
-        .ok_or_else(|| ValueError::new("is not the name of a handler", form))
+        .ok_or_else(|| ValueError::new("is not a valid handler name", form))
 }
 
 /// Validates the name of an environment variable.
@@ -78,7 +78,7 @@ pub(super) fn cpu(text: &str) -> Result<NonZeroU32, ValueError> {
     };
     thousandths.and_then(fits).ok_or_else(|| {
         let allowed = format!("0.001 to {CORES_MAX} cores, such as 0.5 or 500m");
-        ValueError::new("is not a number of CPU cores", allowed)
+        ValueError::new("is not a valid number of CPU cores", allowed)
     })
 }
 
@@ -89,12 +89,9 @@ pub(super) fn signal(text: &str) -> Result<String, ValueError> {
     let found = STOP_SIGNALS
         .iter()
         .find(|known| known.strip_prefix("SIG") == Some(name));
-    found.map(|known| (*known).to_owned()).ok_or_else(|| {
-        ValueError::new(
-            "is not a signal that stops a program",
-            STOP_SIGNALS.join(", "),
-        )
-    })
+    found
+        .map(|known| (*known).to_owned())
+        .ok_or_else(|| ValueError::new("is not a supported stop signal", STOP_SIGNALS.join(", ")))
 }
 
 /// Parses the `Host` header value of a health check. Wildcards are rejected.
@@ -102,7 +99,7 @@ pub(super) fn health_host(text: &str) -> Result<String, ValueError> {
     let host = address::parse_host(text)?;
     if host.starts_with('*') {
         return Err(ValueError::new(
-            "has a *, but the health check needs a single host",
+            "must not contain a wildcard (a health check requires a specific host)",
             "a host such as shop.example",
         ));
     }
@@ -113,14 +110,17 @@ pub(super) fn health_host(text: &str) -> Result<String, ValueError> {
 pub(super) fn health_header(text: &str) -> Result<String, ValueError> {
     let name = header_name(text)?;
     if name == "host" {
-        return Err(ValueError::new("has its own field", "health.host"));
+        return Err(ValueError::new(
+            "cannot be set as a custom health check header",
+            "health.host",
+        ));
     }
     Ok(name)
 }
 
 pub(super) fn constraints(field: &Field<'_>, e: &mut Errors) -> Vec<Constraint> {
     let mut all = Vec::new();
-    for item in field.items(e, "a list of conditions such as zone=a") {
+    for item in field.items(e, "a list of constraints such as zone=a") {
         all.extend(item.parsed(e, str::parse::<Constraint>));
     }
     all.sort();
@@ -136,10 +136,10 @@ impl ToDocValue for Constraint {
 
 pub(super) fn log_driver(text: &str) -> Result<String, ValueError> {
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"._/:-".contains(&b);
-    let form = "a driver of the container runtime, such as json-file or journald";
+    let form = "a Docker logging driver, such as json-file or journald";
     let fits = (1..=255).contains(&text.len()) && text.bytes().all(inner);
     fits.then(|| text.to_owned())
-        .ok_or_else(|| ValueError::new("is not the name of a log driver", form))
+        .ok_or_else(|| ValueError::new("is not a valid log driver name", form))
 }
 
 /// Validates a container label key, rejecting the reserved prefix.
@@ -147,7 +147,7 @@ pub(super) fn label(text: &str) -> Result<String, ValueError> {
     let key = key(text, "a label key that does not start with maelstrom")?;
     if key.to_ascii_lowercase().starts_with(RESERVED_LABEL_PREFIX) {
         return Err(ValueError::new(
-            "is a label that Maelstrom sets itself",
+            "is a label reserved by Maelstrom",
             "a key that does not start with maelstrom",
         ));
     }
@@ -161,5 +161,5 @@ pub(super) fn key(key: &str, what: &str) -> Result<String, ValueError> {
         (1..=255).contains(&key.len()) && key.bytes().all(|b| b.is_ascii_graphic() && b != b'=');
     let form = || format!("{what} of 1 to 255 visible ASCII characters without =");
     fits.then(|| key.to_owned())
-        .ok_or_else(|| ValueError::new("is not a key", form()))
+        .ok_or_else(|| ValueError::new("is not a valid key", form()))
 }

@@ -15,7 +15,7 @@ use crate::model::validation::ValueError;
 
 const MOUNT_SYNTAX: &str =
     "SOURCE:TARGET or SOURCE:TARGET:ro, where SOURCE is an absolute path or the name of a volume";
-const PATH_FORM: &str = "an absolute path such as /data, without . and .. in it";
+const PATH_FORM: &str = "an absolute path such as /data, without . or .. segments";
 const NAME_FORM: &str = "[A-Za-z0-9][A-Za-z0-9_.-]*, at most 255 bytes";
 
 /// Maximum path length in bytes: Linux's `PATH_MAX` without the trailing NUL.
@@ -35,7 +35,7 @@ pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<Volume> {
         if !targets.insert(volume.target.clone()) {
             item.reject(
                 e,
-                format!("mounts on {} a second time", volume.target),
+                format!("has the duplicate mount target {}", volume.target),
                 "one mount for each target",
             );
         }
@@ -49,7 +49,7 @@ fn short(text: &str) -> Result<Volume, ValueError> {
     let (source, target, read_only) = match parts[..] {
         [source, target] | [source, target, "rw"] => (source, target, false),
         [source, target, "ro"] => (source, target, true),
-        _ => return Err(ValueError::new("is not a volume", MOUNT_SYNTAX)),
+        _ => return Err(ValueError::new("is not a valid mount", MOUNT_SYNTAX)),
     };
     let kind = if source.starts_with(['/', '.', '~']) {
         VolumeKind::Bind
@@ -83,11 +83,11 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
     let kind = object.get("type").choice(e).unwrap_or(guess);
     let from = if kind == VolumeKind::Tmpfs {
         if source.is_given() {
-            source.reject(e, "is given, but a tmpfs has no source", "nothing");
+            source.reject(e, "must not be set for a tmpfs mount", "nothing");
         }
         None
     } else {
-        let form = "an absolute path for bind, a name for volume";
+        let form = "an absolute path for a bind mount, or a name for a volume";
         source.required(e, form, |text| check_source(kind, text))
     };
     let target = target.required(e, PATH_FORM, check_target);
@@ -99,7 +99,7 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
             text.parse()
         } else {
             Err(ValueError::new(
-                "is given, but only a named volume has a seed",
+                "is supported only for named volumes",
                 "nothing",
             ))
         }
@@ -164,15 +164,15 @@ fn check_options(kind: VolumeKind, text: &str) -> Result<String, ValueError> {
             .all(|one| [CREATE, UNPINNED].contains(&one) || BIND_FLAGS.contains(&one)),
         VolumeKind::Volume | VolumeKind::Files => false,
     };
-    let allowed = "for tmpfs its mount options, such as size=64m,exec; for bind create, unpinned, z, Z or a propagation mode; for volume nocopy or file";
-    let error = || ValueError::new("is not an option of this type of mount", allowed);
+    let allowed = "tmpfs: mount options such as size=64m,exec; bind: create, unpinned, z, Z or a propagation mode; volume: nocopy or file";
+    let error = || ValueError::new("is not a valid option for this mount type", allowed);
     fits.then(|| text.to_owned()).ok_or_else(error)
 }
 
 fn check_target(text: &str) -> Result<String, ValueError> {
     match absolute_path(text)?.as_str() {
         "/" => Err(ValueError::new(
-            "is the root directory, which comes from the image",
+            "must not be the container's root directory",
             PATH_FORM,
         )),
         path => Ok(path.to_owned()),
@@ -196,7 +196,7 @@ pub(in crate::model) fn absolute_path(text: &str) -> Result<String, ValueError> 
         .iter()
         .any(|segment| matches!(*segment, "." | ".."))
     {
-        return reject("has . or .. in it");
+        return reject("contains a . or .. segment");
     }
     Ok(format!("/{}", segments.join("/")))
 }
@@ -209,5 +209,5 @@ pub fn check_name(text: &str) -> Result<String, ValueError> {
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text.bytes().all(inner);
     fits.then(|| text.to_owned())
-        .ok_or_else(|| ValueError::new("is not a name of the container runtime", NAME_FORM))
+        .ok_or_else(|| ValueError::new("is not a valid Docker name", NAME_FORM))
 }

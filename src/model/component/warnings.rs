@@ -26,8 +26,8 @@ impl Component {
         }
         if self.has_shared_writes() && !is_single && !self.is_global {
             warnings.push(format!(
-                "up to {} instances may write to the volumes at the same time; a database needs \
-                 max: 1",
+                "up to {} instances may write to the volumes at the same time; for a database, \
+                 set max: 1 to prevent data corruption",
                 self.max_instances
             ));
         }
@@ -46,14 +46,14 @@ impl Component {
             && let Some(user @ ("own" | "auto")) = image.container.user.as_deref()
         {
             warnings.push(format!(
-                "user: {user} is for programs; a container starts only with a user of its image, or \
-                 with a number"
+                "user: {user} applies only to host processes; a container requires a UID or a user that \
+                 exists in its image"
             ));
         }
         if self.kind == Kind::Service && self.min_instances == 0 {
             warnings.push(format!(
-                "an instance stops when it is unused for {}; timers and what is kept in memory \
-                 need min: 1",
+                "an instance stops after being idle for {}; set min: 1 if the application relies on timers \
+                 or in-memory state",
                 format_duration(self.idle_timeout)
             ));
         }
@@ -64,17 +64,18 @@ impl Component {
     pub fn orphaned_data_warning(&self, before: &Self) -> Option<String> {
         let mut left = before.kept_volumes();
         left.retain(|name| self.named_volumes().all(|volume| volume.source != *name));
-        let reason =
-            if self.max_instances.get() > 1 && before.persistent_image_volumes().next().is_some() {
-                ", because with max above 1 each gets empty volumes that end with it"
-            } else {
-                ""
-            };
+        let reason = if self.max_instances.get() > 1
+            && before.persistent_image_volumes().next().is_some()
+        {
+            ", because each instance gets empty, ephemeral volumes if instances.max is greater than 1"
+        } else {
+            ""
+        };
         let names = Vec::from_iter(left).join(", ");
         (!names.is_empty()).then(|| {
             format!(
-                "new instances start without the data in volume {names}{reason}. The data stay on their \
-                 node until `maelctl volume rm`"
+                "new instances start without the data in volume {names}{reason}. The data remains on its \
+                 node until you run `maelctl volume rm`"
             )
         })
     }
@@ -94,7 +95,8 @@ impl Component {
             .map(|job| format!("maelctl run {job} && "));
         let run = run.unwrap_or_default();
         vec![format!(
-            "its instances keep running; if the files of the program are new: `{run}maelctl restart {name}`"
+            "running instances were not restarted; if the application's files changed, run `{run}maelctl \
+             restart {name}`"
         )]
     }
 }

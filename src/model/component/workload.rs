@@ -18,14 +18,13 @@ impl Workload {
             let reference = top.get("image.reference");
             if !image.is_given() {
                 let allowed = "an image such as nginx:1, or a command such as \"server\"";
-                image.reject(e, "is missing, and so is command", allowed);
+                image.reject(e, "is required unless command is set", allowed);
             } else if !reference.is_given() {
                 reference.reject(e, "is missing", "an image such as nginx:1");
             }
             let image = Image::read(Credentials::read(top, e), top, e);
             if image.pull == PullPolicy::Cluster && image.pinned.is_none() {
-                let problem = "is only for an image that `maelctl apply` has sent, and this is \
-                               another one";
+                let problem = "applies only to images uploaded by `maelctl apply`";
                 top.get("pull")
                     .reject(e, problem, "missing, always or never");
             }
@@ -38,19 +37,23 @@ impl Workload {
         {
             let field = top.get(field).secret();
             if field.is_given() {
-                let allowed = "leave it out, or add an image";
-                field.reject(e, "only works with an image", allowed);
+                let allowed = "omit this field, or set an image";
+                field.reject(e, "requires an image", allowed);
             }
         }
         let program = Command::read(top, e);
         if program.argv.first().is_some_and(String::is_empty) || command.is_empty_list() {
-            command.reject(e, "names no program", "a program and its arguments");
+            command.reject(
+                e,
+                "must specify an executable",
+                "an executable and its arguments",
+            );
         }
         if program.files.is_some() && program.cwd.is_some() {
             top.get("cwd").reject(
                 e,
-                "is set, but the uploaded files are the working directory",
-                "leave it out",
+                "cannot be set when code is uploaded, because the uploaded directory is the working directory",
+                "omit this field",
             );
         }
         Self::Command(program)
@@ -140,15 +143,15 @@ impl Credentials {
             return None;
         }
         let text = |text: &str| match text {
-            "" => Err(ValueError::new("is empty", "a text")),
+            "" => Err(ValueError::new("is empty", "a string")),
             MASK => Err(ValueError::new(
-                "is the placeholder that Maelstrom shows instead of a password, and this component has \
-                 no earlier one for this user name",
-                "the password itself",
+                "is a redacted placeholder, and the component has no stored password for this \
+                 username",
+                "the actual password",
             )),
             _ => Ok(text.to_owned()),
         };
-        let username = username.required(e, "the user name for the registry", text);
+        let username = username.required(e, "the registry username", text);
         let password = password.required(e, "the password or token for the registry", text);
         Some(Self {
             username: username?,

@@ -71,7 +71,7 @@ impl CronExpression {
         fields.insert(0, "0");
         if (fields[DAY] == "?") == (fields[WEEKDAY] == "?") {
             return Err(ValueError::new(
-                "needs ? in exactly one of day and weekday",
+                "must use ? in exactly one of the day-of-month and day-of-week fields",
                 AWS_FORM,
             ));
         }
@@ -112,7 +112,7 @@ impl CronExpression {
         let mut schedules = Vec::new();
         for variant in variants {
             let schedule = Schedule::try_from(variant.join(" "))
-                .map_err(|_| ValueError::new("is not a schedule", FORM))?;
+                .map_err(|_| ValueError::new("is not a valid schedule", FORM))?;
             // Drop schedules that never fire, or every call would search until 2100.
             if schedule
                 .after(&chrono::DateTime::UNIX_EPOCH)
@@ -124,7 +124,7 @@ impl CronExpression {
         }
         if schedules.is_empty() {
             return Err(ValueError::new(
-                "has a day that does not exist in its months",
+                "has a day that does not exist in the selected months",
                 "a date that exists, such as 0 0 28 2 *",
             ));
         }
@@ -220,7 +220,10 @@ impl CronFieldSpec {
             _ => String::new(),
         };
         ValueError::new(
-            format!("has {item:?} as its {}{hint}", self.name),
+            format!(
+                "has the invalid value {item:?} in the {} field{hint}",
+                self.name
+            ),
             format!(
                 "{} to {}{names}, *, ranges a-b, steps */n, lists a,b",
                 self.min, self.max

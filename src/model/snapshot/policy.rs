@@ -112,7 +112,7 @@ fn duration(
     let problem = match parse_duration(text) {
         Ok(duration) if range.contains(&duration) => return Ok(duration),
         Ok(_) => "is out of range",
-        Err(_) => "is not a duration",
+        Err(_) => "is not a valid duration",
     };
     let [min, max] = [*range.start(), *range.end()].map(format_duration);
     let allowed = format!("a duration from {min} to {max}{alternative}");

@@ -66,12 +66,12 @@ impl ToDocValue for IpNet {
 }
 
 pub(super) fn networks(field: &Field<'_>, e: &mut Errors) -> Vec<IpNet> {
-    const FORM: &str = "networks and addresses such as 10.0.0.0/8 and 2001:db8::7";
+    const FORM: &str = "IP addresses and CIDR ranges, such as 10.0.0.0/8 or 2001:db8::7";
     let parse = |text: &str| {
         let network = text
             .parse()
             .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-        network.map_err(|_| ValueError::new("is not a network", FORM))
+        network.map_err(|_| ValueError::new("is not a valid IP address or CIDR range", FORM))
     };
     let items = field.items(e, FORM);
     items
@@ -83,7 +83,7 @@ pub(super) fn networks(field: &Field<'_>, e: &mut Errors) -> Vec<IpNet> {
 pub(super) fn setting(text: &str) -> Result<CfgName, ValueError> {
     let allowed = "the name of a setting, as in `maelctl cfg put NAME --secret`";
     text.parse()
-        .map_err(|_| ValueError::new("is not a name", allowed))
+        .map_err(|_| ValueError::new("is not a valid name", allowed))
 }
 
 fn header_names(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
@@ -109,7 +109,7 @@ pub struct ForwardAuth {
 impl ForwardAuth {
     fn parse(text: &str) -> Result<Self, ValueError> {
         let allowed = "COMPONENT[:PORT]/PATH without a scheme, such as auth:9091/verify";
-        let invalid = || ValueError::new("is not an endpoint of a component", allowed);
+        let invalid = || ValueError::new("is not a valid component endpoint", allowed);
         // The path has no default, because `/` is often a login page with status 200.
         let (authority, path) = text.split_at(text.find('/').ok_or_else(invalid)?);
         let (name, port) = match authority.split_once(':') {
@@ -158,8 +158,8 @@ impl RateLimit {
                 period: PERIODS.iter().find(|(name, _)| *name == unit)?.1,
             })
         });
-        let allowed = "requests in a second, minute or hour, such as 10/s, 300/m or 1000/h";
-        parsed.ok_or_else(|| ValueError::new("is not a rate", allowed))
+        let allowed = "requests per second, minute or hour, such as 10/s, 300/m or 1000/h";
+        parsed.ok_or_else(|| ValueError::new("is not a valid rate", allowed))
     }
 }
 

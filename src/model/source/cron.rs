@@ -116,7 +116,7 @@ fn parse_missed(text: &str) -> Result<CatchUpPolicy, ValueError> {
         .map(CatchUpPolicy::All)
         .ok_or_else(|| {
             let allowed = format!("none, latest, all, all:N with N from 1 to {MISSED_MAX}");
-            ValueError::new("is not a choice", allowed)
+            ValueError::new("is not a supported value", allowed)
         })
 }
 
@@ -167,7 +167,7 @@ impl TriggerSection for Cron {
         {
             object.get("retries").reject(
                 e,
-                "is not possible with cron.delivery at-most-once, which never repeats a run",
+                "conflicts with cron.delivery at-most-once, which never repeats a run",
                 "0, or cron.delivery at-least-once",
             );
         }

@@ -138,7 +138,7 @@ fn header_lines(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
     let parse = |text: &str| {
         let (name, value) = text
             .split_once(':')
-            .ok_or_else(|| ValueError::new("is not a header", FORM))?;
+            .ok_or_else(|| ValueError::new("is not a valid header", FORM))?;
         header_value(value.trim())?;
         header_name(name).map(|name| format!("{name}: {}", value.trim()))
     };
@@ -165,7 +165,7 @@ fn origins(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
             (origin == url.as_str().trim_end_matches('/') && !origin.contains('*'))
                 .then_some(origin)
         });
-        origin.ok_or_else(|| ValueError::new("is not an origin", FORM))
+        origin.ok_or_else(|| ValueError::new("is not a valid origin", FORM))
     };
     let items = field.items(e, FORM);
     items
@@ -181,20 +181,20 @@ impl TriggerSection for Http {
         let host = object.get("host");
         if !host.is_given() && !object.get("path").is_given() {
             let allowed = "a host, a path or both; path / matches every request";
-            host.reject(e, "is missing, and so is path", allowed);
+            host.reject(e, "is required unless path is set", allowed);
         }
         let auth = object.get("forward_auth");
         if !auth.is_given() && !self.guards.forward_auth_headers.is_empty() {
             auth.reject(
                 e,
-                "is missing, but forward_auth_headers is set",
+                "is required if forward_auth_headers is set",
                 "COMPONENT[:PORT]/PATH",
             );
         }
         if self.options.async_retries.is_some() && !self.options.is_async {
             object
                 .get("async")
-                .reject(e, "is not set, but async_retries is", "true");
+                .reject(e, "is required if async_retries is set", "true");
         }
         let RouteOptions { redirect, cors, .. } = &self.options;
         if redirect
@@ -203,15 +203,18 @@ impl TriggerSection for Http {
         {
             object.get("redirect").reject(
                 e,
-                "is a wildcard or the route's own host",
+                "must not be a wildcard or the route's own host",
                 "another host, such as example.com",
             );
         }
         if self.options.cors_credentials && (cors.is_empty() || cors.iter().any(|one| one == "*")) {
-            let allowed = "origins other than * in cors, because they can act as a logged-in user";
-            object
-                .get("cors_credentials")
-                .reject(e, "requires explicit origins", allowed);
+            let allowed =
+                "specific origins in cors (* would let any site send authenticated requests)";
+            object.get("cors_credentials").reject(
+                e,
+                "requires explicit origins in the cors field",
+                allowed,
+            );
         }
     }
 }

@@ -48,8 +48,8 @@ impl TriggerSection for Once {
 fn moment(text: &str) -> Result<Wall, ValueError> {
     Wall::parse(text).ok_or_else(|| {
         ValueError::new(
-            "is not a time",
-            "a time with its offset, such as 2030-01-31T08:00:00+01:00",
+            "is not a valid timestamp",
+            "a time with a UTC offset, such as 2030-01-31T08:00:00+01:00",
         )
     })
 }

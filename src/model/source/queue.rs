@@ -64,12 +64,12 @@ fn url_of(arn: &str) -> Option<String> {
 /// Parses the name, URL or ARN of a queue, or the start of queue names if `prefix`. An ARN is
 /// converted to its URL.
 pub(super) fn parse_queue(text: &str, prefix: bool) -> Result<String, ValueError> {
-    let form = "[A-Za-z0-9_-], at most 80 bytes, with .fifo at the end of a FIFO queue; or a URL \
-                or an ARN";
+    let form = "a queue URL, ARN or name ([A-Za-z0-9_-], at most 80 bytes, ending in .fifo for a \
+                FIFO queue)";
     if text.starts_with("arn:") && !prefix {
         let url = url_of(text).ok_or_else(|| {
             ValueError::new(
-                "is not the ARN of a queue",
+                "is not a valid SQS queue ARN",
                 "arn:aws:sqs:REGION:ACCOUNT:NAME",
             )
         })?;
@@ -89,11 +89,11 @@ pub(super) fn parse_queue(text: &str, prefix: bool) -> Result<String, ValueError
     if name.is_empty() || text.len() > QUEUE_NAME_MAX || !name.bytes().all(inner) {
         return Err(if prefix {
             ValueError::new(
-                "is not the start of a queue name",
-                "[A-Za-z0-9_-], at most 80 bytes, and no URL",
+                "is not a valid queue name prefix",
+                "[A-Za-z0-9_-], at most 80 bytes, not a URL",
             )
         } else {
-            ValueError::new("is not a queue name", form)
+            ValueError::new("is not a valid queue name", form)
         });
     }
     Ok(text.to_owned())
@@ -119,7 +119,7 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
     }
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     if host.contains('@') {
-        return reject("has a login in it, but credentials belong in sqs.credentials");
+        return reject("must not contain credentials (use sqs.credentials)");
     }
     let (name, port) = match host.rsplit_once(':') {
         Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
@@ -130,10 +130,10 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
     };
     let is_host = address::parse_host(name).is_ok() || name.parse::<ComponentName>().is_ok();
     if port.is_some_and(wrong_port) || name.starts_with('*') || !is_host {
-        return reject("has no valid host and port");
+        return reject("has an invalid host or port");
     }
     if !path.is_empty() && (address::target(path).is_err() || path.contains('?')) {
-        return reject("has a query, or characters that must be percent-encoded");
+        return reject("contains a query string or characters that must be percent-encoded");
     }
     Ok(text.to_owned())
 }

@@ -65,14 +65,11 @@ pub(in crate::model) fn header_name(text: &str) -> Result<String, ValueError> {
                 as content-length";
     let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     if text.is_empty() || text.len() > HEADER_MAX || !text.bytes().all(token) {
-        return Err(ValueError::new("is not a header name", form));
+        return Err(ValueError::new("is not a valid header name", form));
     }
     let name = text.to_ascii_lowercase();
     if name.starts_with(RESERVED_HEADER_PREFIX) || FRAMING_HEADERS.contains(&name.as_str()) {
-        return Err(ValueError::new(
-            "is a header that Maelstrom sets itself",
-            form,
-        ));
+        return Err(ValueError::new("is a header reserved by Maelstrom", form));
     }
     Ok(name)
 }
@@ -85,5 +82,5 @@ pub(in crate::model) fn header_value(text: &str) -> Result<(), ValueError> {
     let form = || format!("visible ASCII and spaces, at most {} bytes", HEADER_MAX);
     is_valid
         .then_some(())
-        .ok_or_else(|| ValueError::new("is not a header value", form()))
+        .ok_or_else(|| ValueError::new("is not a valid header value", form()))
 }

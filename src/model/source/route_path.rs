@@ -41,7 +41,7 @@ pub(super) fn parse(text: &str) -> Result<String, ValueError> {
     // As a literal, Express's `:id` would silently match and protect nothing.
     if text.contains("/:") || text.contains("/<") {
         return Err(ValueError::new(
-            "has a parameter in another syntax",
+            "uses an unsupported parameter syntax",
             "parameters in braces, as in /todos/{id}",
         ));
     }
@@ -66,11 +66,11 @@ pub(super) fn parse(text: &str) -> Result<String, ValueError> {
             return reject(format!("has the invalid parameter {segment}"));
         };
         if !names.insert(name) {
-            return reject(format!("has the parameter {name} twice"));
+            return reject(format!("has the duplicate parameter {name}"));
         }
     }
     if path.contains("+}/") {
-        return reject("continues after a greedy parameter".to_owned());
+        return reject("must not have path segments after a greedy parameter".to_owned());
     }
     if names.len() > PARAMETERS_MAX {
         return reject(format!("has more than {PARAMETERS_MAX} parameters"));

@@ -126,26 +126,26 @@ impl TriggerSection for Sqs {
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
         let limit = self.concurrency;
         if u32::from(self.batch) > limit.get() {
-            let problem = format!("is above sqs.concurrency {limit}");
+            let problem = format!("must not exceed sqs.concurrency ({limit})");
             (object.get("batch")).reject(e, problem, format!("1 to {limit}"));
         }
         if self.queue.ends_with(".fifo") && !self.window.is_zero() {
             let window = object.get("window");
-            window.reject(e, "does not apply to a FIFO queue", "leave it out");
+            window.reject(e, "does not apply to a FIFO queue", "omit this field");
         }
         if self.credentials.is_some() && self.endpoint.is_none() && self.region.is_none() {
-            let problem = "is missing, but sqs.credentials is set";
+            let problem = "is required if sqs.credentials is set";
             (object.get("region")).reject(e, problem, "a region such as eu-central-1");
         }
         let differs = |region: &&str| self.region.as_deref() != Some(*region);
         if let Some(region) = region_of(&self.queue).filter(differs) {
-            let problem = format!("contradicts the queue's URL, which is in {region}");
-            (object.get("region")).reject(e, problem, format!("{region}, or leave it out"));
+            let problem = format!("does not match the region in the queue URL ({region})");
+            (object.get("region")).reject(e, problem, format!("{region}, or omit this field"));
         } else if let Some(region) = &self.region
             && (self.endpoint.as_deref().and_then(region_of)).is_some_and(|at| differs(&at))
         {
-            let problem = format!("is in another region than the queue, which is in {region}");
-            (object.get("endpoint")).reject(e, problem, "one of that region");
+            let problem = format!("is in a different region from the queue, which is in {region}");
+            (object.get("endpoint")).reject(e, problem, "an endpoint in the queue's region");
         }
     }
 }
@@ -154,7 +154,10 @@ fn parse_region(text: &str) -> Result<String, ValueError> {
     let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     let is_valid =
         (1..=32).contains(&text.len()) && text.bytes().all(inner) && !text.starts_with('-');
-    is_valid
-        .then(|| text.to_owned())
-        .ok_or_else(|| ValueError::new("is not a region", "a region such as eu-central-1"))
+    is_valid.then(|| text.to_owned()).ok_or_else(|| {
+        ValueError::new(
+            "is not a valid AWS region name",
+            "a region such as eu-central-1",
+        )
+    })
 }

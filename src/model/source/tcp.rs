@@ -46,8 +46,10 @@ fields! { Tcp {
 
 impl Tcp {
     /// Explains [`Self::is_local_only`].
-    pub const LOCAL_ONLY: &str = "remote clients are rejected, because the component uses the host network and would \
-        see them as localhost; if it does not trust localhost, set tcp.appear_local (--appear-local)";
+    pub const LOCAL_ONLY: &str = "remote clients are rejected because the component uses the host \
+        network, where they would appear to connect from localhost; if \
+        the application grants no special access to localhost, set \
+        tcp.appear_local (--appear-local)";
 
     /// Whether only loopback clients are accepted. The PROXY protocol makes no difference, because
     /// a server that does not expect the header may skip it, as Redis does.
@@ -61,8 +63,9 @@ impl Tcp {
             return Some(Self::LOCAL_ONLY);
         }
         (!self.appear_local && self.proxy_protocol.is_none()).then_some(
-            "the server sees the node's address instead of each client's, so it must not trust its own subnet; \
-             to preserve client addresses, set tcp.proxy_protocol, or use the component field publish",
+            "client IP addresses are not preserved: the application sees the node's address and \
+             must not trust the local subnet; to preserve client addresses, set \
+             tcp.proxy_protocol or use the component's `publish` field",
         )
     }
 }
@@ -73,7 +76,7 @@ impl TriggerSection for Tcp {
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
         let listen = object.get("listen");
         if !listen.is_given() {
-            listen.reject(e, "is missing", "the port of the nodes, 1 to 65535");
+            listen.reject(e, "is missing", "the port to listen on, 1 to 65535");
         }
     }
 }

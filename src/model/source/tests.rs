@@ -108,7 +108,7 @@ fn a_one_off_event_has_its_time_in_utc() {
         validation_error(json!({"component": "api", "once": {"at": "tomorrow", "path": "/"}}));
     assert_eq!(
         (error.field.as_str(), error.problem.as_str()),
-        ("once.at", "is not a time")
+        ("once.at", "is not a valid timestamp")
     );
     let error = validation_error(
         json!({"component": "api", "once": {"at": "1969-01-01T00:00:00Z", "path": "/"}}),
@@ -186,7 +186,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({}),
             "http.host",
             "",
-            "missing, and so is path",
+            "required unless path is set",
         ),
         (
             "http",
@@ -228,7 +228,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"path": "/", "strip_prefix": "maybe"}),
             "http.strip_prefix",
             "\"maybe\"",
-            "choice",
+            "supported value",
         ),
         (
             "http",
@@ -264,42 +264,42 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"schedule": "@daily", "path": "/", "body": {}}),
             "cron.body",
             "an object of 0",
-            "not a text",
+            "not a string",
         ),
         (
             "cron",
             json!({"schedule": "@daily", "path": "/", "headers": {"Maelstrom-X": "a"}}),
             "cron.headers.Maelstrom-X",
             "\"Maelstrom-X\"",
-            "sets itself",
+            "reserved by",
         ),
         (
             "cron",
             json!({"schedule": "@daily", "path": "/", "headers": {"a": "b\r\nc: d"}}),
             "cron.headers.a",
             "***",
-            "not a header value",
+            "not a valid header value",
         ),
         (
             "cron",
             json!({"schedule": "@daily", "path": "/", "missed": "all:0"}),
             "cron.missed",
             "\"all:0\"",
-            "choice",
+            "supported value",
         ),
         (
             "cron",
             json!({"schedule": "@daily", "path": "/", "missed": "all:101"}),
             "cron.missed",
             "\"all:101\"",
-            "choice",
+            "supported value",
         ),
         (
             "cron",
             json!({"schedule": "@daily", "path": "/", "dst_gap": "both"}),
             "cron.dst_gap",
             "\"both\"",
-            "choice",
+            "supported value",
         ),
         (
             "cron",
@@ -335,7 +335,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"queue": "a b", "path": "/"}),
             "sqs.queue",
             "\"a b\"",
-            "not a queue name",
+            "not a valid queue name",
         ),
         (
             "sqs",
@@ -349,14 +349,14 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"queue": "http://u:p@h/q", "path": "/"}),
             "sqs.queue",
             "\"http://***@h/q\"",
-            "login",
+            "must not contain credentials",
         ),
         (
             "sqs",
             json!({"queue": "a.fifo", "prefix": true, "path": "/"}),
             "sqs.queue",
             "\"a.fifo\"",
-            "start of a queue",
+            "queue name prefix",
         ),
         (
             "sqs",
@@ -377,7 +377,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"queue": "q", "path": "/", "concurrency": 2, "batch": 3}),
             "sqs.batch",
             "3",
-            "above sqs.concurrency 2",
+            "exceed sqs.concurrency (2)",
         ),
         (
             "sqs",
@@ -412,28 +412,28 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"queue": "q", "path": "/", "refused": "drop"}),
             "sqs.refused",
             "\"drop\"",
-            "not a choice",
+            "not a supported value",
         ),
         (
             "sqs",
             json!({"queue": "q", "path": "/", "region": "EU"}),
             "sqs.region",
             "\"EU\"",
-            "not a region",
+            "not a valid AWS region",
         ),
         (
             "sqs",
             json!({"queue": "https://sqs.eu-west-1.amazonaws.com/1/q", "path": "/", "region": "us-east-1"}),
             "sqs.region",
             "\"us-east-1\"",
-            "contradicts the queue's URL",
+            "does not match the region in the queue URL",
         ),
         (
             "sqs",
             json!({"queue": "https://sqs.eu-west-1.amazonaws.com/1/q", "path": "/", "endpoint": "https://sqs.us-east-1.amazonaws.com"}),
             "sqs.endpoint",
             "\"https://sqs.us-east-1.amazonaws.com\"",
-            "another region",
+            "different region",
         ),
         (
             "sqs",
@@ -459,14 +459,14 @@ fn exactly_one_trigger_and_a_component_are_needed() {
     assert!(
         validation_error(json!({"component": "api"}))
             .problem
-            .contains("no http, tcp, cron, sqs or once")
+            .contains("one of http, tcp, cron, sqs or once")
     );
     let both =
         json!({"component": "api", "http": {"path": "/"}, "sqs": {"queue": "q", "path": "/"}});
     assert!(
         validation_error(both)
             .problem
-            .contains("http and sqs together")
+            .contains("must not combine http and sqs")
     );
     assert_eq!(
         validation_error(json!({"http": {"path": "/"}})).field,
