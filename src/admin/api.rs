@@ -115,15 +115,15 @@ impl VersionPrecondition {
             (Self::Any, _) | (Self::Absent, None) => Ok(()),
             (Self::Version(wanted), Some(actual)) if wanted == actual => Ok(()),
             (Self::Absent, Some(actual)) => Err(ApiError::conflict(
-                format!("{what} exists already, with version {actual}"),
+                format!("{what} already exists with version {actual}"),
                 Some(actual),
             )),
             (Self::Version(wanted), Some(actual)) => Err(ApiError::conflict(
-                format!("{what} has version {actual}, but the change is based on version {wanted}"),
+                format!("version conflict: {what} has version {actual}, expected version {wanted}"),
                 Some(actual),
             )),
             (Self::Version(wanted), None) => Err(ApiError::conflict(
-                format!("{what} does not exist, but the change is based on version {wanted}"),
+                format!("version conflict: {what} does not exist, expected version {wanted}"),
                 None,
             )),
         }

@@ -61,7 +61,7 @@ pub enum ClientError {
     #[error("node {target} cannot be reached")]
     Unreachable { target: Target, source: io::Error },
     /// The request timed out. A write may have been applied.
-    #[error("node {target} did not answer within {limit:?}")]
+    #[error("request to node {target} timed out after {limit:?}")]
     Timeout { target: Target, limit: Duration },
     /// The connection broke, or the response is not from the admin API. A write may have been
     /// applied.
@@ -540,7 +540,7 @@ impl Client {
 
     fn call_id(&self) -> Result<&str, ApiError> {
         let id = self.call.as_ref().map(CallId::as_str);
-        id.ok_or_else(|| ApiError::invalid("this client gives no id to its requests"))
+        id.ok_or_else(|| ApiError::invalid("no call ID is set for this request"))
     }
 
     /// Runs a command in a component or instance. The connection carries the frames of [`crate::model::session`].
@@ -587,7 +587,7 @@ impl Client {
             .unwrap_or_default();
         let Some(status) = status else {
             return Err(self.protocol(
-                "the answer has no header maelstrom-status; is another program listening there?",
+                "the response has no maelstrom-status header; is another server listening on this address?",
             ));
         };
         let headers = api::unpack(response.headers())?;

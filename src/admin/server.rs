@@ -263,7 +263,7 @@ async fn connection<S>(
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a connection to the {} ended early", shared.options.limits.name);
+        tracing::debug!(%error, "{} connection closed with an error", shared.options.limits.name);
     }
 }
 
@@ -300,7 +300,7 @@ async fn handle_request(
 fn wrong_method(method: &Method, path: &str, allowed: Option<&HeaderValue>) -> Response {
     let allowed = allowed.and_then(|allowed| allowed.to_str().ok());
     let allowed = allowed.unwrap_or_default().replace(',', ", ");
-    let message = format!("{path} does not support {method}; use {allowed}");
+    let message = format!("method {method} is not allowed for {path}; use {allowed}");
     let rejection = ApiError::new(ErrorCode::MethodNotAllowed, message);
     ([(ALLOW, allowed)], rejection).into_response()
 }
@@ -309,7 +309,7 @@ fn wrong_method(method: &Method, path: &str, allowed: Option<&HeaderValue>) -> R
 pub async fn deadline(request: Request, next: Next) -> Result<Response, ApiError> {
     let outcome = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
     outcome.map_err(|_| {
-        let message = format!("the request was not answered within {REQUEST_TIMEOUT:?}");
+        let message = format!("the request timed out after {REQUEST_TIMEOUT:?}");
         ApiError::new(ErrorCode::Timeout, message)
     })
 }

@@ -310,13 +310,13 @@ fn unknown_path(path: &str, known: &[String]) -> ApiError {
     let near = nearest(path, known.iter().map(String::as_str));
     let hint = match near {
         Some(near) => format!("did you mean {near}?"),
-        None => "/v1/openapi.json lists every path".to_owned(),
+        None => "see /v1/openapi.json for all paths".to_owned(),
     };
     ApiError {
         suggestion: near.map(str::to_owned),
         ..ApiError::new(
             ErrorCode::NotFound,
-            format!("the admin API has no path {path:?}"),
+            format!("unknown admin API path {path:?}"),
         )
         .hint(hint)
     }
@@ -383,7 +383,9 @@ impl ApiContext {
             return error;
         }
         let names = self.cluster.names(missing).join(", ");
-        error.hint(format!("it may be on a node that did not respond: {names}"))
+        error.hint(format!(
+            "the resource may be on a node that did not respond: {names}"
+        ))
     }
 
     fn unknown_component(&self, name: &ComponentName) -> ApiError {
@@ -407,7 +409,7 @@ impl ApiContext {
 }
 
 fn stopping() -> ApiError {
-    ApiError::new(ErrorCode::Unavailable, "this node is stopping")
+    ApiError::new(ErrorCode::Unavailable, "this node is shutting down")
         .hint("use another node, or try again later")
 }
 

@@ -31,8 +31,8 @@ use crate::runtime::InstanceSpec;
 /// An error that prevents a setting from being delivered to an instance.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SettingError {
-    #[error("{key}, which component {component} uses, does not exist: create it with `maelctl cfg \
-         put {}=VALUE`, or with --component {component} only for this component", key.name)]
+    #[error("{key} does not exist but is required by component {component}; create the setting \
+         with `maelctl cfg put {}=VALUE` (add --component {component} to limit the scope)", key.name)]
     Missing {
         key: CfgKey,
         component: ComponentName,
@@ -270,7 +270,7 @@ impl Catalog {
         for shadowed in table.shadowed() {
             tracing::warn!(
                 winner = %shadowed.winner, loser = %shadowed.loser,
-                "two event sources have the same host and path"
+                "route conflict: two event sources have the same host and path"
             );
         }
         self.table.store(Arc::new(table));

@@ -122,7 +122,7 @@ pub(crate) enum EditError {
         suggestion: Option<String>,
     },
     #[error(
-        "event source {other} already has this host, path and method; change or disable one of the two"
+        "route conflict: event source {other} already has this host, path and method; change or disable one of the event sources"
     )]
     RouteInUse { other: SourceName },
     #[error("component {name} {problem}")]
@@ -130,7 +130,7 @@ pub(crate) enum EditError {
         name: ComponentName,
         problem: String,
     },
-    #[error("{key} is used by {}, which cannot start without it", names(.users))]
+    #[error("{key} is still required by {}", names(.users))]
     InUse {
         key: CfgKey,
         users: Vec<ComponentName>,
@@ -139,15 +139,15 @@ pub(crate) enum EditError {
     RunsBefore { users: Vec<ComponentName> },
     #[error("{0}")]
     Stale(PutError),
-    #[error("somebody else has changed the project since the plan was made")]
+    #[error("the project was modified after the plan was created")]
     Conflict,
     #[error("{0}")]
     Rejected(String),
     #[error(transparent)]
     Denied(#[from] Denied),
-    #[error("the change was not made, because it cannot be written to disk: {0}")]
+    #[error("cannot write the change to disk; nothing was changed: {0}")]
     Disk(String),
-    #[error("too many changes wait for the disk; try again in a second")]
+    #[error("too many changes are waiting to be written to disk; try again shortly")]
     Busy,
     #[error("this node is stopping; use another node, or try again later")]
     Stopping,

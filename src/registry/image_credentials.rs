@@ -54,8 +54,8 @@ impl Catalog {
         let plain = if given.password.starts_with(SEALED) {
             self.password(&key, &given.password).ok_or_else(|| {
                 EditError::Rejected(format!(
-                    "credentials.password was not stored for the registry of {reference}; provide \
-                     credentials for that registry, or remove them"
+                    "no credentials.password is stored for the registry of {reference}; provide \
+                     credentials for that registry, or remove the `credentials` field"
                 ))
             })?
         } else {

@@ -46,7 +46,7 @@ pub(crate) async fn pin(
         Ok(found) => {
             let warning = found.is_local.then(|| {
                 format!(
-                    "image {} was built or loaded on this node; other nodes need it too",
+                    "image {} was built or loaded on this node; load the image on the other nodes too",
                     image.reference
                 )
             });

@@ -129,17 +129,19 @@ fn message(
     problem: Option<&str>,
 ) -> String {
     let number = revision.number;
-    let problem = problem.unwrap_or("the reason is unknown");
+    let problem = problem.unwrap_or("unknown reason");
     let (ready, starting, old) = counts;
     match (state, &revision.why) {
         (State::Done, _) if ready + starting == 0 => {
-            format!("revision {number} is current; no instance runs, the next event starts one")
+            format!("revision {number} is current; scaled to zero until the next event")
         }
         (State::Done, _) => {
             format!("revision {number} is current: {ready} ready")
         }
         (State::Stopped, _) => {
-            format!("revision {number} is current; the component is stopped until `maelctl start`")
+            format!(
+                "revision {number} is current; the component is stopped until you run `maelctl start`"
+            )
         }
         (State::Rolling, _) => {
             format!(
@@ -148,7 +150,7 @@ fn message(
         }
         (State::Failing, _) => {
             format!(
-                "revision {number} does not start and is retried; old: {old} running; {problem}"
+                "revision {number} is failing to start (retrying); old: {old} running; {problem}"
             )
         }
         (State::RolledBack, ChangeReason::Rollback { of, to, .. }) => {

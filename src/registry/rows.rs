@@ -258,7 +258,7 @@ fn entry<T, E: Display>(
                 name,
                 format = row.format,
                 error,
-                "ignoring a row of the registry that cannot be read"
+                "ignoring an unreadable entry in the cluster state"
             );
             None
         }

@@ -46,19 +46,19 @@ enum StoredValue {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SecretError {
     /// The value was written by a newer Maelstrom version.
-    #[error("was written by a newer version of Maelstrom; update this node")]
+    #[error("was written by a newer version of Maelstrom; upgrade this node")]
     Newer,
     /// The encoding is corrupt.
-    #[error("is damaged; put it again")]
+    #[error("is corrupt; set the value again")]
     Damaged,
     /// Authentication failed: wrong key, wrong row, or tampering.
     #[error(
-        "cannot be decrypted with the secret of this cluster: it was altered, or is from another \
-         cluster; put it again"
+        "cannot be decrypted with the cluster key (modified, or encrypted by another cluster); \
+         set the value again"
     )]
     Sealed,
     /// The system RNG failed to produce a nonce.
-    #[error("cannot be encrypted: the system returned no random bytes")]
+    #[error("cannot be encrypted: failed to generate random bytes")]
     NoRandomness,
 }
 

@@ -422,7 +422,7 @@ fn catch_panic<T>(
         Ok(Err(failure)) => Err(failure.at(path, doing)),
         Err(_) => Err(StoreError::Damaged {
             path: path.to_owned(),
-            why: "its internal structure is broken".to_owned(),
+            why: "invalid database structure".to_owned(),
         }),
     }
 }

@@ -27,8 +27,8 @@ pub(crate) fn checked(
     if new.kind == Kind::Worker && !sources.is_empty() {
         let (name, sources) = (&new.name, sources.join(" "));
         return Err(EditError::Rejected(format!(
-            "a worker gets no events, but component {name} has event sources; remove them first: \
-             `maelctl es rm {sources}`"
+            "a worker cannot receive events, but component {name} has event sources; remove the \
+             event sources first: `maelctl es rm {sources}`"
         )));
     }
     let before = definitions.component(&new.name);
@@ -59,8 +59,8 @@ pub(super) fn check_accepts_events(component: &Component) -> Result<(), EditErro
         return Ok(());
     }
     Err(EditError::Rejected(format!(
-        "component {name} is a worker and gets no events; if it listens on a port, put it with \
-         --kind service, and if its command is meant for one event, with --kind job (in a Compose file, set \
-         `kind` under x-maelstrom)"
+        "component {name} is a worker and cannot receive events; use --kind service if it listens \
+         on a port, or --kind job if it runs once per event (in a Compose file, set `kind` under \
+         x-maelstrom)"
     )))
 }

@@ -281,7 +281,7 @@ impl WriterThread {
             }
             WriterRequest::SetMetadata(name, bytes, done) => {
                 if let Err(error) = self.store.set_metadata(name, Some(&bytes)) {
-                    tracing::warn!(%error, name, "cannot write a note to disk");
+                    tracing::warn!(%error, name, "cannot write node metadata to disk");
                 }
                 let _ = done.send(());
             }
@@ -374,7 +374,7 @@ impl WriterThread {
         if let Err(error) = &stored {
             self.disk_error = error.to_string();
             if self.writer.disk_works() || !is_replicated {
-                tracing::error!(%error, "cannot write changes of the registry to disk");
+                tracing::error!(%error, "cannot write cluster state changes to disk");
             }
         }
         (self.writer).handle_commit(commit, stored.is_ok(), self.clock.now());
@@ -420,8 +420,9 @@ impl WriterThread {
             if components.insert(component.clone()) {
                 tracing::warn!(
                     %component,
-                    "a component was removed on one node and changed on another at the same time: it \
-                     stays, with its event sources and settings; `maelctl comp rm` removes it"
+                    "conflict: a component was concurrently removed and updated on different \
+                     nodes; keeping the component with its event sources and settings; to remove \
+                     the component, run `maelctl comp rm`"
                 );
             }
             // The result is not needed: the edit is rejected if another node has already restored
@@ -449,7 +450,7 @@ impl WriterThread {
         runs::grant(&mut self.store, &history, claim, Clock::wall()).unwrap_or_else(|error| {
             tracing::warn!(
                 %error, source = %claim.source,
-                "refused a claim, because it cannot be written to disk"
+                "cannot write the lock for a scheduled run to disk; denying the lock request"
             );
             false
         })
@@ -466,7 +467,7 @@ impl WriterThread {
             {
                 tracing::warn!(
                     %error, source = %name,
-                    "cannot delete the claims of a removed schedule"
+                    "cannot delete the run locks of a removed schedule"
                 );
             }
         }

@@ -61,7 +61,7 @@ class Play:
         self.url = (await until(lambda: re.search(r'(http\S+)#', (folder / 'ui.log').read_text()), PATIENCE, 'ui'))[1]
         self.cluster.api = first + 4
         await self.open('/')
-        await self.shows('h1:has-text("nothing to run yet")')
+        await self.shows('h1:has-text("No components are deployed yet")')
         for name, (count, ms, _) in self.services.items():
             await self.put(name, count, ms)
             await self.cluster.ctl('es', 'put', name, '--component', name, '--http-host', f'{name}.example.com')
@@ -75,7 +75,7 @@ class Play:
         hour = (time.gmtime().tm_hour + 12) % 24
         await self.cluster.ctl('es', 'put', 'nightly', '--component', 'backup', '--cron', f'0 {hour} * * *')
         await self.cluster.ctl('cron', 'run', 'nightly')
-        await self.shows('.side :text("last worked")')
+        await self.shows('.side :text("last success")')
         for name, (count, _, _) in self.services.items():
             if count:
                 await self.shows(f'[data-component={name}] .pill.ready >> nth={count - 1}')
@@ -176,7 +176,7 @@ class Play:
         await self.shows('.log li')
         await self.shows('.timeline .bars.bad[d^=M]')
         await self.shows('.strip:has-text("CPU") .most:has-text("cores")')
-        await self.shows('[aria-label="Most failing paths"] .path:text-is("POST /orders/:id")')
+        await self.shows('[aria-label="Top failing paths"] .path:text-is("POST /orders/:id")')
         await self.picture('component', height=1000)
 
     async def checkout_has_worked(self):
@@ -202,8 +202,8 @@ class Play:
                        self.cluster.ctl('cron', 'run', 'nightly', check=False))
 
     async def other_views(self):
-        for path, selector in [('/schedules', 'td .bad'), ('/nodes', 'td :text("serves this page")'),
-                               ('/volumes', ':text("No component has a volume")'),
+        for path, selector in [('/schedules', 'td .bad'), ('/nodes', 'td :text("current node")'),
+                               ('/volumes', ':text("No volumes yet")'),
                                ('/events/checkout', '.entry :text("rolled back")'),
                                ('/logs?grep=space', f'.log :text("{MARKUP}")'),
                                ('/c/backup?at=0m', 'td .bad'), (f'/c/{MARKUP}', f'h1:text("{MARKUP}")')]:
@@ -215,7 +215,7 @@ class Play:
     async def own_node_dies(self):
         await self.open('/')
         self.processes.cut('node0')
-        await self.shows('h1:has-text("Unknown: node0 has been silent")')
+        await self.shows('h1:has-text("Health unknown: no response from node0")')
 
     async def play(self):
         await self.start()

@@ -91,9 +91,9 @@ impl FromStr for ApiToken {
         parse().ok_or_else(|| {
             ApiError::new(
                 super::ErrorCode::Unauthorized,
-                format!("this is no token of the admin API, which begins with `{TOKEN_PREFIX}`"),
+                format!("invalid API token: expected the prefix `{TOKEN_PREFIX}`"),
             )
-            .hint("copy the whole line that `maelctl token create` prints")
+            .hint("copy the complete token from the output of `maelctl token create`")
         })
     }
 }

@@ -123,7 +123,7 @@ impl ApiError {
 
     /// Creates a concurrent-modification error. `current` is the stored version.
     pub fn conflict(message: impl Into<String>, current: Option<&str>) -> Self {
-        let hint = Some("get the current version and repeat your change".to_owned());
+        let hint = Some("fetch the current version and retry your change".to_owned());
         Self {
             current: current.map(Into::into),
             hint,

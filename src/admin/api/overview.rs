@@ -72,8 +72,8 @@ impl HealthView {
     /// may be incomplete.
     pub fn new(problems: usize, unknown: Option<String>) -> Self {
         let (verdict, summary) = match (problems, unknown) {
-            (0, None) => (Verdict::Healthy, "All green.".to_owned()),
-            (0, Some(reason)) => (Verdict::Unknown, format!("Unknown: {reason}.")),
+            (0, None) => (Verdict::Healthy, "Healthy.".to_owned()),
+            (0, Some(reason)) => (Verdict::Unknown, format!("Health unknown: {reason}.")),
             (1, _) => (Verdict::Problems, "1 problem.".to_owned()),
             (count, _) => (Verdict::Problems, format!("{count} problems.")),
         };
@@ -181,7 +181,8 @@ pub struct RequestRates {
     pub p95_ms: f64,
     /// Number of instances started while a request was waiting.
     pub cold_starts: u64,
-    /// Number of requests in flight. In a time series, the peak during the step.
+    /// Number of requests in flight. In a time series, the peak during the step, including open TCP
+    /// connections.
     pub in_flight: u64,
     /// Number of requests queued for an instance. In a time series, the peak during the step.
     pub waiting: u64,

@@ -288,7 +288,7 @@ fn at_most<'de, const MAX: u32, D: Deserializer<'de>>(
 ) -> Result<Option<u32>, D::Error> {
     let number = u64::deserialize(deserializer).ok();
     let number = number.and_then(|number| u32::try_from(number).ok());
-    let invalid = || format!("is invalid; use a whole number from 0 to {MAX}");
+    let invalid = || format!("is invalid; use an integer from 0 to {MAX}");
     let number = number.filter(|number| *number <= MAX);
     number.map(Some).ok_or_else(|| de::Error::custom(invalid()))
 }
@@ -299,7 +299,9 @@ fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D:
 
 fn time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Wall>, D::Error> {
     let invalid = || {
-        de::Error::custom("is invalid; use a time such as 2026-01-31T14:05:00Z, and %2B for a plus")
+        de::Error::custom(
+            "is invalid; use an RFC 3339 timestamp such as 2026-01-31T14:05:00Z (encode + as %2B)",
+        )
     };
     text(deserializer)?
         .map(|text| Wall::parse(&text).ok_or_else(invalid))

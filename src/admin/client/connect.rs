@@ -60,10 +60,14 @@ async fn tcp(
     let peer = stream.peer_addr()?;
     let authority = match (is_tls, token) {
         (true, Some(token)) => token.authority,
-        (true, None) => return Err(io::Error::other("https needs a token; set MAEL_TOKEN")),
+        (true, None) => {
+            return Err(io::Error::other(
+                "HTTPS requires an API token; set the MAEL_TOKEN environment variable",
+            ));
+        }
         (false, Some(_)) if !peer.ip().to_canonical().is_loopback() => {
             return Err(io::Error::other(
-                "a token is sent to another machine only over https",
+                "refusing to send the API token to a remote host over plain HTTP; use an https:// URL",
             ));
         }
         (false, _) => return port_owner::check(peer).map(|()| Box::new(stream) as _),
@@ -86,7 +90,7 @@ async fn tcp(
         .await;
     let handshake_error = |error| {
         io::Error::other(format!(
-            "it is no admin API of the token's cluster ({error})"
+            "cannot verify that the server belongs to the token's cluster ({error})"
         ))
     };
     Ok(Box::new(connected.map_err(handshake_error)?))
@@ -94,7 +98,7 @@ async fn tcp(
 
 async fn with_connect_timeout<S>(connected: impl Future<Output = io::Result<S>>) -> io::Result<S> {
     let timed_out = |_| {
-        let text = format!("no connection within {CONNECT_TIMEOUT:?}");
+        let text = format!("connection timed out after {CONNECT_TIMEOUT:?}");
         Err(io::Error::new(io::ErrorKind::TimedOut, text))
     };
     tokio::time::timeout(CONNECT_TIMEOUT, connected)

@@ -74,7 +74,7 @@ impl Client {
     pub fn new(targets: impl Into<Arc<[Target]>>, token: Option<&str>) -> Result<Self, ApiError> {
         let targets: Arc<[Target]> = targets.into();
         if targets.is_empty() {
-            return Err(ApiError::invalid("no node was given"));
+            return Err(ApiError::invalid("no node specified"));
         }
         Ok(Self {
             sessions: targets.iter().map(|_| ssh::Session::default()).collect(),
@@ -119,7 +119,7 @@ impl Client {
     /// No node responded, or one returned an error.
     pub async fn page(&self, target: &str) -> Result<http::Response<Incoming>, ClientError> {
         let mut request = self.request(Method::GET, &[], &(), "")?;
-        let invalid = |_| ApiError::invalid(format!("{target:?} is not a path"));
+        let invalid = |_| ApiError::invalid(format!("invalid request path {target:?}"));
         *request.uri_mut() = target.parse().map_err(invalid)?;
         for _ in 1..self.targets.len() {
             match self.send(request.clone(), FAILOVER_TIMEOUT).await {
@@ -164,8 +164,9 @@ impl Client {
                 headers.insert(http::header::IF_NONE_MATCH, HeaderValue::from_static("*"));
             }
             VersionPrecondition::Version(version) => {
-                let tag = HeaderValue::from_str(&format!("\"{version}\""))
-                    .map_err(|_| ApiError::invalid(format!("{version:?} is not a version")))?;
+                let tag = HeaderValue::from_str(&format!("\"{version}\"")).map_err(|_| {
+                    ApiError::invalid(format!("invalid resource version {version:?}"))
+                })?;
                 headers.insert(http::header::IF_MATCH, tag);
             }
         }
@@ -197,7 +198,7 @@ impl Client {
         );
         headers.insert(http::header::UPGRADE, HeaderValue::from_static(protocol));
         let upgraded = hyper::upgrade::on(self.send(request, timeout).await?).await;
-        let failed = |error| self.protocol(format!("the connection was not upgraded: {error}"));
+        let failed = |error| self.protocol(format!("HTTP connection upgrade failed: {error}"));
         upgraded.map(Connection::new).map_err(failed)
     }
 
@@ -208,8 +209,9 @@ impl Client {
         query: &impl Serialize,
         body: impl Into<Bytes>,
     ) -> Result<Request<Full<Bytes>>, ApiError> {
-        let query = serde_urlencoded::to_string(query)
-            .map_err(|error| ApiError::invalid(format!("the query cannot be sent: {error}")))?;
+        let query = serde_urlencoded::to_string(query).map_err(|error| {
+            ApiError::invalid(format!("cannot encode the query string: {error}"))
+        })?;
         let mark = if query.is_empty() { "" } else { "?" };
         let path = path_of(path);
         let mut request = Request::new(Full::new(body.into()));
@@ -248,8 +250,7 @@ impl Client {
             let body = self.read_body(response.into_body()).await?;
             serde_json::from_slice(&body).map_err(|error| {
                 self.protocol(format!(
-                    "cannot read the answer; maelctl and the node may have different versions: \
-                     {error}"
+                    "cannot parse the response; maelctl and the node may have different versions: {error}"
                 ))
             })
         };
@@ -337,7 +338,10 @@ impl Client {
         whole
             .map(http_body_util::Collected::to_bytes)
             .map_err(|error| {
-                self.protocol(format!("cannot read the answer: {}", with_causes(&*error)))
+                self.protocol(format!(
+                    "cannot read the response: {}",
+                    with_causes(&*error)
+                ))
             })
     }
 

@@ -24,12 +24,12 @@ pub(super) fn check(address: SocketAddr) -> io::Result<()> {
     let me = rustix::process::geteuid().as_raw();
     let text = match owners.iter().find(|user| ![0, me].contains(user)) {
         Some(user) => format!(
-            "a program of user {user} listens there, and only one of root or of your own is trusted; \
-             for the node of another user, name its socket: --node unix:PATH"
+            "the port belongs to a process owned by untrusted user {user} (only root and the \
+             current user are trusted); to connect to that user's node, use --node unix:PATH"
         ),
         // Reject the connection if the listener closed after accepting it, since its owner cannot
         // be verified.
-        None if owners.is_empty() => "no program of this machine listens there".to_owned(),
+        None if owners.is_empty() => "no local process is listening on this port".to_owned(),
         None => return Ok(()),
     };
     Err(io::Error::other(text))

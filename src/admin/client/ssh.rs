@@ -84,7 +84,7 @@ impl Session {
         let timed_out = |_| {
             Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                "ssh has not logged in within two minutes",
+                "ssh login timed out after two minutes",
             ))
         };
         let logged_in = tokio::time::timeout(LOGIN_TIMEOUT, log_in(command)).await;
@@ -98,11 +98,7 @@ async fn log_in(mut command: Command) -> io::Result<(SendRequest<Empty<Bytes>>, 
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let failed = |error| {
-        io::Error::other(format!(
-            "cannot start the program ssh on this machine: {error}"
-        ))
-    };
+    let failed = |error| io::Error::other(format!("cannot run ssh on this machine: {error}"));
     let mut child = command.kill_on_drop(true).spawn().map_err(failed)?;
     let (Some(input), Some(output), Some(mut errors)) =
         (child.stdin.take(), child.stdout.take(), child.stderr.take())
@@ -143,18 +139,18 @@ fn explain(code: Option<i32>, errors: &str) -> io::Error {
     let own = lines.clone().find_map(|line| line.strip_prefix("error: "));
     let message = own
         .or_else(|| lines.next_back())
-        .unwrap_or("it has ended without a word");
+        .unwrap_or("exited without an error message");
     let (kind, text) = match code {
         Some(127) => (
             io::ErrorKind::NotFound,
-            "the program maelctl is not installed there, or not in the PATH of this user; install the \
-             package maelstrom"
+            "maelctl is not installed on the remote host, or is not in the user's PATH; install the \
+             maelstrom package"
                 .to_owned(),
         ),
         // The following exit codes come from the remote `maelctl`.
-        Some(2) => (io::ErrorKind::Unsupported, "maelctl is too old there; upgrade the node".to_owned()),
+        Some(2) => (io::ErrorKind::Unsupported, "maelctl is too old on the remote host; upgrade the maelstrom package on that host".to_owned()),
         Some(4) => (io::ErrorKind::PermissionDenied, message.to_owned()),
-        Some(8) => (io::ErrorKind::ConnectionRefused, format!("maelstromd does not run there ({message})")),
+        Some(8) => (io::ErrorKind::ConnectionRefused, format!("maelstromd is not running on the remote host ({message})")),
         _ => (io::ErrorKind::Other, format!("ssh: {}", message.trim_start_matches("ssh: "))),
     };
     io::Error::new(kind, text)
@@ -169,7 +165,7 @@ async fn tunnel(sender: &mut SendRequest<Empty<Bytes>>) -> io::Result<Box<dyn St
     if response.status() != StatusCode::OK {
         return Err(io::Error::new(
             io::ErrorKind::ConnectionRefused,
-            "maelstromd does not run there",
+            "maelstromd is not running on the remote host",
         ));
     }
     let upgraded = hyper::upgrade::on(response)

@@ -87,13 +87,16 @@ impl<T: DeserializeOwned> LineStream<T> {
                 self.rest.advance(1);
                 let line = serde_json::from_slice(&line);
                 return line.map(Some).map_err(|error| {
-                    self.body
-                        .protocol(format!("cannot read a line of the answer: {error}"))
+                    self.body.protocol(format!(
+                        "cannot parse a line of the response stream: {error}"
+                    ))
                 });
             }
             self.scanned = self.rest.len();
             if self.rest.len() > LogLine::ENCODED_MAX {
-                return Err(self.body.protocol("a line of the answer is too long"));
+                return Err(self
+                    .body
+                    .protocol("a line of the response stream is too long"));
             }
             match self.body.next().await? {
                 Some(part) => self.rest.extend_from_slice(&part),
@@ -101,7 +104,7 @@ impl<T: DeserializeOwned> LineStream<T> {
                 None => {
                     return Err(self
                         .body
-                        .protocol("the answer ended in the middle of a line"));
+                        .protocol("the response was truncated in the middle of a line"));
                 }
             }
         }

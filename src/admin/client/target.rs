@@ -57,7 +57,7 @@ impl FromStr for Target {
         if let Some(path) = text.strip_prefix("unix:") {
             let path = path.strip_prefix("//").unwrap_or(path);
             if !path.starts_with('/') {
-                return Err(invalid("the path of the socket does not start with /"));
+                return Err(invalid("the socket path must be absolute"));
             }
             return Ok(Self::Unix(path.into()));
         }
@@ -70,11 +70,10 @@ impl FromStr for Target {
             None => text,
         };
         let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let authority: http::uri::Authority = rest
-            .parse()
-            .map_err(|_| invalid("this is not a host and port"))?;
+        let authority: http::uri::Authority =
+            rest.parse().map_err(|_| invalid("invalid host or port"))?;
         if authority.as_str().contains('@') {
-            return Err(invalid("a login is not allowed here"));
+            return Err(invalid("credentials are not allowed in the URL"));
         }
         let host = authority.host();
         let host = host
@@ -122,7 +121,7 @@ fn ssh(text: &str) -> Result<Target, &'static str> {
         || [destination, host].iter().any(|one| one.starts_with('-'))
         || !is_plain(text)
     {
-        return Err("this is not a user and host");
+        return Err("invalid user or host");
     }
     Ok(Target::Ssh {
         destination: destination.to_owned(),

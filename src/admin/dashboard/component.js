@@ -35,10 +35,10 @@ export const componentView = {
     const { name, at } = route;
     const component = cluster.overview.components[name];
     if (!component) {
-      const text = 'It may have been removed. The event log tells.';
+      const text = 'The component may have been removed. Check the event log.';
       return [
         titleBar(name),
-        emptyView('There is no such component.', text, shell('maelctl', 'events', '--component', name)),
+        emptyView('Component not found', text, shell('maelctl', 'events', '--component', name)),
       ];
     }
     const range = at ? null : chosenRange(route, component);
@@ -147,9 +147,9 @@ function numbers({ name, at }, span, revisions, problems) {
       ],
       open: (time) => (location.hash = link(['c', name], { at: time })),
     }),
-    error && h('p.note.bad', `The numbers could not be loaded: ${error}`),
+    error && h('p.note.bad', `Failed to load metrics: ${error}`),
     history?.missing.length > 0 &&
-      h('p.note.bad', `No answer from ${history.missing.join(', ')}: what was measured there is missing.`),
+      h('p.note.bad', `Metrics are incomplete: no response from ${history.missing.join(', ')}.`),
   ];
 }
 
@@ -157,7 +157,7 @@ function numbers({ name, at }, span, revisions, problems) {
 function paths(name) {
   const url = `components/${encodeURIComponent(name)}/paths`;
   const { value, error } = resource(url, 5000, (signal) => fetchJson(url, {}, signal));
-  if (error) return h('p.note.bad', `The path metrics could not be loaded: ${error}`);
+  if (error) return h('p.note.bad', `Failed to load path metrics: ${error}`);
   if (!value?.slowest.length) return null;
   const columns = ['Path', '>Requests', '>Errors', '>p50', '>p95'];
   const cells = ({ path, requests, errors, p50_ms, p95_ms }) => [
@@ -169,11 +169,11 @@ function paths(name) {
   ];
   const list = (title, paths) => {
     const show = (paths) => table(title, columns, paths.slice(0, PATHS_LENGTH).map(cells));
-    const content = loaded({ value: paths }, 'No failed request was recorded.', show);
+    const content = loaded({ value: paths }, 'No failed requests.', show);
     return h('div', section(`${title}, last ${duration(value.span_ms)}`, null, content));
   };
   return [
-    h('div.halves.paths', list('Slowest paths', value.slowest), list('Most failing paths', value.failing)),
+    h('div.halves.paths', list('Slowest paths', value.slowest), list('Top failing paths', value.failing)),
     value.missing.length > 0 && h('p.note.bad', `Path metrics are missing from ${value.missing.join(', ')}.`),
   ];
 }
@@ -209,10 +209,10 @@ function releases(revisions, at) {
       ),
     );
   const value = revisions.value?.filter((revision) => !at || revision.at < at + MINUTE).slice(0, LIST_LENGTH / 2);
-  const list = loaded({ ...revisions, value }, 'None is known of that time.', (value) =>
+  const list = loaded({ ...revisions, value }, 'No revisions found.', (value) =>
     h('ul.entries', value.map(item)),
   );
-  return section(at ? `Releases up to ${when(at)}` : 'Releases', null, list);
+  return section(at ? `Revisions up to ${when(at)}` : 'Revisions', null, list);
 }
 
 function runs(schedule, at) {
@@ -226,9 +226,10 @@ function runs(schedule, at) {
     run.node,
     run.started_at && run.ended_at && duration(Date.parse(run.ended_at) - Date.parse(run.started_at)),
   ];
-  const show = (value) => table(`Runs of ${schedule.name}`, ['Planned', 'Result', 'Node', '>Took'], value.map(cells));
-  const title = `Runs of ${schedule.name}${schedule.last_ok ? `, which last worked ${when(schedule.last_ok)}` : ''}`;
-  return section(title, '#/schedules', loaded({ ...all, value }, 'No run is known.', show));
+  const columns = ['Scheduled', 'Status', 'Node', '>Duration'];
+  const show = (value) => table(`Runs of ${schedule.name}`, columns, value.map(cells));
+  const title = `Runs of ${schedule.name}${schedule.last_ok ? ` (last success ${when(schedule.last_ok)})` : ''}`;
+  return section(title, '#/schedules', loaded({ ...all, value }, 'No runs found.', show));
 }
 
 function instances(name, component, schedules) {
@@ -241,9 +242,9 @@ function instances(name, component, schedules) {
     percent(instance.busy),
     duration(now() - instance.started),
   ];
-  const columns = ['Node', 'State', '>Revision', '>Memory', '>Busy', '>Age'];
-  const none = h('p.note.soft', `None (${whyNoInstance(component, schedules)}).`);
-  return section('Instances now', null, own.length ? table('Instances', columns, own.map(cells)) : none);
+  const columns = ['Node', 'State', '>Revision', '>Memory', '>Utilization', '>Age'];
+  const none = h('p.note.soft', `No instances (${whyNoInstance(component, schedules)}).`);
+  return section('Current instances', null, own.length ? table('Instances', columns, own.map(cells)) : none);
 }
 
 function events({ name, at }) {
@@ -252,18 +253,18 @@ function events({ name, at }) {
       'ul.entries',
       value.slice(0, LIST_LENGTH).map((event) => eventItem(event)),
     );
-  const list = loaded(eventsUpTo({ name, at }, LIST_LENGTH), 'Nothing is known.', show);
-  return section(at ? `What happened up to ${when(at)}` : 'What happened', link(['events', name], { at }), list);
+  const list = loaded(eventsUpTo({ name, at }, LIST_LENGTH), 'No events found.', show);
+  return section(at ? `Events up to ${when(at)}` : 'Recent events', link(['events', name], { at }), list);
 }
 
 function log({ name, at }) {
   const query = { components: name, until: at && at + MINUTE, tail: LIST_LENGTH };
   const lines = resource(`log ${name} ${at}`, at ? MINUTE : 5000, (signal) => fetchLines('logs', query, signal));
-  const list = loaded(lines, 'It has written nothing.', (value) =>
+  const list = loaded(lines, 'No logs found.', (value) =>
     h(
       'ol.log',
       value.map((line) => logItem(line)),
     ),
   );
-  return section(at ? `Log up to ${when(at)}` : 'Log', link(['logs', name], { at }), list);
+  return section(at ? `Logs up to ${when(at)}` : 'Logs', link(['logs', name], { at }), list);
 }

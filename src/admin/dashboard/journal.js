@@ -26,7 +26,7 @@ const untilFlag = (route) => route.at > 0 && ['--until', utcMinute(until(route))
 function earlierLink({ parts, query, at }, oldest) {
   // The minute of the oldest one may have more, unless it is already the minute that is shown.
   const time = at && oldest.at >= at ? at - MINUTE : oldest.at;
-  return h('p.note', h('a.more', { href: link(parts, { grep: query.grep, at: time }) }, 'Earlier'));
+  return h('p.note', h('a.more', { href: link(parts, { grep: query.grep, at: time }) }, 'Load older entries'));
 }
 
 /** The events of the component and up to the time that a route names, newest first. New ones come with the stream. */
@@ -44,7 +44,7 @@ export function eventsUpTo({ name, at }, tail) {
 }
 
 export const eventsView = {
-  title: ({ name }) => (name ? `Events of ${name}` : 'Events'),
+  title: ({ name }) => (name ? `Events for ${name}` : 'Events'),
   command: (route) => shell('maelctl', 'events', route.name && ['--component', route.name], untilFlag(route) || '-f'),
   draw(route) {
     const { name, at } = route;
@@ -61,11 +61,11 @@ export const eventsView = {
         'div.halves.uneven',
         h(
           'div',
-          loaded({ value: all?.filter(matches), error }, 'No event is known.', eventsByDay),
+          loaded({ value: all?.filter(matches), error }, 'No events found.', eventsByDay),
           all?.length >= TAIL && earlierLink(route, all.at(-1)),
         ),
         section(
-          'Problems that are over',
+          'Resolved problems',
           null,
           loaded({ value: problems.slice(0, 50) }, 'None in the last month.', (value) =>
             h('ul.stacked', value.map(pastProblem)),
@@ -90,7 +90,7 @@ let held = { key: null, lines: [] };
 const scrollToEnd = () => scrollTo(0, document.body.scrollHeight);
 
 export const logsView = {
-  title: ({ name }) => (name ? `Log of ${name}` : 'Logs'),
+  title: ({ name }) => (name ? `Logs for ${name}` : 'Logs'),
   command: (route) =>
     shell('maelctl', 'logs', route.name, route.query.grep && ['--grep', route.query.grep], untilFlag(route) || '-f'),
   draw(route) {
@@ -121,12 +121,12 @@ export const logsView = {
         'div.sticky',
         titleBar(
           this.title(route),
-          at ? `up to ${when(at)}` : 'new lines follow',
+          at ? `up to ${when(at)}` : 'live tail',
           searchField(route),
           timeField(route),
         ),
       ),
-      loaded({ ...log, value: log.value && held.lines }, 'There is no such line.', list),
+      loaded({ ...log, value: log.value && held.lines }, 'No logs found.', list),
       unseen > 0 && h('button.unread', { onclick: showNew }, `${counted(unseen, 'new line')} ↓`),
     ];
   },

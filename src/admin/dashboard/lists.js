@@ -21,7 +21,7 @@ export function runStatus(status) {
 
 /** Whether a schedule failed, and when it last worked. */
 export function lastRun({ problem, last_ok }) {
-  const worked = last_ok ? `last worked ${when(last_ok)}` : 'has not worked yet';
+  const worked = last_ok ? `last success ${when(last_ok)}` : 'no successful runs';
   return [problem && h('span.bad', 'failed, '), h('span.soft', worked)];
 }
 
@@ -30,17 +30,13 @@ export const schedulesView = {
   command: () => 'maelctl cron ls',
   draw() {
     const schedules = named(cluster.overview.schedules).sort((a, b) => Boolean(b.problem) - Boolean(a.problem));
-    const columns = ['Schedule', 'Last run', 'Last worked', 'Next run', 'Recent runs, and how long they took'];
+    const columns = ['Schedule', 'Last run', 'Last success', 'Next run', 'Recent run durations'];
     const example = "maelctl es put nightly --component backup --cron '0 2 * * *'";
     return [
       titleBar('Schedules'),
       schedules.length > 0
         ? table('Schedules', columns, schedules.map(scheduleCells))
-        : emptyView(
-            'Nothing runs by the clock yet.',
-            'A schedule starts a component at its times, on one node.',
-            example,
-          ),
+        : emptyView('No schedules yet', 'Add a cron schedule to run a component periodically.', example),
     ];
   },
 };
@@ -85,7 +81,7 @@ export const queuesView = {
   draw() {
     const queues = named(cluster.overview.queues);
     const longest = Math.max(100, ...queues.map((queue) => queue.waiting));
-    const columns = ['Queue', 'Goes to', 'Waiting', '>In flight', '>Oldest in flight', '>Done', '>Dead letters'];
+    const columns = ['Queue', 'Component', 'Backlog', '>In flight', '>Oldest in flight', '>Processed', '>Dead letters'];
     const example = 'maelctl es put jobs --component worker --sqs jobs';
     return [
       titleBar('Queues'),
@@ -95,7 +91,7 @@ export const queuesView = {
             columns,
             queues.map((queue) => queueCells(queue, longest)),
           )
-        : emptyView('No queue is read yet.', 'The messages of a queue become requests to a component.', example),
+        : emptyView('No queues yet', 'Add a queue to deliver its messages to a component as requests.', example),
     ];
   },
 };
@@ -120,7 +116,7 @@ export const nodesView = {
   draw() {
     const { nodes, instances } = cluster.overview;
     const instancesOf = Map.groupBy(Object.values(instances), (instance) => instance.node);
-    const columns = ['Node', 'State', 'Memory', 'Disk', '>Load', '>Round trip', '>Clock', 'Version', 'Runs'];
+    const columns = ['Node', 'State', 'Memory', 'Disk', '>Load', '>RTT', '>Clock skew', 'Version', 'Components'];
     const rows = named(nodes).map((node) => nodeCells(node, instancesOf.get(node.name) ?? []));
     return [titleBar('Nodes'), table('Nodes', columns, rows)];
   },
@@ -134,11 +130,11 @@ function nodeCells(node, instances) {
   const sign = { alive: 'good', left: 'unknown' }[state] ?? 'bad';
   const components = [...new Set(instances.map((instance) => instance.component))].sort();
   return [
-    [h('b', name), name === cluster.overview.node && h('p.soft', 'serves this page')],
+    [h('b', name), name === cluster.overview.node && h('p.soft', 'current node')],
     [
       h('span', { class: sign === 'bad' && 'bad' }, icon(sign), ` ${state}${mode === 'active' ? '' : `, ${mode}`}`),
       h('p.soft', `since ${when(node.since)}`),
-      !node.answered && state !== 'left' && h('p.soft', 'its numbers are missing'),
+      !node.answered && state !== 'left' && h('p.soft', 'metrics unavailable'),
     ],
     memory && usage(memory),
     [
@@ -167,10 +163,10 @@ export const volumesView = {
   command: () => 'maelctl volume ls',
   draw() {
     const volumes = resource('volumes', 5000, async (signal) => (await fetchJson('volumes', {}, signal)).items);
-    const columns = ['Volume', 'Node', '>Size', 'Last snapshot', 'Stored on', 'Protection'];
+    const columns = ['Volume', 'Node', '>Size', 'Last snapshot', 'Snapshot location', 'Backup status'];
     return [
       titleBar('Volumes'),
-      loaded(volumes, 'No component has a volume yet.', (items) => table('Volumes', columns, items.map(volumeCells))),
+      loaded(volumes, 'No volumes yet.', (items) => table('Volumes', columns, items.map(volumeCells))),
     ];
   },
 };
@@ -190,7 +186,7 @@ function volumeCells(volume) {
     ],
     volume.bytes !== undefined && bytes(volume.bytes),
     snapshot ? [ago(Date.parse(snapshot.verified)), h('p.soft', snapshot.id)] : state && h('span.soft', 'none'),
-    snapshot && [snapshot.stored_on.join(', '), snapshot.damaged_on.map((at) => h('p.bad', `${at} (damaged)`))],
+    snapshot && [snapshot.stored_on.join(', '), snapshot.damaged_on.map((at) => h('p.bad', `${at} (corrupt)`))],
     state && [
       h('span', { class: sign === 'bad' && 'bad' }, icon(sign), ` ${state.replace('-', ' ')}`),
       reason && h('p.soft.reason', reason),

@@ -13,7 +13,7 @@ import { advice, command, icon, link } from './parts.js';
 import { exactClock, parseTime, shell, when } from './words.js';
 
 const TABS = [
-  ['', 'Now', nowView],
+  ['', 'Overview', nowView],
   ['schedules', 'Schedules', schedulesView],
   ['queues', 'Queues', queuesView],
   ['events', 'Events', eventsView],
@@ -47,7 +47,7 @@ function currentRoute() {
 }
 
 let isDrawDue = false;
-let lastTitle = 'Now';
+let lastTitle = 'Overview';
 
 function changed() {
   showStateInTab();
@@ -87,13 +87,13 @@ function header(route) {
     h('a', { href: `#/${tab[0]}`, 'aria-current': tab === route?.tab ? 'page' : null }, tab[1]),
   );
   const state = isSilent
-    ? 'The node is silent'
+    ? 'The node is not responding'
     : problems
         .map((problem) => problem.title)
         .slice(0, 3)
         .join('. ') || overview?.health.summary;
   return [
-    h('button.skip', { onclick: () => element('main').focus() }, 'Skip to the content'),
+    h('button.skip', { onclick: () => element('main').focus() }, 'Skip to content'),
     h('a.brand', { href: '#/' }, icon('logo'), 'Maelstrom'),
     h('nav', { 'aria-label': 'Views' }, tabs),
     h('span.unseen', { role: 'status' }, overview && state),
@@ -101,32 +101,32 @@ function header(route) {
     h(
       'span.live',
       { class: isSilent && 'bad' },
-      isSilent ? 'silent' : overview ? `live from ${overview.node}` : 'connecting',
+      isSilent ? 'Disconnected' : overview ? `Connected to ${overview.node}` : 'Connecting',
     ),
-    h('button.plain', { 'aria-label': 'Light or dark', onclick: switchTheme }, icon('theme')),
+    h('button.plain', { 'aria-label': 'Toggle dark mode', onclick: switchTheme }, icon('theme')),
   ];
 }
 
 function footer(route) {
   return [
-    h('span.label', 'In the terminal'),
+    h('span.label', 'CLI equivalent'),
     command(route.view.command(route)),
-    h('span.send', 'Send this view', command(shell('maelctl', 'ui', route.address.slice(1)))),
-    h('button.plain', { 'aria-label': 'Keys', onclick: () => element('dialog').showModal() }, '?'),
+    h('span.send', 'Share this view', command(shell('maelctl', 'ui', route.address.slice(1)))),
+    h('button.plain', { 'aria-label': 'Keyboard shortcuts', onclick: () => element('dialog').showModal() }, '?'),
   ];
 }
 
 function silenceNotice() {
   const title = cluster.overview
-    ? `Unknown: ${cluster.overview.node} has been silent since ${when(now(), exactClock)}`
-    : 'Unknown: the node does not answer';
-  const text = 'The other nodes may be well. The page shows what it knew last, and goes on trying.';
+    ? `Health unknown: no response from ${cluster.overview.node} since ${when(now(), exactClock)}`
+    : 'Health unknown: the node is not responding';
+  const text = 'Showing the last known state while reconnecting. Other nodes may still be healthy.';
   return h(
     'div.problem.unknown',
     h('div', h('h1', icon('unknown'), title), h('p', text)),
     advice([
-      ['maelctl ui', 'if that command has ended'],
-      ['maelctl --node URL ui', 'ask another node'],
+      ['maelctl ui', 'restart the dashboard if it has exited'],
+      ['maelctl --node URL ui', 'connect to another node'],
     ]),
   );
 }

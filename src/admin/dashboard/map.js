@@ -50,7 +50,7 @@ export function map() {
   const places = new Map(nodes.map((node, lane) => [node.name, { ...node, lane }]));
   const shown = found.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS).map((component) => rowFacts(component, places));
   const part = found.length < all.length && `${whole(found.length)} of `;
-  const find = { id: 'find', type: 'search', placeholder: 'Find', 'aria-label': 'Find a component', value: filter };
+  const find = { id: 'find', type: 'search', placeholder: 'Search', 'aria-label': 'Search components', value: filter };
   const lanes = nodes.map((node) => h('i', { class: node.state !== 'alive' && 'down' }));
   return h(
     'section.map',
@@ -116,7 +116,7 @@ function head(nodes) {
     'div.head',
     { role: 'row' },
     sorter('Component', 'span.who'),
-    h('span.source', { role: 'columnheader' }, 'Woken by'),
+    h('span.source', { role: 'columnheader' }, 'Event source'),
     h('div.lanes', { role: 'columnheader' }, nodes.map(nodeHead)),
     sorter('Req/s', 'span.number'),
     sorter('Errors', 'span.number'),
@@ -134,14 +134,14 @@ function nodeHead({ name, state, mode, memory }) {
       class: state !== 'alive' && 'bad',
       'data-node': name,
       'data-state': state,
-      title: `Show what runs on ${name}`,
+      title: `Show components on ${name}`,
       onclick,
     },
     h('b', name),
     meter(memory ? memory.used / memory.total : 0),
     h(
       'small',
-      condition || (memory ? `${percent(memory.used / memory.total)} of ${bytes(memory.total)}` : 'no answer'),
+      condition || (memory ? `${percent(memory.used / memory.total)} of ${bytes(memory.total)}` : 'no response'),
     ),
   );
 }
@@ -180,7 +180,7 @@ export function whyNoInstance(component, schedules = []) {
   if (component.unavailable) return 'unavailable';
   if (component.kind === 'worker') return 'not running';
   if (next < Infinity) return `next run ${when(next)}`;
-  return component.source?.[0] === 'sqs' ? 'asleep: a message wakes it' : 'asleep: a request wakes it';
+  return 'scaled to zero';
 }
 
 function groupsByNode(component, instances, places) {
@@ -210,8 +210,8 @@ function row(facts) {
     .map(({ node, pills }) => `${pills.map((pill) => pill.state).join(', ')} on ${node}`)
     .join('; ');
   const news = rolling
-    ? `revision ${revision}: ${rolling[0]} of ${rolling[1]}`
-    : waiting > 0 && `${whole(waiting)} waiting`;
+    ? `revision ${revision}: ${rolling[0]}/${rolling[1]} updated`
+    : waiting > 0 && `${whole(waiting)} queued`;
   return h(
     'div.row',
     {
@@ -254,10 +254,10 @@ function legend() {
   return h(
     'ul.legend',
     { 'aria-hidden': true },
-    sign('ready', 'runs: fuller if busy, wider with more memory'),
-    sign('starting', 'starts'),
+    sign('ready', 'running (fill: utilization, width: memory)'),
+    sign('starting', 'starting'),
     sign('frozen', 'frozen'),
     sign('ready old', 'old revision'),
-    sign('stopping', 'ends'),
+    sign('stopping', 'stopping'),
   );
 }

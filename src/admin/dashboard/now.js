@@ -25,7 +25,7 @@ const CARDS_MAX = 2;
 const NARROW_MAP_NODES = 8;
 
 export const nowView = {
-  title: () => 'Now',
+  title: () => 'Overview',
   command: () => 'maelctl top',
   draw() {
     const { components, health, nodes } = cluster.overview;
@@ -67,7 +67,7 @@ function checks() {
   const has = (...kinds) => problems.some((problem) => kinds.includes(problem.kind));
   const check = (isBad, href, text, isInDoubt) => {
     const isUnknown = isSilent || (isInDoubt && !isBad);
-    const sign = isUnknown ? icon('unknown') : isBad ? icon('bad', 'Problem:') : icon('good', 'Good:');
+    const sign = isUnknown ? icon('unknown') : isBad ? icon('bad', 'Problem:') : icon('good', 'OK:');
     return h('li', h('a', { href }, sign, text));
   };
   const nodes = Object.values(overview.nodes);
@@ -78,11 +78,11 @@ function checks() {
   const schedules = Object.values(overview.schedules);
   const failed = schedules.filter((schedule) => schedule.problem).length;
   const queues = Object.values(overview.queues);
-  const members = counted(nodes.length, 'node answers', 'nodes answer');
-  const symptom = has('errors') ? 'some failed' : has('slow') ? 'some are slow' : 'none fails';
-  const failures = total.errors ? `${percent(errorShare(total))} fail` : symptom;
-  const idle = has('errors') ? 'no responses now' : 'no requests now';
-  const runs = has('missing-run') ? 'a run is missing' : `${failed || 'none'} failed last time`;
+  const members = `${counted(nodes.length, 'node')} up`;
+  const symptom = has('errors') ? 'recent errors' : has('slow') ? 'high latency' : 'no errors';
+  const failures = total.errors ? `${percent(errorShare(total))} errors` : symptom;
+  const idle = has('errors') ? 'No responses' : 'No traffic';
+  const runs = has('missing-run') ? 'run overdue' : `${failed || 'none'} failing`;
   const volumes = Object.values(overview.volumes);
   const safe = volumes.filter((state) => state === 'protected' || state === 'restorable').length;
   const protection = `${safe} of ${counted(volumes.length, 'volume')} protected`;
@@ -92,14 +92,14 @@ function checks() {
     check(
       has('errors', 'slow', 'overloaded'),
       '#/',
-      total.requests ? `${rate(total.requests)} requests a second, ${failures}` : idle,
+      total.requests ? `${rate(total.requests)} req/s, ${failures}` : idle,
     ),
     schedules.length > 0 &&
       check(has('failed-run', 'missing-run'), '#/schedules', `${counted(schedules.length, 'schedule')}, ${runs}`),
     queues.length > 0 &&
-      check(has('queue', 'dead-letter'), '#/queues', counted(sum(queues, 'waiting'), 'message waits', 'messages wait')),
+      check(has('queue', 'dead-letter'), '#/queues', counted(sum(queues, 'waiting'), 'queued message')),
     volumes.length > 0 && check(has('snapshot'), '#/volumes', protection, safe < volumes.length),
-    check(has('disk'), '#/nodes', has('disk') ? 'a disk is nearly full' : 'disks have room'),
+    check(has('disk'), '#/nodes', has('disk') ? 'Low disk space' : 'Disk space OK'),
   );
 }
 
@@ -117,10 +117,10 @@ function lastDays() {
     const href = link(['c', event.component], { at: event.at });
     return h('a.change', { href, title, 'aria-label': title, style: { left: place(span, event.at) } });
   };
-  const missing = history?.missing.length > 0 && `, without those of ${history.missing.join(', ')}`;
+  const missing = history?.missing.length > 0 && `, no data from ${history.missing.join(', ')}`;
   return h(
     'section.days',
-    h('h2', `Requests in ${range.name}`, most > 0 && `, at most ${rate(most)} a second`, missing),
+    h('h2', `Requests, last ${range.name}`, most > 0 && ` (peak ${rate(most)} req/s)`, missing),
     h(
       'div.plot',
       area(steps, span, (step) => step.requests / (most || 1)),
@@ -163,13 +163,13 @@ function nextRuns() {
       h('span.soft', schedule.next - now() < DAY ? clock(schedule.next) : day(schedule.next)),
       h('div', componentLink(schedule.component), ' ', lastRun(schedule)),
     );
-  return schedules.length > 0 && section('Next runs', '#/schedules', h('ul.entries', schedules.slice(0, 4).map(item)));
+  return schedules.length > 0 && section('Upcoming runs', '#/schedules', h('ul.entries', schedules.slice(0, 4).map(item)));
 }
 
 function pastProblems() {
   const recent = allProblems().filter((problem) => problem.until > now() - 2 * DAY);
   const items = recent.slice(0, 3).map((problem) => pastProblem({ ...problem, text: '', before: null }));
-  return items.length > 0 && section('Problems that are over', '#/events', h('ul.stacked', items));
+  return items.length > 0 && section('Resolved problems', '#/events', h('ul.stacked', items));
 }
 
 /** The latest events. A dead node causes a dozen that say the same, so these become one. */
@@ -184,23 +184,19 @@ function happenings() {
   }
   const time = (at) => (now() - at < DAY ? clock(at) : day(at));
   const items = [...groups.values()].slice(0, 8).map((event) => eventItem(event, time(event.at)));
-  return section('What happened', '#/events', h('ul.entries.brief', items));
+  return section('Recent events', '#/events', h('ul.entries.brief', items));
 }
 
 function firstSteps() {
   const step = (title, text, example) => h('li', h('p', h('b', title), ` ${text}`), command(example));
   return [
-    h('div.answer', h('h1', `${cluster.overview.node} is ready. It has nothing to run yet.`)),
+    h('div.answer', h('h1', `${cluster.overview.node} is ready. No components are deployed yet.`)),
     h(
       'ol.steps',
-      step(
-        'Give it a program.',
-        'It starts when somebody asks for it.',
-        "maelctl comp put hello --command 'maelstromd hello'",
-      ),
-      step('Say which requests wake it.', '', 'maelctl es put hello --component hello --http-host hello.localhost'),
+      step('Create a component.', 'Instances start on demand.', "maelctl comp put hello --command 'maelstromd hello'"),
+      step('Add an HTTP route.', '', 'maelctl es put hello --component hello --http-host hello.localhost'),
       step('Send a request, and watch this page.', '', 'curl http://hello.localhost:8008/'),
-      step('Or run a compose file.', 'Each service becomes a component.', 'maelctl apply -f compose.yaml'),
+      step('Or deploy a Compose file.', 'Each service becomes a component.', 'maelctl apply -f compose.yaml'),
     ),
   ];
 }

@@ -57,8 +57,8 @@ export function problemCard(problem, heading) {
     h(
       'div',
       h(heading, icon('bad', 'Problem:'), h('a', { href: link(view) }, problem.title)),
-      h('p', 'Since ', h('b', when(problem.since)), `, ${ago(problem.since)}. ${problem.text}`),
-      before && h('p', `Just before, at ${when(before.at, exactClock)}: `, h('b', eventSentence(before))),
+      h('p', 'Since ', h('b', when(problem.since)), ` (${ago(problem.since)}). ${problem.text}`),
+      before && h('p', `Possible cause (${when(before.at, exactClock)}): `, h('b', eventSentence(before))),
     ),
     commands.length > 0 && advice(commands),
   );
@@ -66,7 +66,7 @@ export function problemCard(problem, heading) {
 
 export function advice(commands) {
   const items = commands.map(([text, why]) => h('li', command(text), h('span.soft', why)));
-  return h('div.advice', h('b', 'What to do'), h('ul', items));
+  return h('div.advice', h('b', 'Next steps'), h('ul', items));
 }
 
 /** A problem that is over, with a link to its time. */
@@ -79,7 +79,7 @@ export function pastProblem(problem) {
       'div',
       h('a.name', { href: problemLink(problem) }, problem.title),
       h('span.soft', problem.text && `. ${problem.text}`),
-      before && h('div.soft', `Just before, at ${clock(before.at)}: ${eventSentence(before)}`),
+      before && h('div.soft', `Possible cause (${clock(before.at)}): ${eventSentence(before)}`),
     ),
   );
 }
@@ -167,14 +167,19 @@ export const titleBar = (title, subtitle, ...controls) =>
   h('div.title', h('h1', title), h('span.soft', subtitle), h('div.controls', controls));
 
 export const section = (title, href, ...content) =>
-  h('section', { key: title }, h('h2', title, href && h('a', { href, 'aria-label': `${title}: all` }, 'all')), content);
+  h(
+    'section',
+    { key: title },
+    h('h2', title, href && h('a', { href, 'aria-label': `${title}: view all` }, 'View all')),
+    content,
+  );
 
 /** What a view shows if the cluster has nothing of its kind. */
 export const emptyView = (title, text, example) => h('div.empty', h('h2', title), h('p', text), command(example));
 
 /** Shows a resource: its error, that it is on its way, that it is empty, or `show(value)`. */
 export function loaded({ value, error }, empty, show) {
-  if (error) return h('p.note.bad', `This could not be loaded: ${error}`);
+  if (error) return h('p.note.bad', `Failed to load: ${error}`);
   if (!value || value.length === 0) return h('p.note.soft', value ? empty : 'Loading…');
   return show(value);
 }
@@ -199,12 +204,12 @@ export function timeField({ parts, query, at }) {
     const time = text.trim() ? parseTime(text) : 0;
     return time >= 0 && link(parts, { grep: query.grep, at: time });
   };
-  const attributes = { id: 'time', placeholder: 'Go to: yesterday 14:05', 'aria-label': 'Go to a time' };
-  const hint = 'Write a time such as 14:05, yesterday 14:05, mon 9:00 or 3h.';
+  const attributes = { id: 'time', placeholder: 'Go to: yesterday 14:05', 'aria-label': 'Jump to a time' };
+  const hint = 'Enter a time such as 14:05, yesterday 14:05, mon 9:00 or 3h.';
   return field({ ...attributes, value: at ? when(at) : '' }, target, hint);
 }
 
 export function searchField({ parts, query, at }) {
-  const attributes = { id: 'find', type: 'search', placeholder: 'Find', 'aria-label': 'Find', value: query.grep ?? '' };
-  return field(attributes, (grep) => link(parts, { at, grep }));
+  const attributes = { id: 'find', type: 'search', placeholder: 'Search', 'aria-label': 'Search' };
+  return field({ ...attributes, value: query.grep ?? '' }, (grep) => link(parts, { at, grep }));
 }

@@ -130,16 +130,16 @@ function latencyChart(steps, span) {
 function strips(steps, span) {
   const scaled = (draw, value, format, least, tone) => {
     const most = Math.max(least, ...steps.map(value));
-    const label = steps.some(value) && h('span.most', `up to ${format(Math.max(...steps.map(value)))}`);
+    const label = steps.some(value) && h('span.most', `peak ${format(Math.max(...steps.map(value)))}`);
     return [draw(steps, span, (step) => (value(step) / most) * 0.75, tone), label];
   };
   const latency = (step) => (step.requests ? `${duration(step.p50_ms)} / ${duration(step.p95_ms)}` : '–');
   const coldStart = (step) => (step.cold_start_ms ?? []).reduce((sum, ms) => sum + ms, 0);
   const coldStarts = (step) =>
-    whole(step.cold_starts) + (step.cold_starts && coldStart(step) ? `, ${duration(coldStart(step))} each` : '');
+    whole(step.cold_starts) + (step.cold_starts && coldStart(step) ? ` (avg ${duration(coldStart(step))})` : '');
   return [
-    ['Requests a second', 'tall', scaled(area, (step) => step.requests, rate, 0.001), (step) => rate(step.requests)],
-    ['Errors', 'low', scaled(bars, errorShare, percent, 0.05, 'bad'), (step) => percent(errorShare(step))],
+    ['Requests/s', 'tall', scaled(area, (step) => step.requests, rate, 0.001), (step) => rate(step.requests)],
+    ['Error rate', 'low', scaled(bars, errorShare, percent, 0.05, 'bad'), (step) => percent(errorShare(step))],
     ['Latency p50 / p95', 'tall', latencyChart(steps, span), latency],
     ['Cold starts', 'low', scaled(bars, (step) => step.cold_starts, whole, 2), coldStarts],
     ['Instances', 'low', scaled(area, (step) => step.instances, whole, 2, 'quiet'), (step) => whole(step.instances)],
@@ -192,7 +192,7 @@ export function timeline({ steps, span, at, present, marks, overlays, open }) {
   const slider = {
     role: 'slider',
     tabindex: 0,
-    'aria-label': 'Time line. Arrow keys move in time, and Enter shows what happened then',
+    'aria-label': 'Timeline. Use the arrow keys to select a time, and press Enter to view its events and logs',
     'aria-valuenow': Math.round(position * 100),
     // The present changes every second, which a screen reader would read again and again.
     'aria-valuetext': cursor ? `${label}. ${rows.map((row) => `${row.name}: ${row.text}`).join('. ')}` : label,
@@ -205,7 +205,7 @@ export function timeline({ steps, span, at, present, marks, overlays, open }) {
   return h(
     'div.timeline',
     h('div.overlays', overlays),
-    h('div.strip.marks', h('div.label', 'Releases'), h('div.plot', marks)),
+    h('div.strip.marks', h('div.label', 'Revisions'), h('div.plot', marks)),
     rows.map((row) =>
       h('div.strip', { class: row.size }, h('div.label', row.name, h('b', row.text)), h('div.plot', row.plot)),
     ),

@@ -54,9 +54,9 @@ export function rate(perSecond) {
 }
 
 export function percent(share) {
-  if (!share) return '0 %';
-  if (share < 0.001) return '<0.1 %';
-  return `${(share * 100).toFixed(share < 0.1 ? 1 : 0)} %`;
+  if (!share) return '0%';
+  if (share < 0.001) return '<0.1%';
+  return `${(share * 100).toFixed(share < 0.1 ? 1 : 0)}%`;
 }
 
 export const errorShare = (rates) => (rates?.requests ? Math.min(1, rates.errors / rates.requests) : 0);

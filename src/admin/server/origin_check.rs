@@ -14,17 +14,16 @@ use crate::admin::api::{ApiError, ErrorCode};
 /// Names the offending header.
 pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(host) = headers.get(HOST) else {
-        return Err(
-            ApiError::invalid("the request has no Host header").hint("send Host: localhost")
-        );
+        return Err(ApiError::invalid("the request has no Host header")
+            .hint("set the header `Host: localhost`"));
     };
     let host = host.to_str().unwrap_or_default();
     if !is_local(host) {
-        let hint = "use an IP address or localhost in the URL; names are refused because any web page can make one \
-                    point here";
+        let hint = "use an IP address or localhost in the URL; other hostnames are rejected to prevent DNS \
+            rebinding attacks from web pages";
         return Err(ApiError::new(
             ErrorCode::Unauthorized,
-            format!("the request is for host {host:?}"),
+            format!("host {host:?} is not allowed"),
         )
         .hint(hint));
     }
@@ -64,9 +63,9 @@ pub(super) fn check_public(method: &Method, headers: &HeaderMap) -> Result<(), A
 }
 
 fn cross_site(what: &str) -> ApiError {
-    let message = format!("the request comes from a web page of another site ({what})");
+    let message = format!("cross-site requests from web pages are not allowed ({what})");
     ApiError::new(ErrorCode::Unauthorized, message)
-        .hint("use maelctl, curl or a program of your own")
+        .hint("use a non-browser client, such as maelctl or curl")
 }
 
 /// Whether `host` is `localhost` or an IP literal, and thus immune to DNS rebinding.

@@ -25,9 +25,8 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let query = parts.uri.query().unwrap_or_default();
-        let pairs = serde_urlencoded::from_str(query).map_err(|error| {
-            ApiError::invalid(format!("cannot read the query of the URL: {error}"))
-        })?;
+        let pairs = serde_urlencoded::from_str(query)
+            .map_err(|error| ApiError::invalid(format!("invalid query string: {error}")))?;
         T::deserialize(QueryDeserializer(pairs)).map(Self)
     }
 }
@@ -50,7 +49,7 @@ impl<'de> Deserializer<'de> for QueryDeserializer {
             }
             if self.0[..at].iter().any(|(before, _)| before == name) {
                 return Err(ApiError::invalid(format!(
-                    "query parameter {name} was given twice"
+                    "duplicate query parameter {name}"
                 )));
             }
         }
@@ -74,7 +73,7 @@ fn unknown(name: &str, known: &'static [&'static str]) -> ApiError {
     let near = nearest(name, known.iter().copied());
     let hint = match (near, known) {
         (Some(near), _) => format!("did you mean {near}?"),
-        (None, []) => "this path has no query parameters".to_owned(),
+        (None, []) => "this endpoint accepts no query parameters".to_owned(),
         (None, known) => format!("use one of: {}", known.join(", ")),
     };
     ApiError {
@@ -109,8 +108,7 @@ struct ValueDeserializer<'a>(&'a str);
 
 impl ValueDeserializer<'_> {
     fn number<N: FromStr>(&self, max: impl Display) -> Result<N, ApiError> {
-        let invalid =
-            |_| de::Error::custom(format!("is invalid; use a whole number from 0 to {max}"));
+        let invalid = |_| de::Error::custom(format!("is invalid; use an integer from 0 to {max}"));
         self.0.parse().map_err(invalid)
     }
 }
@@ -186,7 +184,7 @@ mod tests {
             ("tial=5", ["tial", "did you mean tail?"]),
             ("x=5", ["\"x\"", "use one of: component, node"]),
             ("tail=1&tail=2", ["tail", "twice"]),
-            ("tail=x", ["tail: \"x\"", "whole number"]),
+            ("tail=x", ["tail: \"x\"", "an integer"]),
             ("tail=100001", ["tail: \"100001\"", "0 to 100000"]),
             ("follow=maybe", ["follow: \"maybe\"", "true or false"]),
             ("component=A", ["component: \"A\"", "[a-z0-9]"]),

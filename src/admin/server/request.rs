@@ -49,10 +49,10 @@ impl<S: Sync, const MAX: usize> FromRequest<S> for LimitedBody<MAX> {
             Ok(whole) => Ok(Self(whole.to_bytes())),
             Err(error) if error.is::<LengthLimitError>() => Err(ApiError::new(
                 ErrorCode::TooLarge,
-                format!("the request body is larger than {MAX} bytes"),
+                format!("the request body exceeds the limit of {MAX} bytes"),
             )),
             Err(error) => Err(ApiError::invalid(format!(
-                "the request body ended early: {error}"
+                "the request body is incomplete: {error}"
             ))),
         }
     }
@@ -83,9 +83,9 @@ impl<S: Sync> FromRequest<S> for JsonBody {
             return Err(ApiError::invalid("the request has no body")
                 .hint("send the definition as a JSON object"));
         }
-        serde_json::from_slice(&bytes)
-            .map(Self)
-            .map_err(|error| ApiError::invalid(format!("the request body is not JSON: {error}")))
+        serde_json::from_slice(&bytes).map(Self).map_err(|error| {
+            ApiError::invalid(format!("the request body is not valid JSON: {error}"))
+        })
     }
 }
 
@@ -113,7 +113,7 @@ impl<S: Sync> FromRequestParts<S> for VersionPrecondition {
                 .map(|version| Self::Version(version.to_owned()))
                 .ok_or_else(|| {
                     ApiError::invalid(format!(
-                        "If-Match {tag:?} is invalid; use one version in double quotes"
+                        "If-Match {tag:?} is invalid; use a single version in double quotes"
                     ))
                 }),
         }
@@ -133,11 +133,11 @@ impl IntoParams for VersionPrecondition {
         vec![
             header(
                 "If-Match",
-                "The version, in quotes, that the change is based on. If there is another one, the answer is 409.",
+                "The expected current version, in quotes. A mismatch returns status 409.",
             ),
             header(
                 "If-None-Match",
-                "`*`: the change is made only if there is no version yet.",
+                "`*`: apply the change only if the resource does not exist.",
             ),
         ]
     }

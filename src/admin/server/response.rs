@@ -20,7 +20,7 @@ impl<T: Serialize> IntoResponse for Json<T> {
                 ([(CONTENT_TYPE, KIND)], text).into_response()
             }
             Err(error) => {
-                tracing::error!(%error, "an answer of the admin API cannot be written as JSON");
+                tracing::error!(%error, "failed to serialize an admin API response");
                 StatusCode::INTERNAL_SERVER_ERROR.into_response()
             }
         }
@@ -45,7 +45,7 @@ impl IntoResponse for PutResponse {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         if self.code == ErrorCode::Internal {
-            tracing::error!(error = %self, "an admin request failed");
+            tracing::error!(error = %self, "admin API request failed");
         }
         (self.code.status(), Json(self)).into_response()
     }

@@ -66,9 +66,10 @@ fn acquire(
 ) -> Result<OwnedSemaphorePermit, ApiError> {
     semaphore.try_acquire_owned().map_err(|_| {
         let message = format!(
-            "{holder} already has {max} requests for invoke, exec, port-forward, logs and events, the maximum"
+            "{holder} has reached the limit of {max} concurrent invoke, exec, port-forward, logs and events \
+             requests"
         );
-        ApiError::new(ErrorCode::Unavailable, message).hint("end some of them, or use another node")
+        ApiError::new(ErrorCode::Unavailable, message).hint("close unused sessions, or connect to another node")
     })
 }
 
@@ -89,7 +90,7 @@ impl<S: Sync> FromRequestParts<S> for StreamPermit {
         let limit = limit.ok_or_else(|| {
             ApiError::new(
                 ErrorCode::Internal,
-                "the server did not prepare the request",
+                "internal error: no concurrency limit is configured for streaming requests",
             )
         })?;
         let permits = match parts.extensions.get::<StreamOwner>() {

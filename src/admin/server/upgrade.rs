@@ -46,7 +46,9 @@ impl Upgrade {
     ) -> Result<Response, ApiError> {
         let Some((_, upgraded)) = self.wanted.filter(|(wanted, _)| wanted == protocol) else {
             let hint = format!("send the headers `Connection: upgrade` and `Upgrade: {protocol}`");
-            return Err(ApiError::invalid("the request asks for no upgrade").hint(hint));
+            return Err(
+                ApiError::invalid("this endpoint requires a connection upgrade").hint(hint),
+            );
         };
         let (decision_tx, decision_rx) = oneshot::channel();
         let served = self.permit.during(serve(PendingUpgrade {
@@ -54,7 +56,7 @@ impl Upgrade {
             upgraded,
         }));
         telemetry::spawn("upgraded connection", served);
-        let stopping = |_| ApiError::new(ErrorCode::Unavailable, "this node is stopping");
+        let stopping = |_| ApiError::new(ErrorCode::Unavailable, "this node is shutting down");
         decision_rx.await.map_err(stopping)??;
         let headers = [(CONNECTION, "upgrade"), (UPGRADE, protocol)];
         Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())

@@ -54,7 +54,7 @@ impl Caller {
     pub(super) fn current() -> Result<Self, ApiError> {
         CALLER
             .try_with(Clone::clone)
-            .map_err(|_| ApiError::new(ErrorCode::Internal, "the caller is unknown"))
+            .map_err(|_| ApiError::new(ErrorCode::Internal, "cannot authenticate the API client"))
     }
 
     pub(super) fn grant(&self) -> Option<&TokenGrant> {
@@ -89,7 +89,7 @@ impl Caller {
     fn deny(&self, what: &str) -> ApiError {
         let name = self.token.as_ref().map_or("", |(name, _)| name);
         let only =
-            Some(format!(", only {}", self.patterns().join(","))).filter(|_| !self.has_all());
+            Some(format!(", scoped to {}", self.patterns().join(","))).filter(|_| !self.has_all());
         let message = format!(
             "token {name} (role {}{}) may not {what}",
             self.role(),
@@ -117,8 +117,12 @@ pub(super) async fn check(
     next: Next,
 ) -> Result<Response, ApiError> {
     let remote = request.extensions().get::<ConnectionInfo>().cloned();
-    let remote =
-        remote.ok_or_else(|| ApiError::new(ErrorCode::Internal, "the connection is unknown"))?;
+    let remote = remote.ok_or_else(|| {
+        ApiError::new(
+            ErrorCode::Internal,
+            "cannot identify the client of this connection",
+        )
+    })?;
     let (caller, author) = match identify(&context.catalog, remote.origin, request.headers()) {
         // Respond in plain text, as this may be a browser opening the dashboard.
         Err(ApiError {
@@ -176,7 +180,7 @@ fn identify(
     headers: &HeaderMap,
 ) -> Result<(Caller, String), ApiError> {
     let reject = |message: String| ApiError::new(ErrorCode::Unauthorized, message);
-    let get_one = "`maelctl token create` on a node makes one; put it into MAEL_TOKEN";
+    let get_one = "create a token with `maelctl token create` on a node, and set the MAEL_TOKEN environment variable";
     let user = match origin {
         Origin::Socket(user) => user,
         Origin::Tcp { peer, local } => peer::user_of(peer, local).ok(),
@@ -190,13 +194,16 @@ fn identify(
         let is_ours =
             user.is_some_and(|user| [0, rustix::process::geteuid().as_raw()].contains(&user));
         return match origin {
-            Origin::Tls(_) => Err(reject("this port needs a token".to_owned()).hint(get_one)),
+            Origin::Tls(_) => Err(reject(
+                "authentication failed: this port requires an API token".to_owned(),
+            )
+            .hint(get_one)),
             Origin::Tcp { .. } if !is_ours => {
                 let message = format!(
-                    "this port answers only root, the user of the node and tokens, and not {from}"
+                    "access denied for {from}: this port accepts only root, the daemon's user and API tokens"
                 );
                 Err(reject(message)
-                    .hint("use sudo, a token, or the socket of the node as a member of its group"))
+                    .hint("use sudo or an API token, or connect to the admin socket as a member of the socket's group"))
             }
             // Local callers need no token: the socket's file permissions or the uid check above
             // have already authorized them.
@@ -213,11 +220,12 @@ fn identify(
     );
     let definitions = catalog.read();
     let found = definitions.tokens.find(&hash);
-    let unknown =
-        || reject("the token was revoked, or is not one of this cluster".to_owned()).hint(get_one);
+    let unknown = || {
+        reject("the API token was revoked or belongs to another cluster".to_owned()).hint(get_one)
+    };
     let (name, grant) = found.ok_or_else(unknown)?;
     if grant.expires <= Clock::wall() {
-        return Err(reject(format!("token {name} has expired at {}", grant.expires)).hint(get_one));
+        return Err(reject(format!("token {name} expired at {}", grant.expires)).hint(get_one));
     }
     if !definitions.tokens.is_valid(grant, Clock::wall()) {
         return Err(unknown());

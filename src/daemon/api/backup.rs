@@ -25,9 +25,9 @@ pub(super) async fn get_backup(
     let failed = |error: &dyn std::fmt::Display| {
         ApiError::new(
             ErrorCode::Unavailable,
-            format!("cannot make a backup: {error}"),
+            format!("cannot create a backup: {error}"),
         )
-        .hint("ask another node with --node; each has everything")
+        .hint("try another node with --node; every node has the full cluster state")
     };
     let path = context.backup_file.lock().await;
     let snapshot = context.registry_writer.snapshot().await;
@@ -44,7 +44,7 @@ pub(super) async fn get_backup(
     });
     let written = written
         .await
-        .ok_or_else(|| failed(&"see the log of the node"))?;
+        .ok_or_else(|| failed(&"see the maelstromd log"))?;
     let file = written.map_err(|error| failed(&error))?;
     let file = file.map_err(|error| failed(&error))?;
     let length = file.metadata().map_err(|error| failed(&error))?.len();

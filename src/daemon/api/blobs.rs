@@ -66,7 +66,8 @@ pub(super) async fn put_blob(
 ) -> ApiResult<BlobList> {
     let size = headers.get(CONTENT_LENGTH);
     let size = size.and_then(|size| size.to_str().ok()?.parse().ok());
-    let size = size.ok_or_else(|| ApiError::invalid("a blob needs the header Content-Length"))?;
+    let size =
+        size.ok_or_else(|| ApiError::invalid("a blob upload requires a Content-Length header"))?;
     let mut bytes = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
     let stored = context.blobs.receive((digest, size), &mut bytes, |_| {});
     if let Err(reason) = stored.await {
@@ -82,7 +83,7 @@ pub(super) async fn put_blob(
 
 fn not_stored(context: &ApiContext, reason: &TransferError) -> ApiError {
     let message = format!(
-        "node {} cannot store what the project brings: {reason}",
+        "node {} cannot store the project's images and files: {reason}",
         context.name
     );
     ApiError::new(ErrorCode::Unavailable, message)

@@ -83,7 +83,7 @@ impl ApiContext {
         {
             let problem = ReleaseFailure {
                 component: job,
-                text: "it was interrupted".to_owned(),
+                text: "canceled by the client".to_owned(),
             };
             self.edit(observed.enter(Stage::GoingBack(problem))).await?;
         }
@@ -96,12 +96,14 @@ impl ApiContext {
                 },
             })),
             (None, true) => {
-                let message = format!("no job of call {id} was found yet: a node is just away");
+                let message = format!(
+                    "cannot find the job for invocation {id}: a node is temporarily unreachable"
+                );
                 Err(ApiError::new(ErrorCode::Unavailable, message)
-                    .hint("try again in some seconds"))
+                    .hint("try again in a few seconds"))
             }
             (None, false) => {
-                let message = format!("no job of call {id} runs");
+                let message = format!("no job is running for invocation {id}");
                 Err(ApiError::new(ErrorCode::NotFound, message))
             }
         }

@@ -47,13 +47,13 @@ pub(super) async fn put_certificate(
     let spec: CertificateSpec = document.read()?;
     let key = PrivateKeyDer::from_pem_slice(spec.key.as_bytes());
     let key =
-        key.map_err(|_| ApiError::invalid("key has no private key in PEM without a password"))?;
+        key.map_err(|_| ApiError::invalid("key must be an unencrypted private key in PEM format"))?;
     let certificate = acme::chain::parse(&context.catalog, &name, &spec.chain, key, None)
         .map_err(|error| ApiError::invalid(error.to_string()))?;
     if !(certificate.not_before..certificate.not_after).contains(&Clock::wall()) {
         let (from, to) = (certificate.not_before, certificate.not_after);
         return Err(ApiError::invalid(format!(
-            "the certificate is valid from {from} to {to}, and not now"
+            "the certificate is expired or not yet valid (valid from {from} to {to})"
         )));
     }
     let edited = context
@@ -103,11 +103,11 @@ fn certificate_views(context: &ApiContext) -> Vec<CertificateView> {
         let (record, is_wanted) = (records.get(name).unwrap_or(&none), wanted.contains(name));
         let (certificate, failures) = (record.certificate.as_ref(), record.failures.as_ref());
         let not_ordered = match (is_wanted, &orderer) {
-            (false, _) if name.starts_with("*.") && certificate.is_none() => {
-                Some("a wildcard needs a certificate of your own: `maelctl cert put`")
-            }
+            (false, _) if name.starts_with("*.") && certificate.is_none() => Some(
+                "wildcard certificates cannot be issued automatically; upload one with `maelctl cert put`",
+            ),
             (true, None) => Some(
-                "no node orders certificates: start the nodes with --https, and without --acme-ca none",
+                "ACME is disabled on all nodes; to enable ACME, start maelstromd with --https and remove `--acme-ca none`",
             ),
             (false, _) | (true, Some(_)) => None,
         };
@@ -116,7 +116,7 @@ fn certificate_views(context: &ApiContext) -> Vec<CertificateView> {
                 .zip(ca)
                 .is_some_and(|(one, ca)| one.is_from_other_ca(ca));
         let ca_conflict = (is_wanted && ca.is_none())
-            .then_some("the nodes use different CAs: set the same --acme-ca on all of them");
+            .then_some("the nodes use different CAs; set the same --acme-ca on every node");
         let state = match certificate {
             Some(one) if one.not_after <= now => CertificateState::Expired,
             None if not_ordered.is_some() => CertificateState::Missing,

@@ -44,9 +44,9 @@ pub(super) fn to_api_error(error: EditError) -> ApiError {
         } => {
             let error = ApiError::not_found(kind, &name, suggestion.as_deref());
             match kind {
-                "component" if error.hint.is_none() => {
-                    error.hint(format!("`maelctl comp put {name} ...` creates it"))
-                }
+                "component" if error.hint.is_none() => error.hint(format!(
+                    "create the component with `maelctl comp put {name} ...`"
+                )),
                 "setting" if error.hint.is_none() => {
                     error.hint("`maelctl cfg ls` lists all settings")
                 }
@@ -76,11 +76,11 @@ pub(super) fn to_api_error(error: EditError) -> ApiError {
             ApiError::conflict(text, current.as_deref())
         }
         EditError::Conflict => ApiError::new(ErrorCode::Conflict, text)
-            .hint("nothing was changed; run the command again for a new plan"),
+            .hint("nothing was changed; run the command again to generate a new plan"),
         EditError::Denied(denied) => denied.into(),
         EditError::Rejected(_) => ApiError::invalid(text),
         EditError::Disk(_) => ApiError::new(ErrorCode::Unavailable, text)
-            .hint("free disk space on this node, or use another node"),
+            .hint("free up disk space on this node, or use another node"),
         EditError::Busy | EditError::Stopping => ApiError::new(ErrorCode::Unavailable, text),
     }
 }

@@ -266,9 +266,10 @@ async fn put(
         if !known.contains(&artifact)
             && let Ok(Some(reason)) | Err(reason) = context.blobs.secure(artifact).await
         {
-            checked
-                .notes
-                .push(format!("{} is not replicated: {reason}", artifact.digest()));
+            checked.notes.push(format!(
+                "artifact {} is not replicated: {reason}",
+                artifact.digest()
+            ));
         }
     }
     let edited = if release.is_needed() {
@@ -317,8 +318,10 @@ pub(super) fn require_job(job: &ComponentName, kind: Option<Kind>) -> Result<(),
         Some(_) => "is not a job",
         None => "does not exist",
     };
-    let message = format!("before: component {job}, which runs before a change, {problem}");
-    Err(ApiError::invalid(message).hint(format!("`maelctl comp put {job} --kind job ...`")))
+    let message = format!("before: pre-deploy job {job} {problem}");
+    Err(ApiError::invalid(message).hint(format!(
+        "create the job with `maelctl comp put {job} --kind job ...`"
+    )))
 }
 
 impl ValidatedComponent {
@@ -434,7 +437,7 @@ impl ApiContext {
         let mut notes = self.notes_on_change(new, doc, is_dry_run);
         if new.overrides.is_stopped {
             let text = format!(
-                "it is stopped and stays so; `maelctl start {}` starts it",
+                "the component remains stopped; start it with `maelctl start {}`",
                 new.name
             );
             notes.push(text);
@@ -449,10 +452,10 @@ impl ApiContext {
                 .map(|one| (one.value.kind, one.value.accepts_connections()));
             notes.extend(match kind {
                 None => Some(format!(
-                    "component {component} does not exist yet, so calls to it fail"
+                    "component {component} does not exist yet, so requests to it will fail"
                 )),
                 Some((Kind::Worker, false)) => Some(format!(
-                    "component {component} is a worker, so calls to it fail"
+                    "component {component} is a worker and does not accept requests"
                 )),
                 Some(_) => None,
             });
@@ -471,8 +474,8 @@ impl ApiContext {
             new.min_instances > 0 && workers::infer_worker(&definitions, new).is_some();
         let worker = may_be_worker.then(|| {
             format!(
-                "if this program listens on no port, put it with --kind worker; otherwise that shows \
-                 after {}",
+                "if the command does not listen on a port, use --kind worker; automatic worker \
+                 detection takes {}",
                 format_duration(new.start_timeout)
             )
         });
@@ -488,8 +491,11 @@ impl ApiContext {
         let (gone, changed) = old.differences(new);
         let mut notes = Vec::new();
         if !gone.is_empty() {
-            let text = "`put` replaces the whole definition; `set` changes single values";
-            notes.push(format!("no longer set: {} ({text})", gone.join(", ")));
+            let text = "`put` replaces the whole definition; `set` changes individual fields";
+            notes.push(format!(
+                "fields no longer set: {} ({text})",
+                gone.join(", ")
+            ));
         }
         if is_dry_run {
             let changed = if changed.is_empty() {
@@ -500,9 +506,9 @@ impl ApiContext {
             notes.push(format!("new or changed: {changed}"));
             let is_replaced = definitions.fingerprint(&old) != definitions.fingerprint(new);
             let effect = if is_replaced {
-                "its instances are replaced"
+                "running instances will be replaced"
             } else {
-                "its instances keep running"
+                "existing instances keep running"
             };
             notes.push(effect.to_owned());
         }

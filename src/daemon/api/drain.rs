@@ -14,9 +14,11 @@ use crate::registry::rows::node_bindings::VolumeGroup;
 enum NoDestination {
     #[error("host path {0} pins a component to the node")]
     HostPath(String),
-    #[error("every eligible node already has a copy; `maelctl volume ls` lists old copies")]
+    #[error(
+        "every eligible node already has a conflicting copy of a volume; see `maelctl volume ls`"
+    )]
     Copies,
-    #[error("no other active node can run all of the components")]
+    #[error("no other schedulable node can run all of the components that use the volumes")]
     NoFit,
 }
 
@@ -82,7 +84,8 @@ fn project_group(
 }
 
 /// Chooses a node for a group, preferring the `related` nodes, so that repeating an interrupted
-/// drain reunites a project.
+/// drain reunites a project. A node with stale copies is the last resort, because the user must
+/// delete them first.
 fn destination(
     context: &ApiContext,
     group: &VolumeGroup,

@@ -179,7 +179,7 @@ impl<'a> EmbeddedQueue<'a> {
             .filter(|event| event.state == EventState::Delayed && event.at > now)
             .count();
         let problem = self.context.event_queue.is_full(&self.component).then(|| {
-            format!("queue {name} is full and rejects events; scale the component, or redrive or purge its dead letters")
+            format!("queue {name} is full and is rejecting events; scale up the component, or redrive or purge the dead-lettered messages")
         });
         QueueView {
             name,
@@ -204,7 +204,7 @@ pub(super) fn api_error(error: EnqueueError) -> ApiError {
     let (code, hint) = match error {
         EnqueueError::TooLarge => (
             ErrorCode::TooLarge,
-            "store the data elsewhere, and send a reference",
+            "put the payload in external storage, and send a reference instead",
         ),
         EnqueueError::Full | EnqueueError::Throttled => (
             ErrorCode::TooManyRequests,

@@ -67,7 +67,7 @@ pub(super) async fn get_events(
                 line.at,
                 line.node,
                 line.text
-                    .replace("its lines are", "some of its events may be"),
+                    .replace("its logs are", "some of its events may be"),
             )),
         }
     }
@@ -99,8 +99,9 @@ pub(super) async fn get_events(
                 }
                 Ok(_) => continue,
                 Err(RecvError::Lagged(count)) => {
-                    let text =
-                        format!("{count} events are missing because the client was too slow");
+                    let text = format!(
+                        "{count} events were skipped because the client is reading too slowly"
+                    );
                     gap(rfc3339(Clock::wall()), String::new(), text)
                 }
                 Err(RecvError::Closed) => return,

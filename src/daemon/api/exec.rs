@@ -41,8 +41,10 @@ pub(super) async fn exec(
     JsonBody(document): JsonBody,
 ) -> Result<Response, ApiError> {
     if document.to_string().len() > EXEC_REQUEST_MAX {
-        let message = format!("command: has more than {EXEC_REQUEST_MAX} bytes");
-        return Err(ApiError::new(ErrorCode::TooLarge, message).hint("send a script as its input"));
+        let message = format!("command: must not exceed {EXEC_REQUEST_MAX} bytes");
+        return Err(
+            ApiError::new(ErrorCode::TooLarge, message).hint("pass a script on stdin instead")
+        );
     }
     let exec: Exec = serde_json::from_value(document)
         .map_err(|error| ApiError::invalid(format!("the request body is invalid: {error}")))?;
@@ -89,8 +91,8 @@ fn place_session(
         (None, None) => {
             let wakes = matches!(component.kind, Kind::Service | Kind::Function);
             if !exec.new && (!wakes || component.overrides.is_stopped) {
-                let message = format!("no instance of component {name} runs");
-                let hint = format!("`maelctl exec --new {name}` starts a temporary one");
+                let message = format!("component {name} has no running instances");
+                let hint = format!("start a temporary instance with `maelctl exec --new {name}`");
                 return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }
             (first_node(&context.view, &component)?, None)
@@ -170,7 +172,7 @@ async fn exec_on(cluster: &Cluster, node: NodeId, request: ExecRequest, mut clie
         }
         None => Err(std::io::Error::new(
             std::io::ErrorKind::HostUnreachable,
-            "it is down",
+            "the node is down",
         )),
     };
     match opened {
@@ -190,7 +192,7 @@ async fn exec_on(cluster: &Cluster, node: NodeId, request: ExecRequest, mut clie
             .await;
         }
         Err(error) => {
-            let reason = format!("node {} is not reached: {error}", cluster.name(node));
+            let reason = format!("node {} is unreachable: {error}", cluster.name(node));
             reject(&mut client, &component, &reason).await;
         }
     }

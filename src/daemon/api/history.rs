@@ -69,7 +69,7 @@ fn range(query: HistoryQuery, now: Wall) -> Result<MetricsRange, ApiError> {
         time("since", query.since)?.map_or_else(|| until.saturating_sub(HOUR_MS), |since| since.0);
     if since > until {
         return Err(ApiError::invalid(
-            "query parameter since is later than until",
+            "query parameter `since` must not be later than `until`",
         ));
     }
     let has_minutes = now.0.saturating_sub(since) <= (MINUTE_RESOLUTION_HOURS as u64 - 1) * HOUR_MS;

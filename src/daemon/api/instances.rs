@@ -59,9 +59,9 @@ pub(super) async fn stop_instance(
         .await
         .is_err()
     {
-        let message = format!("node {} did not answer", found.node);
+        let message = format!("node {} did not respond", found.node);
         let error = ApiError::new(ErrorCode::Unavailable, message);
-        return Err(error.hint("`maelctl node ls` shows its state and version"));
+        return Err(error.hint("check the node's status and version with `maelctl node ls`"));
     }
     Ok(Json(found.clone()))
 }

@@ -81,13 +81,14 @@ pub(super) async fn invoke(
     if let Some(arguments) = headers.get(ARGUMENTS_HEADER) {
         if definition.kind != Kind::Job {
             let message = format!("component {component} is not a job, and only jobs can be run");
-            let hint = "send it a request with `maelctl invoke`, or put it with --kind job";
+            let hint =
+                "send a request with `maelctl invoke`, or redeploy the component with --kind job";
             return Err(ApiError::invalid(message).hint(hint));
         }
         event_headers.insert(ARGUMENTS_HEADER, arguments.clone());
     }
     if definition.kind == Kind::Worker {
-        let message = format!("component {component} is a worker, which gets no requests");
+        let message = format!("component {component} is a worker and does not accept requests");
         return Err(ApiError::invalid(message));
     }
     let id = calls::chosen_id(&headers)?;
@@ -116,7 +117,7 @@ pub(super) async fn invoke(
     }
     if query.retries.is_some() {
         return Err(ApiError::invalid(
-            "query parameter retries requires async=true",
+            "query parameter `retries` requires `async=true`",
         ));
     }
     let event = Event {
@@ -135,7 +136,7 @@ pub(super) async fn invoke(
     let result = tokio::time::timeout(limit, context.event_sender.open(event)).await;
     let upstream = result
         .map_err(|_| {
-            let message = format!("the component did not answer within {limit:?}");
+            let message = format!("the request to the component timed out after {limit:?}");
             ApiError::new(ErrorCode::Timeout, message)
         })?
         .map_err(|failure| failure_to_api_error(&failure))?;
@@ -166,10 +167,10 @@ fn check_function_event(
         None => return Ok(()),
     };
     let message = format!(
-        "component {component} is a function, whose event is the body alone: {lost} would be lost"
+        "cannot send {lost}: component {component} is a function and receives only the request body"
     );
-    let hint = "send an HTTP request to a host or path that `maelctl es ls` shows, or put the whole \
-                event into the body";
+    let hint = "send an HTTP request to a route listed by `maelctl es ls`, or pass the whole \
+                event in the body";
     Err(ApiError::invalid(message).hint(hint))
 }
 
@@ -228,7 +229,7 @@ pub(super) fn failure_to_api_error(failure: &Failure) -> ApiError {
     if let Failure::NotStarted { log, .. } = failure
         && !log.is_empty()
     {
-        error = error.hint(format!("the last lines of its log:\n{}", log.join("\n")));
+        error = error.hint(format!("recent log lines:\n{}", log.join("\n")));
     }
     error
 }

@@ -44,8 +44,9 @@ pub(super) async fn get_logs(
     Query(query): Query<LogQuery>,
 ) -> Result<Response, ApiError> {
     if query.components.is_some() {
-        let error =
-            ApiError::invalid("query parameter components: the path names the component already");
+        let error = ApiError::invalid(
+            "query parameter `components` is not allowed when the URL path specifies a component",
+        );
         return Err(error.hint("use /v1/logs for several components"));
     }
     send(&context, permit, [component].into(), query).await
@@ -146,22 +147,22 @@ fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<LogFilt
     let grep = query.grep.as_deref().unwrap_or_default();
     if grep.len() > GREP_MAX {
         return Err(ApiError::invalid(format!(
-            "grep is too long; use at most {GREP_MAX} bytes"
+            "grep: the pattern must not exceed {GREP_MAX} bytes"
         )));
     }
     match Search::new(selection.clone()) {
         Ok(_) => Ok(selection),
         Err(error) => Err(ApiError::invalid(format!(
-            "grep: {grep:?} is not a regular expression: {error}"
+            "grep: {grep:?} is not a valid regular expression: {error}"
         ))
-        .hint("put a backslash before a character such as ( or [ to search for it")),
+        .hint("escape special characters such as ( or [ with a backslash")),
     }
 }
 
 pub(super) fn check_range(since: Option<Wall>, until: Option<Wall>) -> Result<(), ApiError> {
     match since.zip(until).filter(|(since, until)| since > until) {
         Some((since, until)) => Err(ApiError::invalid(format!(
-            "query parameter since: {since} is later than until, {until}"
+            "query parameter `since` ({since}) must not be later than `until` ({until})"
         ))),
         None => Ok(()),
     }
@@ -221,14 +222,14 @@ pub(super) async fn gather(context: &ApiContext, selection: LogFilter, follow: b
                 peers.push((peer, name, lines));
             }
             Err(problem) => {
-                tracing::debug!(node = name, %problem, "a node did not give its lines");
-                let text = format!("node {name} did not answer; its lines are missing");
+                tracing::debug!(node = name, %problem, "failed to fetch logs from a node");
+                let text = format!("node {name} did not respond; its logs are missing");
                 notes.push(logs::missing(&name, text));
             }
         }
     }
     notes.extend(down.into_iter().map(|name| {
-        let text = format!("node {name} is down; its lines are missing");
+        let text = format!("node {name} is down; its logs are missing");
         logs::missing(&name, text)
     }));
     for tail in &mut tails {
@@ -343,8 +344,9 @@ impl ClusterLogFollower {
                     None => lines.next().await,
                 };
                 let Some(line) = line else {
-                    let text =
-                        format!("node {name} sends no more lines; they continue when it is back");
+                    let text = format!(
+                        "lost the log stream from node {name}; streaming will resume when the node is back online"
+                    );
                     _ = sender.send(logs::missing(&name, text)).await;
                     return (node, last);
                 };

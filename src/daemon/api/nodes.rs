@@ -46,10 +46,12 @@ pub(super) async fn remove_node(
     let (node, _) = find_node(&context, &name).await?;
     if node.own || node.state.is_live() {
         let message = format!(
-            "node {} is {}; only a node that is down or has left can be removed",
+            "node {} is {}; only a node that is down or has left the cluster can be removed",
             node.name, node.state
         );
-        return Err(ApiError::new(ErrorCode::Conflict, message).hint("stop its maelstromd first"));
+        return Err(
+            ApiError::new(ErrorCode::Conflict, message).hint("stop maelstromd on that node first")
+        );
     }
     let removed = id(&node)?;
     let name = context.view.status().node_name(removed);
@@ -76,7 +78,7 @@ pub(super) async fn change_node(
         {
             return Err(ApiError::new(
                 ErrorCode::Conflict,
-                format!("another node has the name {new}"),
+                format!("another node is already named {new}"),
             ));
         }
     }
@@ -132,9 +134,8 @@ pub(super) async fn unfence_node(
     let (node, _) = find_node(&context, &name).await?;
     if let Err(error) = context.cluster.call(id(&node)?, &Unfence).await {
         let message = format!("cannot unfence node {name}: {error}");
-        return Err(
-            ApiError::new(ErrorCode::Unavailable, message).hint("run the command on that node")
-        );
+        return Err(ApiError::new(ErrorCode::Unavailable, message)
+            .hint("run the command directly on the fenced node"));
     }
     Ok(Json(node))
 }
@@ -238,10 +239,12 @@ async fn set_mode(
         |node: &NodeView| node.state == MemberState::Alive && node.mode == NodeMode::Active;
     if !force && mode != NodeMode::Active && node.mode != mode && !others.iter().any(is_active) {
         let message = format!(
-            "no other node is alive and active; without {} no instance can start",
+            "no other node is schedulable; without node {}, no new instances can start",
             node.name
         );
-        return Err(ApiError::new(ErrorCode::Conflict, message).hint("use --force to do it anyway"));
+        return Err(
+            ApiError::new(ErrorCode::Conflict, message).hint("use --force to override this check")
+        );
     }
     let of = id(&node)?;
     let (bound, proposed_moves) = match mode {
@@ -378,7 +381,7 @@ fn placeholder_view(name: String) -> NodeView {
 pub(super) fn ambiguous(name: &str, ids: impl IntoIterator<Item = impl Into<String>>) -> ApiError {
     let ids: Vec<String> = ids.into_iter().map(Into::into).collect();
     let message = format!("{} nodes are named {name}: {}", ids.len(), ids.join(", "));
-    ApiError::new(ErrorCode::Conflict, message).hint("use the ID of one")
+    ApiError::new(ErrorCode::Conflict, message).hint("specify the node by ID")
 }
 
 fn id(node: &NodeView) -> Result<NodeId, ApiError> {

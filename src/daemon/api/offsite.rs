@@ -42,7 +42,10 @@ pub(super) async fn put_offsite(
 ) -> ApiResult<OffsiteView> {
     let OffsiteSpec { url, password, cfg } = document.read()?;
     if !BACKENDS.iter().any(|backend| url.starts_with(backend)) {
-        let message = format!("the address must start with one of {}", BACKENDS.join(" "));
+        let message = format!(
+            "the backup repository URL must start with one of {}",
+            BACKENDS.join(" ")
+        );
         return Err(ApiError::invalid(message));
     }
     // Copy the values, because the `deploy` role can change settings.
@@ -99,7 +102,7 @@ fn credential(catalog: &Catalog, name: &str) -> Result<String, ApiError> {
         })
         .ok_or_else(|| {
             ApiError::invalid(format!(
-                "--cfg accepts only these names: {}",
+                "--cfg accepts only these variable names: {}",
                 CREDENTIALS.join(", ")
             ))
         })?;
@@ -110,7 +113,7 @@ fn credential(catalog: &Catalog, name: &str) -> Result<String, ApiError> {
         .and_then(|setting| setting.row().cloned());
     let row = row.ok_or_else(|| {
         ApiError::new(ErrorCode::NotFound, format!("secret {name} does not exist"))
-            .hint("create it with `maelctl secret put`")
+            .hint("create the secret with `maelctl secret put`")
     })?;
     let row_key = SettingRows::key(&key.row_name()).map_err(change::to_api_error)?;
     let value = catalog.cluster_key.decrypt(&row_key, &row);

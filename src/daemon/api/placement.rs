@@ -43,7 +43,7 @@ pub(super) async fn get_plan(
         .fold(0, u32::saturating_add);
     let counted_by = owner.map(|owner| context.view.status().node_name(owner));
     let reason = if context.catalog.read().overrides.of(&component).is_stopped {
-        format!("it is stopped; `maelctl start {component}` starts it")
+        format!("the component is stopped; start it with `maelctl start {component}`")
     } else {
         explanation.because.to_string()
     };

@@ -48,7 +48,7 @@ pub(super) async fn connect_to_component(
                 if let Some(client) = pending.accept().await
                     && let Err(error) = callee.join(client).await
                 {
-                    tracing::debug!(%error, component = %name, "a forwarded connection broke");
+                    tracing::debug!(%error, component = %name, "port-forward connection failed");
                 }
             }
             Err(failure) => pending.reject(failure_to_api_error(&failure)),

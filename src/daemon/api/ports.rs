@@ -56,11 +56,11 @@ impl ApiContext {
                 });
                 if let Some(publisher) = publisher {
                     let message = format!(
-                        "source {name}: component {} publishes port {port}",
+                        "event source {name}: port conflict: component {} publishes port {port}",
                         publisher.name
                     );
                     return Err(ApiError::new(ErrorCode::Conflict, message)
-                        .hint("free the port first, or choose another in tcp.listen"));
+                        .hint("free up the port, or set a different port in tcp.listen"));
                 }
             }
             if let Trigger::Tcp(tcp) = &source.trigger
@@ -85,26 +85,28 @@ impl ApiContext {
             if let Some(owner) = self.port_owner(component, mapping, coming) {
                 let (name, port) = (&component.name, mapping.host_port);
                 let message =
-                    format!("component {name}: published port {port} is taken by {owner}");
+                    format!("component {name}: published port {port} is already used by {owner}");
                 let hint = if mapping.uses_tcp_port(443) {
                     format!(
-                        "free the port (a node listens on it if `https` is set), or serve the service through the ingress \
-                         with `x-maelstrom: {{http: {{host: HOST, port: {}, upstream_tls: true}}}}`",
+                        "free up the port (used by nodes that set `https`), or expose the service \
+                         through the ingress with `x-maelstrom: {{http: {{host: HOST, port: {}, \
+                         upstream_tls: true}}}}`",
                         mapping.container_port
                     )
                 } else {
-                    "free the port first, publish another, or choose a node with the constraint node=NAME".to_owned()
+                    "free up the port, publish a different port, or select another node with the constraint node=NAME".to_owned()
                 };
                 return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }
         }
         let place = match &component.home {
             Some(binding) => format!("is pinned to node {}", binding.name),
-            None => "runs at most once per node".to_owned(),
+            None => "is limited to one instance per node".to_owned(),
         };
         let ports = Vec::from_iter(mappings.iter().map(ToString::to_string)).join(", ");
-        Ok((!mappings.is_empty())
-            .then(|| format!("publishes {ports}, so it {place} and its releases are stop-first")))
+        Ok((!mappings.is_empty()).then(|| {
+            format!("publishes {ports}, so the component {place} and uses stop-first updates")
+        }))
     }
 
     fn port_owner(

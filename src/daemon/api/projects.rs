@@ -189,7 +189,7 @@ pub(super) async fn undo_project(
         };
         if !query.dry_run {
             context
-                .abort_release(name, project, "it was undone while it was under way")
+                .abort_release(name, project, "aborted by a manual rollback")
                 .await?;
         }
         return Ok(Json(plan));
@@ -200,7 +200,7 @@ pub(super) async fn undo_project(
     let number = project.release.number;
     if matches!(project.release.stage, Stage::Failed(_)) && query.to.is_none() {
         plan.warnings.push(format!(
-            "release {number} has failed, and was taken back already; this also takes back the last one that succeeded"
+            "release {number} failed and was already rolled back; this command also rolls back the last successful release"
         ));
     }
     Ok(Json(plan))
@@ -260,7 +260,7 @@ fn undo_target(
             Some((origin.parent?, before))
         });
         return found.ok_or_else(|| {
-            let message = format!("project {name} has no earlier release to go back to");
+            let message = format!("project {name} has no earlier release to roll back to");
             let hint = format!("`maelctl project rm {name}` removes the project");
             ApiError::new(ErrorCode::NotFound, message).hint(hint)
         });
@@ -307,14 +307,14 @@ pub(super) fn check_unlocked(
     let (number, began) = (release.number, rfc3339(release.began));
     let (message, hint) = match &owner {
         ReleaseOwner::Project(name) => (
-            format!("release {number} of project {name} is under way since {began}"),
+            format!("release {number} of project {name} has been in progress since {began}"),
             format!(
-                "`maelctl project show {name} --wait` follows it, and `maelctl project undo {name}` ends it"
+                "wait for the release with `maelctl project show {name} --wait`, or abort it with `maelctl project undo {name}`"
             ),
         ),
         ReleaseOwner::Component(name) if members.components.len() == 1 => (
             format!(
-                "component {name} is being changed: another deploy has been taking a snapshot since {began}"
+                "component {name} is locked by another deploy, which has been taking a snapshot since {began}"
             ),
             "try again later".to_owned(),
         ),
@@ -326,9 +326,9 @@ pub(super) fn check_unlocked(
                 .unwrap_or(name);
             (
                 format!(
-                    "component {name} is being changed: another deploy runs job {job} since {began}"
+                    "component {name} is locked by another deploy, which has been running job {job} since {began}"
                 ),
-                format!("try again later; `maelctl logs {job}` shows its output"),
+                format!("try again later; view the job output with `maelctl logs {job}`"),
             )
         }
     };
@@ -407,7 +407,7 @@ impl ApiContext {
         let takeovers = self.find_takeovers(name.as_str(), &target).await;
         let origin = takeovers.first().map(|one| one.node);
         if let Some(node) = origin {
-            plan.warnings.push(format!("after the release, run `docker compose down` without -v on node {}, or a reboot may restart the old containers", self.cluster.name(node)));
+            plan.warnings.push(format!("after the release, run `docker compose down` without -v on node {}; otherwise a reboot may restart the old containers", self.cluster.name(node)));
         }
         self.place_volumes(&mut plan, &mut target, query.base.as_deref(), origin)
             .await?;
@@ -451,8 +451,12 @@ impl ApiContext {
                     format!("nothing was changed: {reason}"),
                 )
             })?;
-            let warning =
-                warning.map(|reason| format!("only one node has {}: {reason}", artifact.digest()));
+            let warning = warning.map(|reason| {
+                format!(
+                    "artifact {} is stored on only one node: {reason}",
+                    artifact.digest()
+                )
+            });
             plan.warnings.extend(warning);
         }
         self.resolve_seeds(&mut plan, &mut target, query.on_conflict, undo_to.is_some())
@@ -567,12 +571,14 @@ impl ApiContext {
         match (component.kind, problem) {
             _ if component.is_completed() => "completed".to_owned(),
             _ if component.overrides.is_stopped => "stopped".to_owned(),
-            (Kind::Job, _) if release.ran.contains(name) => "job has run".to_owned(),
+            (Kind::Job, _) if release.ran.contains(name) => "job completed".to_owned(),
             (Kind::Job, _) if ready + starting > 0 => "job is running".to_owned(),
             (Kind::Job, _) if is_due => "waiting".to_owned(),
             (Kind::Job, _) => "job".to_owned(),
             (_, Some(problem)) if ready == 0 => format!("failing: {problem}"),
-            _ if ready + starting + old == 0 && component.min_instances == 0 => "asleep".to_owned(),
+            _ if ready + starting + old == 0 && component.min_instances == 0 => {
+                "scaled to zero".to_owned()
+            }
             _ => {
                 let counts = [(ready, "ready"), (starting, "starting"), (old, "old")].into_iter();
                 let counts = counts.filter(|(count, _)| *count > 0);

@@ -173,8 +173,8 @@ pub(super) async fn queue_client(
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"_-.".contains(&b);
     if name.is_empty() || name.len() > NAME_MAX || !name.bytes().all(is_allowed) {
         return Err(ApiError::invalid(format!(
-            "name {name:?} is not the name of a queue; allowed is [A-Za-z0-9_-], at most {NAME_MAX} bytes, with \
-             .fifo at its end if it is one"
+            "invalid queue name {name:?}: expected at most {NAME_MAX} characters from \
+             [A-Za-z0-9_-], ending in .fifo for a FIFO queue"
         )));
     }
     let sources = queue_sources(catalog);
@@ -199,10 +199,10 @@ pub(super) async fn queue_client(
     }
     let Some(&(source, sqs)) = matching.first() else {
         let mut error = ApiError::not_found("queue", name, known.iter().map(String::as_str));
-        error.message = format!("no event source reads a queue {name}");
-        error.hint.get_or_insert_with(|| {
-            "`maelctl queue ls` lists the queues that event sources read".to_owned()
-        });
+        error.message = format!("no event source consumes queue {name}");
+        error
+            .hint
+            .get_or_insert_with(|| "list the configured queues with `maelctl queue ls`".to_owned());
         return Err(error);
     };
     let location = inspect::location(sqs);
@@ -210,8 +210,9 @@ pub(super) async fn queue_client(
         .iter()
         .any(|(_, other)| inspect::location(other) != location)
     {
-        let message = format!("several regions or endpoints have a queue {name}");
-        return Err(ApiError::new(ErrorCode::Conflict, message).hint("choose one with --source"));
+        let message = format!("several regions or endpoints have a queue named {name}");
+        return Err(ApiError::new(ErrorCode::Conflict, message)
+            .hint("select the event source with --source"));
     }
     let client = queues.clients(source, sqs).await.calls;
     Ok((
@@ -242,7 +243,8 @@ pub(super) async fn find_queue(
     let result = tokio::time::timeout(INSPECT_TIMEOUT, lookup)
         .await
         .map_err(|_| {
-            let message = format!("the queue service did not answer within {INSPECT_TIMEOUT:?}");
+            let message =
+                format!("the request to the queue service timed out after {INSPECT_TIMEOUT:?}");
             ApiError::new(ErrorCode::Timeout, message).hint("try again in a moment")
         })?;
     Ok(InspectedQueue {
@@ -266,14 +268,14 @@ pub(super) async fn queue_advice(
         Ok(Ok(warnings)) => return (warnings, Vec::new()),
         Ok(Err(error)) if error.cause == SqsErrorKind::NoQueue => {
             let warning = format!(
-                "queue {name} does not exist, as far as this node can tell; `maelctl queue create {name}` creates it"
+                "queue {name} does not exist or is not visible to this node; create it with `maelctl queue create {name}`"
             );
             return (vec![warning], Vec::new());
         }
         Ok(Err(error)) => error.with_hint(),
-        Err(_) => format!("no answer within {CHECK_TIMEOUT:?}"),
+        Err(_) => format!("timed out after {CHECK_TIMEOUT:?}"),
     };
-    let note = format!("queue {name} was not looked at: {problem}");
+    let note = format!("could not check queue {name}: {problem}");
     (Vec::new(), vec![note])
 }
 
@@ -285,7 +287,7 @@ async fn read_advice(
     let client = &queues.clients(source, sqs).await.calls;
     let mut found = inspect::find(client, sqs).await?;
     if found.is_empty() {
-        let text = format!("no queue has a name that starts with {}", sqs.queue);
+        let text = format!("no queue found with prefix {}", sqs.queue);
         return Ok(vec![text]);
     }
     found.truncate(MAX_CHECKED);

@@ -57,8 +57,12 @@ pub(super) async fn create_queue(
     let (client, sources) =
         queue_client(&context.catalog, &context.queues, &name, query.source).await?;
     if sources.iter().all(|sqs| sqs.queue.contains("://")) {
-        let message = format!("queue {name} is given by URL, so it may belong to another account");
-        return Err(ApiError::invalid(message).hint("set sqs.queue to its name"));
+        let message = format!(
+            "cannot create queue {name}: a queue specified by URL may belong to another account"
+        );
+        return Err(
+            ApiError::invalid(message).hint("set sqs.queue to the queue name instead of the URL")
+        );
     }
     let result = match inspect::by_name(&client, &name, None).await {
         Err(error) if error.cause == SqsErrorKind::NoQueue => {
@@ -86,11 +90,14 @@ pub(super) async fn send_message(
     LimitedBody(body): LimitedBody<MESSAGE_MAX>,
 ) -> ApiResult<SendMessageResponse> {
     let body = std::str::from_utf8(&body).map_err(|_| {
-        ApiError::invalid("an SQS message must be UTF-8 text").hint("encode it with base64")
+        ApiError::invalid("an SQS message must be UTF-8 text")
+            .hint("encode the message with base64")
     })?;
     let is_fifo = name.ends_with(".fifo");
     if is_fifo && group.is_none() {
-        return Err(ApiError::invalid("a FIFO queue needs a message group").hint("add --group ID"));
+        return Err(
+            ApiError::invalid("a FIFO queue requires a message group ID").hint("add --group ID"),
+        );
     }
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;
     let call = queue
@@ -138,7 +145,7 @@ pub(super) async fn peek_queue(
     let redrive = redrive.filter(|_| !messages.is_empty());
     let note = redrive.map(|redrive| {
         format!(
-            "each of these messages was received once more; after {} receives it goes to {}",
+            "peeking incremented the receive count of these messages; after {} receives, a message moves to {}",
             redrive.max_receives,
             redrive.name()
         )
@@ -188,14 +195,16 @@ pub(super) async fn redrive_queue(
         moved.map_err(|(count, error)| {
             let mut error = sqs_api_error(&error);
             if count > 0 {
-                error.message =
-                    format!("{count} messages were moved before this: {}", error.message);
+                error.message = format!(
+                    "{count} messages were moved before the error: {}",
+                    error.message
+                );
             }
             error
         })?
     };
     let (queue, dlq) = (source_queue.name.clone(), dead.name.clone());
-    tracing::info!(queue, dlq, started, moved, "dead letters were moved back");
+    tracing::info!(queue, dlq, started, moved, "redrove dead-lettered messages");
     Ok(Json(RedriveResponse {
         queue,
         dlq,
@@ -229,7 +238,7 @@ pub(super) async fn purge_queue(
     let messages = attributes.map_or(0, |attributes| attributes.visible);
     let purged = maintenance::purge(&queue.client, found).await;
     purged.map_err(|error| sqs_api_error(&error))?;
-    tracing::info!(queue = found.name, messages, "a queue was emptied");
+    tracing::info!(queue = found.name, messages, "purged a queue");
     Ok(Json(PurgeResponse {
         queue: found.name.clone(),
         messages,

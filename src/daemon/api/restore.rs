@@ -75,7 +75,7 @@ pub(super) async fn start_restore(
         .await
         .map_err(|error| {
             let message = format!("node {}: {error}", context.cluster.name(node));
-            ApiError::new(ErrorCode::Timeout, message).hint("it is safe to repeat the restore")
+            ApiError::new(ErrorCode::Timeout, message).hint("the restore can be safely retried")
         })??;
     for volume in request.step.volumes {
         let subject = Subject::Volume(volume.name);
@@ -113,7 +113,7 @@ pub(super) async fn export_volume(
         [node] => node,
         _ => {
             let message = format!("several nodes have a volume named {name}");
-            return Err(conflict(message).hint("select one with --on NODE"));
+            return Err(conflict(message).hint("select a node with --on NODE"));
         }
     };
     if !owners.contains(&node) {
@@ -163,7 +163,7 @@ pub(super) async fn import_volume(
         let step = step.ok_or_else(|| unknown_volume(&context, &name))?;
         if !replace && step.volumes.iter().any(|volume| volume.from.is_some()) {
             let message = format!("volume {name} already exists");
-            return Err(conflict(message).hint("set replace=true to replace its data"));
+            return Err(conflict(message).hint("set replace=true to replace the existing data"));
         }
         let (node, options) = (
             parse_node_id(&step.node_id)?,
@@ -264,7 +264,7 @@ async fn resolve_node(context: &ApiContext, name: &str) -> Result<NodeId, ApiErr
 
 fn parse_node_id(id: &str) -> Result<NodeId, ApiError> {
     id.parse()
-        .map_err(|_| ApiError::invalid("node_id: is not a node ID"))
+        .map_err(|_| ApiError::invalid("node_id: invalid node ID"))
 }
 
 fn unknown_volume(context: &ApiContext, name: &str) -> ApiError {

@@ -46,7 +46,7 @@ pub(super) async fn start_component(
     let cron_store = Arc::clone(&context.cron_store);
     crate::base::telemetry::spawn("requested start", async move {
         if let Err(problem) = cron_store.warm(&name, PREWARM_TIMEOUT).await {
-            tracing::info!(component = %name, %problem, "a requested start failed");
+            tracing::info!(component = %name, %problem, "failed to start the component");
         }
     });
     Ok(view)

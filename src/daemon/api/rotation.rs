@@ -41,7 +41,9 @@ pub(super) async fn rotate(
     let RotationSpec { grace_ms, force } = document.read()?;
     let grace = grace_ms.map_or(GRACE, Duration::from_millis);
     if !GRACE_RANGE.contains(&grace) {
-        return Err(ApiError::invalid("the grace time must be 5s to 30d"));
+        return Err(ApiError::invalid(
+            "the grace period must be between 5s and 30d",
+        ));
     }
     let nodes = all_nodes(&context).await?;
     if let Some(old) = nodes
@@ -49,10 +51,10 @@ pub(super) async fn rotate(
         .find(|node| node.answered && node.secret.is_none())
     {
         let message = format!(
-            "node {} has a version that cannot change its secret",
+            "node {} runs a version that does not support key rotation",
             old.name
         );
-        return Err(ApiError::new(ErrorCode::Conflict, message).hint("upgrade it first"));
+        return Err(ApiError::new(ErrorCode::Conflict, message).hint("upgrade that node first"));
     }
     if !force {
         require_quorum(&context).await?;
@@ -80,8 +82,8 @@ async fn require_quorum(context: &ApiContext) -> Result<(), ApiError> {
         "no quorum: a key rotation needs a majority of the {} nodes",
         members.len()
     );
-    let hint = "start the other nodes, remove lost ones with `maelctl node rm`, or make sure that \
-                they are powered off and use --force";
+    let hint = "start the offline nodes, or remove lost nodes with `maelctl node rm`. Use --force \
+                only if the offline nodes are powered off";
     Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))
 }
 

@@ -82,7 +82,9 @@ pub(super) async fn start_run(
             ErrorCode::Conflict,
             format!("event source {name} is disabled"),
         );
-        return Err(error.hint(format!("`maelctl cron resume {name}` enables it")));
+        return Err(error.hint(format!(
+            "enable the schedule with `maelctl cron resume {name}`"
+        )));
     }
     if context
         .catalog
@@ -96,7 +98,9 @@ pub(super) async fn start_run(
             ErrorCode::Conflict,
             format!("component {component} is stopped"),
         );
-        return Err(error.hint(format!("`maelctl start {component}` starts it")));
+        return Err(error.hint(format!(
+            "start the component with `maelctl start {component}`"
+        )));
     }
     let now = Clock::wall();
     let id = RunId {
@@ -156,8 +160,8 @@ pub(super) fn notes(source: &Source) -> Vec<String> {
         return Vec::new();
     }
     match next_times(source, DEFAULT_NEXT_RUNS) {
-        times if times.is_empty() => vec!["the schedule never runs again".to_owned()],
-        times => vec![format!("runs next at {}", times.join(", "))],
+        times if times.is_empty() => vec!["the schedule has no future runs".to_owned()],
+        times => vec![format!("next run at {}", times.join(", "))],
     }
 }
 
@@ -170,7 +174,7 @@ fn find_schedule(
     let source = Arc::clone(&sources::source(&definitions, name)?.value);
     let Trigger::Cron(cron) = &source.trigger else {
         let message = format!(
-            "event source {name} is not a schedule but {}",
+            "event source {name} is not a schedule (type: {})",
             source.trigger.name()
         );
         return Err(ApiError::invalid(message).hint("`maelctl cron ls` lists the schedules"));

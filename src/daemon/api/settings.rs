@@ -149,7 +149,9 @@ impl ApiContext {
         let row =
             sealed.map_err(|error| ApiError::new(ErrorCode::Internal, format!("{key} {error}")))?;
         let stays = || {
-            format!("{key} stays a secret; to change that, remove it first with `maelctl cfg rm`")
+            format!(
+                "{key} remains a secret; to store a plaintext value, first remove the secret with `maelctl cfg rm`"
+            )
         };
         Ok((row, (!is_secret).then(stays)))
     }
@@ -222,6 +224,6 @@ fn setting_view(
 }
 
 fn too_large(key: &CfgKey, size: usize) -> ApiError {
-    let message = format!("{key} has {size} bytes; a setting can have {VALUE_MAX}");
+    let message = format!("{key} is {size} bytes; the limit for a setting is {VALUE_MAX}");
     ApiError::new(ErrorCode::TooLarge, message).hint("use a volume, or add the file to the image")
 }

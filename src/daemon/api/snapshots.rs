@@ -73,8 +73,9 @@ pub(super) async fn start_snapshot(
     context.may_change_volume(&name)?;
     require_volume(&context, &name)?;
     let Some(node) = await_owner(&context, &name).await else {
-        let message = format!("volume {name} has no data that is pinned to one node");
-        let hint = "its component has not started yet, or has a separate volume on each node";
+        let message = format!("volume {name} is not bound to a node");
+        let hint =
+            "the volume's component has not started yet, or has a separate volume on each node";
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     };
     await_restart(&context, Some(node)).await?;
@@ -191,5 +192,5 @@ pub(super) fn unreachable(context: &ApiContext, volume: &str, node: NodeId) -> A
     let outage = outage(context, node).unwrap_or(NodeOutage::Unresponsive);
     let message = format!("node {} is {outage}", node_name(context, volume, node));
     ApiError::new(ErrorCode::Unavailable, message)
-        .hint("`maelctl volume ls` shows its volumes and their latest snapshots")
+        .hint("list volumes and their latest snapshots with `maelctl volume ls`")
 }

@@ -178,7 +178,7 @@ fn path_lost(catalog: &Catalog, source: &Source) -> Option<String> {
     let component = &definitions.component(&source.component)?.value;
     (component.kind == Kind::Function && path != "/").then(|| {
         let name = &source.component;
-        format!("component {name} is a function and does not get the path {path}, only the body")
+        format!("component {name} is a function and receives only the body, not the path {path}")
     })
 }
 
@@ -205,7 +205,7 @@ fn source_view(
         .filter(|_| matches!(source.trigger, Trigger::Cron(_)));
     let winner = context.catalog.shadowed_by(&source.name);
     let shadowed = winner.map(|winner| {
-        format!("event source {winner} has the same host, path and method, and gets the requests")
+        format!("event source {winner} has the same host, path and method, and takes precedence")
     });
     let closed = context.tcp_problems.lock().get(&source.name).cloned();
     let component = &source.component;

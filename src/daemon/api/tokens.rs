@@ -129,23 +129,23 @@ fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
     {
         format!("only: {invalid:.80} is not a lowercase hostname or *.DOMAIN")
     } else if !takes_hosts && let Some(invalid) = spec.only.iter().find(|text| !is_pattern(text)) {
-        format!("only: {invalid:.80} is not a name, or the beginning of names with a * after it")
+        format!("only: invalid pattern {invalid:.80}: expected a name or a prefix followed by *")
     } else if spec.only.len() > PATTERNS_MAX {
         format!(
-            "only: has {} patterns; allowed: {PATTERNS_MAX}",
+            "only: too many patterns ({}); the limit is {PATTERNS_MAX}",
             spec.only.len()
         )
     } else if spec.role == Role::Admin && !spec.only.is_empty() {
-        "only: an admin can reach all names anyway; use the role deploy or view".to_owned()
+        "only: admin tokens cannot be scoped; use the deploy or view role".to_owned()
     } else if !LIFETIME_RANGE.contains(&Duration::from_millis(spec.valid_ms)) {
-        "a token is valid for 1s to 3650d".to_owned()
+        "the token lifetime must be between 1s and 3650d".to_owned()
     } else if spec.addresses.len() > ADDRESSES_MAX
         || spec
             .addresses
             .iter()
             .any(|one| one.contains(',') || host_port(one).is_err())
     {
-        format!("addresses: allowed are up to {ADDRESSES_MAX} of the form HOST:PORT")
+        format!("addresses: expected at most {ADDRESSES_MAX} addresses of the form HOST:PORT")
     } else {
         return Ok(());
     };

@@ -69,7 +69,7 @@ pub(super) async fn get_move(
     view.ok_or_else(|| {
         ApiError::new(
             ErrorCode::NotFound,
-            format!("volume {name} was never moved"),
+            format!("no move operation found for volume {name}"),
         )
     })
 }
@@ -85,12 +85,11 @@ fn unanswered(
     let name = binding.map(|(_, binding)| node_bindings.with(|places| places.name_of(&binding)));
     let name = name.unwrap_or_else(|| node.to_string());
     let (code, what, hint) = if node_bindings.removed.borrow().contains(&node) {
-        let hint =
-            "let its machine join again, or restore a snapshot with `maelctl volume restore`";
+        let hint = "rejoin the removed node to the cluster, or restore a snapshot with `maelctl volume restore`";
         (ErrorCode::Conflict, "was removed", hint)
     } else if is_alive {
-        let hint = "the same command shows whether the move has begun";
-        let what = "does not answer";
+        let hint = "run the command again to check whether the move has started";
+        let what = "is not responding";
         (ErrorCode::Timeout, what, hint)
     } else {
         let hint = "start that node, or restore a snapshot with `maelctl volume restore`";

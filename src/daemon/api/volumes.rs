@@ -51,7 +51,7 @@ pub(super) async fn list_volumes(
             Some(status) => status.view(&context),
             None => ProtectionView {
                 state: ProtectionState::Unprotected,
-                reason: Some("only volumes that are pinned to their node get snapshots".to_owned()),
+                reason: Some("snapshots require a volume that is bound to a node".to_owned()),
                 snapshot: None,
                 policy: context
                     .catalog
@@ -90,16 +90,18 @@ pub(super) async fn remove_volume(
     }
     let user = volume.components.iter().find_map(existing);
     if volume.recreated && user.is_some() {
-        let message = format!("volume {name} was recreated, and may hold restored data");
+        let message = format!(
+            "cannot remove volume {name}: the volume was recreated and may contain restored data"
+        );
         let hint = format!(
-            "`maelctl volume accept {name} --on {}` uses it as it is",
+            "to use the volume's current contents, run `maelctl volume accept {name} --on {}`",
             volume.node
         );
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
     if let Some(user) = user.as_ref().filter(|_| !volume.stale && !volume.missing) {
-        let message = format!("component {user} keeps its data in volume {name}");
-        let hint = format!("`maelctl comp rm {user}` first, if the data is not needed any more");
+        let message = format!("volume {name} is in use by component {user}");
+        let hint = format!("if the data is no longer needed, run `maelctl comp rm {user}` first");
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
     let mut copies = others.iter().filter(|other| other.name == name);
@@ -109,10 +111,10 @@ pub(super) async fn remove_volume(
     {
         let node = &missing.node;
         let message = format!(
-            "volume {name} is missing on node {node}, so this old copy may be the only one left"
+            "volume {name} is missing on node {node}, so this stale copy may be the only one left"
         );
         let hint = format!(
-            "run `maelctl volume restore {name}` first, or `maelctl volume accept {name} --on {node}` to continue without its data"
+            "run `maelctl volume restore {name}` first, or `maelctl volume accept {name} --on {node}` to continue without the missing data"
         );
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
@@ -124,8 +126,8 @@ pub(super) async fn remove_volume(
     }
     // Stale copies must be removed first, or they would remain with nothing marking them as stale.
     if let Some(old) = copies.find(|other| other.stale && !volume.stale) {
-        let message = format!("node {} has an old copy of volume {name}", old.node);
-        let hint = format!("`maelctl volume rm {name} --on {}` first", old.node);
+        let message = format!("node {} has a stale copy of volume {name}", old.node);
+        let hint = format!("run `maelctl volume rm {name} --on {}` first", old.node);
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
     if volume.node_outage == Some(NodeOutage::Removed) {
@@ -145,8 +147,11 @@ pub(super) async fn remove_volume(
     };
     if let Some(node) = missing_nodes.into_iter().find(has_counterpart) {
         let node = context.cluster.name(node);
-        let reason = format!("node {node} does not answer, so the state of its copy is unknown");
-        let hint = format!("start it again, or `maelctl node rm {node}` if it is gone for good");
+        let reason =
+            format!("cannot verify the volume's copy on node {node}: the node is not responding");
+        let hint = format!(
+            "start the node, or run `maelctl node rm {node}` if the node is permanently lost"
+        );
         return Err(not_removed(&volume, &reason).hint(hint));
     }
     until_unused(&context, &volume).await?;
@@ -156,7 +161,7 @@ pub(super) async fn remove_volume(
         removed.map(|()| Json(volume))
     });
     removal.await.unwrap_or_else(|_| {
-        let message = "the removal failed, see the log of maelstromd";
+        let message = "volume removal failed; see the maelstromd log";
         Err(ApiError::new(ErrorCode::Internal, message))
     })
 }
@@ -188,7 +193,7 @@ pub(super) async fn accept_volume(
         found => found?,
     };
     if volume.stale {
-        let message = format!("volume {name} on node {} is an old copy", volume.node);
+        let message = format!("volume {name} on node {} is a stale copy", volume.node);
         let hint = format!("`maelctl volume restore {name}` restores the latest snapshot");
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
@@ -255,12 +260,12 @@ fn removal_failed(volume: &VolumeView, error: &RpcError) -> ApiError {
     if let RpcError::Remote(reason) = error {
         not_removed(volume, reason)
     } else {
-        not_removed(volume, &format!("node {} does not answer", volume.node))
+        not_removed(volume, &format!("node {} is not responding", volume.node))
     }
 }
 
 fn node_of(volume: &VolumeView) -> Result<NodeId, ApiError> {
-    let message = format!("node {} sent an invalid ID", volume.node);
+    let message = format!("node {} sent an invalid node ID", volume.node);
     volume
         .node_id
         .parse()
@@ -312,9 +317,9 @@ async fn find_volume(
     };
     if let Some(other) = found.pop() {
         let (one, other) = (volume.node, other.node);
-        let message = format!("nodes {other} and {one} both have a volume {name}");
+        let message = format!("nodes {other} and {one} both have a volume named {name}");
         return Err(
-            ApiError::new(ErrorCode::Conflict, message).hint("say which one with `--on NODE`")
+            ApiError::new(ErrorCode::Conflict, message).hint("select a node with `--on NODE`")
         );
     }
     if volume
@@ -340,7 +345,7 @@ async fn until_unused(context: &ApiContext, volume: &VolumeView) -> Result<(), A
         let has_container = |one: &VolumeView| one.in_use && one.name == volume.name;
         match (user, context.clock.mono() >= deadline) {
             (Ok(Some(user)), true) => {
-                let message = format!("instance {} still uses volume {}", user.id, volume.name);
+                let message = format!("instance {} is still using volume {}", user.id, volume.name);
                 let hint = "try again when `maelctl ps` no longer shows the instance";
                 return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }

@@ -119,23 +119,25 @@ impl CallingInstance {
                 message: format!(
                     "preview {preview} is isolated, so {caller} may not invoke {name}"
                 ),
-                hint: "name the preview's own function as ${COMPOSE_PROJECT_NAME}-SERVICE"
+                hint: "refer to the preview's own function as ${COMPOSE_PROJECT_NAME}-SERVICE"
                     .to_owned(),
             });
         }
         let tokens = self
             .restricted_by(definitions, name)
             .ok_or_else(|| Denied {
-                message: "this endpoint belongs to an instance of another user".to_owned(),
-                hint: "use the function's own AWS_ENDPOINT_URL_LAMBDA, or the node's lambda_api"
+                message: "access denied: this Lambda API endpoint belongs to an instance that runs as another user".to_owned(),
+                hint: "use the function's own AWS_ENDPOINT_URL_LAMBDA, or the node's lambda_api address"
                     .to_owned(),
             })?;
         let explain = |denied: Denied| Denied {
             message: format!(
-                "component {caller} has the permissions of its author: {}",
+                "component {caller} has the permissions of the token that deployed it: {}",
                 denied.message
             ),
-            hint: format!("an admin can allow the call by adding {name} to `uses` of {caller}"),
+            hint: format!(
+                "an admin can allow the call by adding {name} to the `uses` list of {caller}"
+            ),
         };
         for token in &tokens {
             if !self.uses(definitions, name) {

@@ -88,7 +88,7 @@ fn check_author(component: &Component, input: &Input, author: &Token) -> Result<
     };
     Err(Denied {
         message: format!(
-            "component {} with {privilege} may not depend on {what}, which token {} wrote",
+            "component {} with {privilege} may not depend on {what}, which was written by token {}",
             component.name, author.name
         ),
         hint: input.remedy(),
@@ -319,7 +319,7 @@ impl<'a> Change<'a> {
                     && written.contains_key(&input)
                 {
                     return token.require_unprivileged(
-                        &format!("change {}, an input of", input.name()),
+                        &format!("change {}, which is used by", input.name()),
                         component,
                     );
                 }

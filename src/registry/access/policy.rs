@@ -20,7 +20,8 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// The default port of the admin API, and the port of the service mesh.
 const RESERVED_PORTS: [u16; 2] = [8374, CALL_PORT];
 
-const ASK_ADMIN: &str = "an admin can put the definition once; then this token may change it";
+const ASK_ADMIN: &str =
+    "ask an admin to deploy the definition once; this token can then update the definition";
 
 impl Token {
     pub(super) fn has(&self, name: &str) -> bool {
@@ -40,7 +41,7 @@ impl Token {
     fn deny(&self, what: &str, hint: &str) -> Denied {
         let only = self
             .is_scoped()
-            .then(|| format!(", only {}", self.only.join(",")));
+            .then(|| format!(", scoped to {}", self.only.join(",")));
         Denied {
             message: format!(
                 "token {} (role deploy{}) may not {what}",
@@ -72,15 +73,15 @@ impl Token {
         if !self.has(component.name.as_str()) {
             return Err(self.deny(
                 &format!("{action} a privileged component"),
-                "that needs the role admin",
+                "this operation requires the admin role",
             ));
         }
         let name = &component.name;
         let hint = match component.workload {
             Workload::Command(_) => format!(
-                "that needs the role admin, who can also change it: `maelctl comp set {name} --user own`"
+                "this operation requires the admin role; an admin can also give the component a dedicated user with `maelctl comp set {name} --user own`"
             ),
-            Workload::Image(_) => "that needs the role admin".to_owned(),
+            Workload::Image(_) => "this operation requires the admin role".to_owned(),
         };
         Err(self.deny(
             &format!("{action} component {name} with {privilege}"),
@@ -100,7 +101,7 @@ impl Token {
                 && let Some(guarded) = definitions.component(&source.component)
             {
                 self.require_unprivileged(
-                    &format!("control {name}, which controls the events of"),
+                    &format!("manage {name}, which controls the events sent to"),
                     &guarded.value,
                 )?;
             }
@@ -171,10 +172,10 @@ impl Change<'_> {
                 if old.user == new.user && (old.user != Some(User::Auto) || old.cwd == new.cwd));
             if !is_kept {
                 let hint = format!(
-                    "set `user: own`, or let an admin name the user once: `maelctl comp set {name} --user USER`"
+                    "set `user: own`, or ask an admin to set the user once: `maelctl comp set {name} --user USER`"
                 );
                 return Err(token.deny(
-                    "choose the user of a program, also not by its folder",
+                    "choose the user of a host process, either directly or through its working directory",
                     &hint,
                 ));
             }
@@ -226,16 +227,16 @@ impl Change<'_> {
         }
         // Shadowing a shared secret is not enough: deleting the override would expose the secret.
         let hint = if is_new && settings.get(&shared).is_some_and(|one| one.is_secret()) {
-            "use another name, or let an admin put the component once".to_owned()
+            "use another name, or ask an admin to deploy the component once".to_owned()
         } else if self.resolve(component, name) == shared {
             format!(
-                "first give it one of its own: `maelctl cfg put {name}=VALUE --component {component}`"
+                "set a component-specific value first: `maelctl cfg put {name}=VALUE --component {component}`"
             )
         } else {
             return Ok(());
         };
         Err(token.deny(
-            &format!("use the shared setting {name}, which none of its components has"),
+            &format!("use the shared setting {name}, which none of the token's components uses"),
             &hint,
         ))
     }
@@ -251,9 +252,9 @@ impl Change<'_> {
         };
         let Some(owner) = &key.component else {
             if token.is_scoped() {
-                return Err(token.deny("use a setting for all components", "add --component NAME"));
+                return Err(token.deny("use a shared setting", "add --component NAME"));
             }
-            let action = format!("change setting {}, an input of", key.name);
+            let action = format!("change setting {}, which is used by", key.name);
             let mut users = self
                 .all_components()
                 .filter(|one| one.privilege(token.has_users).is_some() && reads_shared(one));
@@ -276,7 +277,7 @@ impl Change<'_> {
                 .check_reference(token, owner, &key.name, false)
                 .map_err(|_| {
                     token.deny(
-                        &format!("remove {} while component {owner} names it", key.name),
+                        &format!("remove {} while component {owner} references it", key.name),
                         "remove the reference first",
                     )
                 });
@@ -357,10 +358,7 @@ impl Change<'_> {
                 .map_or(Ok(()), |port| self.check_port(token, port.get())),
             Trigger::Sqs(_) if ours().any(|one| queue_access(one) == queue_access(new)) => Ok(()),
             Trigger::Sqs(sqs) if sqs.uses_node_credentials() => Err(token.deny(
-                &format!(
-                    "read the queue {} with the credentials of the nodes",
-                    sqs.queue
-                ),
+                &format!("read the queue {} with the nodes' credentials", sqs.queue),
                 ASK_ADMIN,
             )),
             // The requests come from the node, which reaches more than the token's containers do.
@@ -463,7 +461,7 @@ impl Change<'_> {
         {
             "has another owner"
         } else if token.node_ports.contains(&port) {
-            "is reserved for a listener of a node"
+            "is reserved for a node listener"
         } else if owners.is_empty()
             && (port < FIRST_UNPRIVILEGED_PORT || RESERVED_PORTS.contains(&port))
         {

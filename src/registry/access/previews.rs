@@ -40,10 +40,10 @@ impl Change<'_> {
                 {
                     return Err(Denied {
                         message: format!(
-                            "volume {volume} is deleted with preview {}",
+                            "volume {volume} will be deleted with preview {}",
                             preview.name
                         ),
-                        hint: format!("give component {} another volume", new.name),
+                        hint: format!("use a different volume for component {}", new.name),
                     });
                 }
             }
@@ -162,7 +162,7 @@ impl Change<'_> {
                 }
             }
             Trigger::Tcp(_) | Trigger::Sqs(_) => {
-                shared.push(format!("{} sources", new.trigger.name()))
+                shared.push(format!("{} event sources", new.trigger.name()))
             }
             Trigger::Cron(_) | Trigger::Once(_) => {}
         }
@@ -222,7 +222,7 @@ fn require_none(
             shared.join(", ")
         ),
         hint:
-            "replace or `!reset` this in an override file for previews, and add that file with -f"
+            "replace or `!reset` the listed fields in a Compose override file for previews, and pass that file with -f"
                 .to_owned(),
     })
 }

@@ -687,7 +687,7 @@ fn input_written_during_a_partition_is_withheld_from_a_privileged_instance() {
     ] {
         let error = start(edit).unwrap_err().to_string();
         assert!(
-            error.contains(&format!("{input}, which token shop wrote")),
+            error.contains(&format!("{input}, which was written by token shop")),
             "{error}"
         );
     }
@@ -795,7 +795,7 @@ async fn token_reads_new_queues_only_with_its_own_credentials() {
     node.denies(
         "shop",
         put_queue(json!({}), "payroll"),
-        "credentials of the nodes",
+        "the nodes' credentials",
     )
     .await;
     let local = json!({"credentials": "KEY", "endpoint": "http://127.0.0.1:8374"});

@@ -54,7 +54,7 @@ pub(crate) fn put(name: AlertName, row: Row, expect: WritePrecondition) -> Edit 
         let created = !definitions.alerts.0.contains_key(&name);
         if created && definitions.alerts.0.len() >= ALERTS_MAX {
             return Err(EditError::Rejected(format!(
-                "a cluster has at most {ALERTS_MAX} alerts; remove one with `maelctl alert rm`"
+                "a cluster can have at most {ALERTS_MAX} alerts; remove one with `maelctl alert rm`"
             )));
         }
         let write = AlertRows::write_if(&name, Some(row), expect)?;

@@ -52,20 +52,24 @@ impl Input {
             | Self::Call(name, _)
             | Self::Alias(name, _) => {
                 return format!(
-                    "an admin must review the definition with `maelctl comp show {name}`, and submit \
-                     all of it with `maelctl comp put {name} ...`"
+                    "an admin must review the definition with `maelctl comp show {name}`, and \
+                     resubmit the full definition with `maelctl comp put {name} ...`"
                 );
             }
             Self::Setting(key) => format!("cfg put {}", key.flags()),
             Self::Source(name) => format!("es put {name}"),
-            Self::DumpCommand(_) => return "an admin must first remove or replace it".to_owned(),
+            Self::DumpCommand(_) => {
+                return "an admin must first remove or replace the dump command".to_owned();
+            }
             Self::Volume(name) => {
                 return format!(
-                    "an admin must first remove it, or trust its data with `maelctl volume accept {name}`"
+                    "an admin must first remove the volume, or trust its data with `maelctl volume accept {name}`"
                 );
             }
         };
-        format!("an admin must first remove it, or rewrite it with `maelctl {command} ...`")
+        format!(
+            "an admin must first remove that dependency, or recreate it with `maelctl {command} ...`"
+        )
     }
 }
 

@@ -47,13 +47,17 @@ impl Definitions {
 /// An error storing or serving a certificate.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CertificateError {
-    #[error("the chain must be certificates in PEM, of at most 64KiB")]
+    #[error("the certificate chain must consist of PEM certificates and must not exceed 64KiB")]
     InvalidChain,
-    #[error("the first certificate is not for {name}; its alternative names are: {names:.300}")]
+    #[error(
+        "the leaf certificate is not valid for {name}; its subject alternative names are: {names:.300}"
+    )]
     WrongName { name: String, names: String },
-    #[error("the key does not fit the first certificate, or is of no supported kind: {0}")]
+    #[error(
+        "the private key does not match the leaf certificate, or the key type is unsupported: {0}"
+    )]
     KeyMismatch(rustls::Error),
-    #[error("its key {0}")]
+    #[error("the private key {0}")]
     Secret(SecretError),
     #[error(transparent)]
     InvalidName(#[from] EditError),

@@ -66,10 +66,7 @@ impl Rows for ComponentRows {
     }
 
     fn announce(_: &Catalog, name: ComponentName, changed: &mut Vec<ComponentName>) {
-        tracing::debug!(
-            component = name.as_str(),
-            "a changed component is in effect here"
-        );
+        tracing::debug!(component = name.as_str(), "applied a component change");
         changed.push(name);
     }
 }
@@ -140,7 +137,7 @@ impl LazyComponent {
         let summary = serde_json::from_slice::<ComponentSummary>(&row.bytes);
         let summary = summary
             .map_err(
-                |error| tracing::warn!(%name, %error, "ignoring a component that cannot be read"),
+                |error| tracing::warn!(%name, %error, "ignoring an unreadable component definition"),
             )
             .ok()?;
         let is_global_job = summary.instances.global && summary.kind == "job";

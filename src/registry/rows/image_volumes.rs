@@ -57,8 +57,8 @@ pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) ->
         let component = definitions.require_component(&name)?;
         let paths: Vec<&str> = volumes.keys().map(String::as_str).collect();
         let text = format!(
-            "its image keeps data at {}: the volume belongs to the component, and one instance runs \
-             unless max says more",
+            "the image declares a volume at {}; the component now owns this volume and is limited \
+             to one instance unless `max` is set",
             paths.join(", ")
         );
         let known = definitions.image_volumes.of(&name);

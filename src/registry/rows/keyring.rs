@@ -45,7 +45,7 @@ pub(crate) fn rotate(catalog: Arc<Catalog>, secret: Secret, grace: Duration) -> 
         let keyring = catalog.cluster_key.keyring_with(&definitions.keyring.0);
         let keyring = keyring.rotated(*secret.as_bytes(), now, grace);
         let text = format!(
-            "created; earlier ones end when all nodes have it, or at {}",
+            "created; previous keys expire once all nodes have this key, or at {}",
             now.after(grace)
         );
         save(&keyring, EventKind::Put, keyring.newest(), &text)
@@ -61,7 +61,7 @@ pub(crate) fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> E
                 &keyring,
                 EventKind::RolledOut,
                 &keyring.live()[0],
-                "all earlier ones have ended",
+                "all previous keys have expired",
             ),
             None => Ok(EditOutcome::default()),
         }

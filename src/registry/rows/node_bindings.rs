@@ -73,13 +73,16 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, binding: NodeBindi
             // No audit entry: the user chose this node with a constraint.
             _ if !binding.locates_data() => return Ok(edit_outcome),
             _ if binding.volumes.is_empty() => {
-                format!("pinned to node {} by a host path", binding.name)
+                format!("pinned to node {} by a host path mount", binding.name)
             }
             Some(from) => format!(
-                "it stays on node {}, the machine of the removed node {from}: its volume is there",
+                "pinned to node {}, which hosts the component's volume (same host as the removed node {from})",
                 binding.name
             ),
-            None => format!("it stays on node {}, which has its volume", binding.name),
+            None => format!(
+                "pinned to node {}, which hosts the component's volume",
+                binding.name
+            ),
         };
         Ok(edit_outcome.logged(AuditEntry::put(definitions, &name, text)))
     })

@@ -40,7 +40,7 @@ pub(crate) fn change(node: NodeId, name: String, change: NodeChange) -> Edit {
     Edit::new(move |definitions, _| {
         let labels = change.labels.iter().map(|(key, value)| match value {
             Some(value) => format!("label {key}={value}"),
-            None => format!("without label {key}"),
+            None => format!("removed label {key}"),
         });
         let parts = Vec::from_iter(
             change

@@ -98,7 +98,8 @@ impl NodeRows {
 /// Permanently removes a node (`maelctl node rm`). `name` is for the event log.
 pub(crate) fn remove(node: NodeId, name: String) -> Edit {
     Edit::new(move |_, now| {
-        let text = "it cannot join again with its ID, and all earlier join tokens have ended";
+        let text =
+            "the node cannot rejoin with the same ID, and all existing join tokens are revoked";
         let entry = AuditEntry::new(EventKind::Removed, Subject::Node(name), None, text);
         Ok(EditOutcome::of([NodeRows::write(&node, Some(removed_row(now)))?]).logged(entry))
     })
@@ -119,11 +120,11 @@ pub(crate) fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: 
         let (kind, text) = match mode {
             NodeMode::Draining if keeps_bound => (
                 EventKind::Drain,
-                "its instances move to other nodes; what no other node can run stays",
+                "moving instances to other nodes; those that cannot be rescheduled keep running",
             ),
-            NodeMode::Draining => (EventKind::Drain, "all its instances move or stop"),
-            NodeMode::Cordoned => (EventKind::Cordon, "it gets no new instances"),
-            NodeMode::Active => (EventKind::Uncordon, "it can get new instances again"),
+            NodeMode::Draining => (EventKind::Drain, "moving or stopping all instances"),
+            NodeMode::Cordoned => (EventKind::Cordon, "no new instances will be scheduled"),
+            NodeMode::Active => (EventKind::Uncordon, "schedulable again"),
         };
         let entry = AuditEntry::new(kind, Subject::Node(name), None, text);
         Ok(EditOutcome::of([NodeRows::write(&node, mode_row(mode, keeps_bound))?]).logged(entry))

@@ -61,7 +61,7 @@ pub(crate) fn stop(name: ComponentName, is_stopped: bool) -> Edit {
             return Ok(EditOutcome::default());
         }
         let (kind, text) = if is_stopped {
-            (EventKind::Disabled, "stopped until it is started again")
+            (EventKind::Disabled, "stopped until manually started")
         } else {
             (EventKind::Enabled, "started")
         };

@@ -286,8 +286,8 @@ impl From<BeginRelease> for Edit {
                 let row = json_row(content);
                 if row.bytes.len() > ROW_MAX {
                     return Err(EditError::Rejected(format!(
-                        "the definitions and secrets of project {name} have {} bytes together, and \
-                         {ROW_MAX} are allowed; divide it into two projects",
+                        "project {name} is too large: definitions and secrets total {} bytes, and \
+                         the limit is {ROW_MAX}; split the project",
                         row.bytes.len()
                     )));
                 }
@@ -297,11 +297,11 @@ impl From<BeginRelease> for Edit {
                 )?);
             }
             let what = if release.undo_to.is_some() {
-                ", an undo,"
+                " (rollback)"
             } else {
                 ""
             };
-            let text = format!("release {}{what} has begun", release.number);
+            let text = format!("release {}{what} started", release.number);
             writes.push(ProjectRows::write(&name, Some(json_row(&project)))?);
             Ok(EditOutcome {
                 reused: target.reused,
@@ -395,15 +395,15 @@ impl ObservedRelease {
     pub(crate) fn enter(&self, stage: Stage) -> Edit {
         let number = self.project.release.number;
         let (what, text) = match &stage {
-            Stage::Rolling => (EventKind::Rollout, format!("release {number} goes on")),
-            Stage::Done => (EventKind::RolledOut, format!("release {number} is done")),
+            Stage::Rolling => (EventKind::Rollout, format!("release {number} in progress")),
+            Stage::Done => (EventKind::RolledOut, format!("release {number} succeeded")),
             Stage::GoingBack(problem) => (
                 EventKind::RolloutFailed,
-                format!("release {number} is given up: {problem}"),
+                format!("release {number} failed: {problem}"),
             ),
             Stage::Failed(_) => (
                 EventKind::RolledBack,
-                format!("release {number} was taken back"),
+                format!("release {number} was rolled back"),
             ),
         };
         let edit_outcome = logged(Vec::new(), what, &self.name, text);

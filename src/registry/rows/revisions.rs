@@ -186,8 +186,8 @@ pub(crate) fn rollback_target(
     };
     if let (None, ChangeReason::Rollback { of, to, .. }) = (to, &now.why) {
         return Err(nothing(format!(
-            "has gone back to revision {to} already, because revision {of} failed; choose an earlier \
-             one with --to N"
+            "was already rolled back to revision {to} because revision {of} failed; choose an \
+             earlier revision with --to N"
         )));
     }
     let is_other = |revision: &Revision| {
@@ -204,7 +204,7 @@ pub(crate) fn rollback_target(
             .collect();
         return Err(nothing(match to {
             None => format!(
-                "has no other definition before revision {} that did not fail; choose one with --to N",
+                "has no successful revision with a different definition before revision {}; choose a revision with --to N",
                 now.number
             ),
             Some(number) => format!("has no revision {number}; available: {}", kept.join(", ")),

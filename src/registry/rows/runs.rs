@@ -148,7 +148,8 @@ pub(crate) fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write
             history.since = history.since.max(now);
         }
         for run in before.open().iter().filter(|run| run.held.is_some()) {
-            let problem = "it was under way when the backup was made";
+            let problem =
+                "result unknown: the cluster was restored from a backup taken during the run";
             history.end(run, now, Outcome::with_problem(Status::Lost, problem));
         }
         if history != before {

@@ -122,10 +122,10 @@ pub(crate) fn put(key: CfgKey, row: Row, expect: WritePrecondition) -> Edit {
         let users = Some(users.collect::<Vec<_>>().join(", ")).filter(|users| !users.is_empty());
         let component = key.component.as_ref();
         let text = format!(
-            "{}, for {}: {}",
+            "{} (scope: {}; used by: {})",
             verb(created),
             component.map_or("all", ComponentName::as_str),
-            users.as_deref().unwrap_or("not used")
+            users.as_deref().unwrap_or("none")
         );
         let absent = component.filter(|name| definitions.component(name).is_none());
         let warning = absent.map(|name| format!("component {name} does not exist yet"));
@@ -138,7 +138,7 @@ pub(crate) fn put(key: CfgKey, row: Row, expect: WritePrecondition) -> Edit {
     })
 }
 
-/// Removes a setting. Without `force`, fails if a component requires it.
+/// Removes a setting. Without `force`, fails if a component or an event source requires it.
 pub(crate) fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let settings = &definitions.settings;

@@ -55,7 +55,7 @@ pub(crate) fn ensure(catalog: Arc<Catalog>, id: u64, secret: Secret) -> Edit {
         let row = catalog
             .cluster_key
             .encrypt(&SnapshotKeyRows::key(&id)?, secret.as_bytes())
-            .map_err(|error| EditError::Rejected(format!("the snapshot key {error}")))?;
+            .map_err(|error| EditError::Rejected(format!("the snapshot encryption key {error}")))?;
         Ok(EditOutcome::of([SnapshotKeyRows::write(&id, Some(row))?]))
     })
 }

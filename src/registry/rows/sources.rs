@@ -202,9 +202,9 @@ pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
         let mut source = definitions.sources.require(&name)?.clone();
         source.enabled = enabled;
         let (kind, text) = if enabled {
-            (EventKind::Enabled, "switched on")
+            (EventKind::Enabled, "enabled")
         } else {
-            (EventKind::Disabled, "switched off")
+            (EventKind::Disabled, "disabled")
         };
         let all = definitions.sources.all();
         Ok(EditOutcome {
@@ -280,8 +280,8 @@ fn check_port(
         return Ok(());
     }
     Err(EditError::Rejected(format!(
-        "port {port} of the node may belong to another program than {name}; if it is its own: \
-         `maelctl comp set {name} --expose {port}`, or list it under `expose` in the Compose file"
+        "component {name} does not expose host port {port}; run `maelctl comp set {name} --expose \
+         {port}`, or add the port to `expose` in the Compose file"
     )))
 }
 
@@ -298,8 +298,8 @@ fn check_queue_server(definitions: &Definitions, source: &Source) -> Result<(), 
         return Ok(());
     }
     Err(EditError::Rejected(format!(
-        "sqs.endpoint: there is no service {name}; deploy it first, or use the full domain name or \
-         IP address of a server outside the cluster"
+        "sqs.endpoint: service {name} not found; deploy the service first, or use the fully \
+         qualified domain name or IP address of an external server"
     )))
 }
 
@@ -326,7 +326,7 @@ fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditEr
                 .all(|key| definitions.settings.get(key).is_none())
         {
             return Err(EditError::Rejected(format!(
-                "setting {name} does not exist; `maelctl cfg put {name}={form} --secret` creates it"
+                "setting {name} does not exist; create it with `maelctl cfg put {name}={form} --secret`"
             )));
         }
     }
@@ -348,20 +348,20 @@ fn check_tcp(definitions: &Definitions, source: &Source, all: &[&Source]) -> Res
         if let Some(other) = others.get(&port) {
             let other = &other.name;
             format!(
-                "event source {other} already has port {port}; change or disable one of the two"
+                "port conflict: event source {other} already uses port {port}; change or disable one of the event sources"
             )
         } else if let Some(publisher) = publisher {
             format!(
-                "tcp.listen: component {} publishes port {port}; choose another",
+                "tcp.listen: port conflict: component {} publishes port {port}; choose another port",
                 publisher.name
             )
         } else if port == CALL_PORT {
-            format!("tcp.listen: port {port} is reserved for the service mesh; choose another")
+            format!("tcp.listen: port {port} is reserved for the service mesh; choose another port")
         } else if others.len() >= TCP_SOURCES_MAX {
-            format!("the cluster has {TCP_SOURCES_MAX} event sources tcp, which is the limit")
+            format!("the cluster has reached its limit of {TCP_SOURCES_MAX} TCP event sources")
         } else if component.kind != ComponentKind::Service {
             let name = &component.name;
-            format!("only a service accepts connections, and component {name} is none")
+            format!("component {name} is not a service, so it cannot accept connections")
         } else {
             return Ok(());
         },

@@ -58,7 +58,8 @@ pub(crate) trait TlsKey: Serialize + DeserializeOwned {
         );
         let write = TlsKeyRows::key(&name).and_then(|row_key| {
             let row = catalog.cluster_key.encrypt(&row_key, &plain);
-            let row = row.map_err(|error| EditError::Rejected(format!("the key {error}")))?;
+            let row =
+                row.map_err(|error| EditError::Rejected(format!("the TLS private key {error}")))?;
             TlsKeyRows::write(&name, Some(row))
         });
         Edit::new(move |_, _| Ok(EditOutcome::of([write?])))

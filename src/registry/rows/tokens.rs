@@ -92,18 +92,18 @@ pub(crate) fn create(name: String, grant: TokenGrant) -> Edit {
             .is_some_and(|one| definitions.tokens.is_valid(one, now))
         {
             return Err(EditError::Rejected(format!(
-                "token {name} exists; choose another name, or `maelctl token revoke {name}` first"
+                "token {name} already exists; choose another name, or run `maelctl token revoke {name}` first"
             )));
         }
         if all.len() >= TOKENS_MAX && !all.contains_key(&name) {
             return Err(EditError::Rejected(format!(
-                "a cluster has at most {TOKENS_MAX} tokens; revoke one first"
+                "a cluster can have at most {TOKENS_MAX} tokens; revoke one first"
             )));
         }
-        let only =
-            Some(format!(" only for {}", grant.only.join(","))).filter(|_| !grant.only.is_empty());
+        let only = Some(format!(", scoped to {}", grant.only.join(",")))
+            .filter(|_| !grant.only.is_empty());
         let text = format!(
-            "created, with role {}{} until {}",
+            "created with role {}{}, valid until {}",
             grant.role,
             only.unwrap_or_default(),
             grant.expires
@@ -130,7 +130,7 @@ pub(crate) fn revoke(name: String) -> Edit {
             "revoked".to_owned()
         } else {
             format!(
-                "revoked, with the tokens that it has created: {}",
+                "revoked, along with the tokens that it created: {}",
                 others.join(", ")
             )
         };

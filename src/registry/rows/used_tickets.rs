@@ -35,11 +35,11 @@ pub(crate) fn redeem(ticket: JoinTicket) -> Edit {
     Edit::new(move |definitions, now| {
         let used = &definitions.used_tickets.0;
         let problem = if ticket.expires <= now {
-            format!("the join token has expired at {}", ticket.expires)
+            format!("the join token expired at {}", ticket.expires)
         } else if ticket.issued < definitions.nodes.last_removal() {
-            "a node was removed since the join token was printed".to_owned()
+            "the join token was revoked because a node was removed after it was issued".to_owned()
         } else if used.contains_key(&ticket.id) {
-            "the join token is for one machine, and was used".to_owned()
+            "the single-use join token has already been used".to_owned()
         } else {
             let expired = used
                 .iter()

@@ -109,11 +109,13 @@ pub(crate) fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String
             |last: &VolumeMove, number| (last.number, last.stage) == (number, stage);
         let last = numbers.keys().find_map(|volume| moves.get(volume));
         let last = last.filter(|_| moves.all(&numbers, is_expected_move));
-        let last = last.ok_or_else(|| refused("another node has ended the move"))?;
+        let last = last.ok_or_else(|| {
+            refused("another node has already finished or aborted the volume move")
+        })?;
         let group = definitions.group(numbers.keys().cloned());
         if !group.volumes.iter().eq(numbers.keys()) || group.nodes() != [last.from].into() {
             return Err(refused(
-                "a component got other volumes or another node meanwhile",
+                "a component's volumes or assigned node changed during the volume move",
             ));
         }
         let mut writes = match stage {
@@ -149,7 +151,10 @@ pub(crate) fn repair(
             if last.is_moved_by(me) {
                 new.push(write(volume, &last.failed(&problem))?);
             } else if last.is_in_progress() && last.to == me && removed.contains(&last.from) {
-                new.push(write(volume, &last.failed("its node was removed"))?);
+                new.push(write(
+                    volume,
+                    &last.failed("the volume's node was removed"),
+                )?);
             } else {
                 let mut late = VolumeGroup::default();
                 late.node_bindings
@@ -187,12 +192,12 @@ pub(super) fn revived(
         let mut node_bindings = definitions.node_bindings.having(volume);
         if let Some((_, other)) = node_bindings.find(|(_, other)| !removed.contains(&other.node)) {
             return Err(EditError::Rejected(format!(
-                "constraints: the data of volume {volume} are on node {}; `maelctl volume move \
-                 {volume} {}` moves them",
+                "constraints: placement conflict: volume {volume} is on node {}; move the volume \
+                 with `maelctl volume move {volume} {}`",
                 other.name, binding.name
             )));
         }
-        let mut next = last.failed("its node was removed");
+        let mut next = last.failed("the volume's node was removed");
         next.number = next.number.saturating_add(1);
         next.stale.remove(&binding.node);
         next.diverged.remove(&binding.node);

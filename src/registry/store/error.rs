@@ -9,7 +9,7 @@ use crate::registry::store::FORMAT;
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error(
-        "data dir {} is in use by another maelstromd{holder}: stop that one, or start this one with another --data-dir",
+        "data directory {} is in use by another maelstromd{holder}: stop that process, or use a different --data-dir",
         dir.display()
     )]
     InUse {
@@ -18,8 +18,8 @@ pub enum StoreError {
         holder: String,
     },
     #[error(
-        "{} was written by {} maelstromd (format {found}, this one knows {FORMAT}): use that \
-         version, or start with an empty --data-dir",
+        "{} was written by {} maelstromd (format {found}; this version supports {FORMAT}): use \
+         that version, or start with an empty --data-dir",
         path.display(),
         if *found > FORMAT { "a newer" } else { "an older" }
     )]
@@ -30,8 +30,8 @@ pub enum StoreError {
     },
     /// The restore target already contains a node's data.
     #[error(
-        "{} already has the data of a node: use an empty directory with --data-dir, or move that one \
-         away",
+        "{} already contains a node's data: move the data elsewhere, or pass an empty directory \
+         to --data-dir",
         .0.display()
     )]
     NotEmpty(PathBuf),
@@ -44,9 +44,8 @@ pub enum StoreError {
     },
     /// The database is corrupt. The file is left untouched.
     #[error(
-        "{} is damaged ({why}): restore it from a backup, or move it away and start again; \
-         the node then starts as a new one without components, or joins its cluster with --join \
-         HOST:PORT --token-file FILE",
+        "{} is corrupt ({why}). Restore the node from a backup, or move the file elsewhere and \
+         restart with an empty state. To rejoin a cluster, add --join HOST:PORT --token-file FILE",
         path.display()
     )]
     Damaged {
@@ -55,7 +54,7 @@ pub enum StoreError {
         why: String,
     },
     /// The disk is full. Nothing was changed.
-    #[error("cannot {doing} {}: no room is left on its disk; nothing was changed; free some space \
+    #[error("cannot {doing} {}: no space left on device (nothing was changed); free up disk space \
              and try again", path.display())]
     Full {
         path: PathBuf,
@@ -63,8 +62,8 @@ pub enum StoreError {
         doing: &'static str,
     },
     #[error(
-        "cannot {doing} {}: no permission, or the disk is read-only; let the user of maelstromd \
-         own the directory and everything in it",
+        "cannot {doing} {}: permission denied or read-only file system; make sure that the \
+         daemon's user owns the directory and its contents",
         path.display()
     )]
     Permission {

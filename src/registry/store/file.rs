@@ -236,11 +236,11 @@ pub(super) fn load(
 /// The reason that a stored row is unreadable.
 #[derive(Debug, thiserror::Error)]
 enum CorruptRow {
-    #[error("its key is cut short")]
+    #[error("truncated database key")]
     TruncatedKey,
-    #[error("its checksum is wrong")]
+    #[error("checksum mismatch")]
     Checksum,
-    #[error("it is stored under the key of another row")]
+    #[error("the database row is stored under the wrong key")]
     Misplaced,
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -367,7 +367,7 @@ fn read_metadata(
     let bytes = strip_checksum(name.as_bytes(), value.value());
     bytes
         .map(|bytes| Some(bytes.to_vec()))
-        .ok_or_else(|| DatabaseFailure::Damaged(format!("the checksum of {name} is wrong")))
+        .ok_or_else(|| DatabaseFailure::Damaged(format!("checksum mismatch in {name}")))
 }
 
 fn number(
@@ -381,7 +381,7 @@ fn number(
         strip_checksum(name.as_bytes(), value.value()).and_then(|bytes| bytes.try_into().ok());
     bytes
         .map(u64::from_le_bytes)
-        .ok_or_else(|| DatabaseFailure::Damaged(format!("the checksum of {name} is wrong")))
+        .ok_or_else(|| DatabaseFailure::Damaged(format!("checksum mismatch in {name}")))
 }
 
 fn set_number(

@@ -57,13 +57,12 @@ impl ApiContext {
             .iter()
             .map(Path::new)
             .chain(self.engine.as_deref());
-        let closed =
-            Vec::from_iter(engines.map(|path| (path, "the socket of the container engine")));
+        let closed = Vec::from_iter(engines.map(|path| (path, "the Docker socket")));
         let closed = [
             &closed[..],
             &[
-                (&*self.data_dir, "the data directory of the node"),
-                (&*self.socket, "the socket of the node"),
+                (&*self.data_dir, "the node's data directory"),
+                (&*self.socket, "the node's admin socket"),
             ],
         ]
         .concat();
@@ -76,10 +75,10 @@ impl ApiContext {
                 .find(|(one, _)| one.starts_with(path) || Path::new(path).starts_with(one))
             {
                 let message = format!(
-                    "component {}: the mount of {path} has {what}, and with it the whole cluster",
+                    "component {}: mounting {path} exposes {what}, which grants control of the whole cluster",
                     new.name
                 );
-                return Err(ApiError::invalid(message).hint("if that is meant, add --host-access; in a compose file `x-maelstrom: {host_access: true}`"));
+                return Err(ApiError::invalid(message).hint("if this is intended, add --host-access, or set `x-maelstrom: {host_access: true}` in the Compose file"));
             }
         }
         Ok(())
@@ -142,9 +141,9 @@ impl ApiContext {
         }
         Err(caller
             .deny(&format!(
-                "enter instance {id}, which is of an earlier revision"
+                "exec into instance {id}, which runs an earlier revision"
             ))
-            .hint("name an instance of the current one; `maelctl ps` lists them"))
+            .hint("choose an instance of the current revision from `maelctl ps`"))
     }
 
     /// Checks that the registry writer would accept the change that `describe` builds.

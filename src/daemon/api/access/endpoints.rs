@@ -193,7 +193,7 @@ pub(super) fn authorize(
     if !caller.role().includes(role) {
         return Err(caller
             .deny(&format!("{method} {path:.200}"))
-            .hint(format!("that needs the role {role}")));
+            .hint(format!("this operation requires the {role} role")));
     }
     // Safe to collect into a map, because handlers reject duplicate parameters.
     let query: BTreeMap<String, String> =
@@ -207,7 +207,8 @@ pub(super) fn authorize(
             (None, Project) => caller.require("project", &name)?,
             (None, Logs) => {
                 let all = query.get("components").map_or("", String::as_str);
-                let hint = |error: ApiError| error.hint("name your components");
+                let hint =
+                    |error: ApiError| error.hint("specify components within the token's scope");
                 all.split(',')
                     .try_for_each(|one| caller.require("the logs of", one))
                     .map_err(hint)?;
@@ -218,7 +219,7 @@ pub(super) fn authorize(
         }
         if scope == Setting && component.is_none() && !caller.has_all() {
             return Err(caller
-                .deny("use a setting for all components")
+                .deny("use a shared setting")
                 .hint("add --component NAME"));
         }
     }
@@ -241,14 +242,17 @@ pub(super) fn authorize(
         "instances/{name}/stop" => (Subject::Instance(name), "stop requested"),
         "nodes/{name}/unfence" => (Subject::Node(name), "unfenced"),
         "offsite/run" => (Subject::Offsite, "a backup was started"),
-        "queues/{name}/create" => (Subject::Queue(name), "its creation was requested"),
+        "queues/{name}/create" => (Subject::Queue(name), "creation requested"),
         "queues/{name}/send" => (Subject::Queue(name), "a message was sent"),
         "queues/{name}/purge" => (Subject::Queue(name), "purged"),
-        "queues/{name}/redrive" => (Subject::Queue(name), "its dead letters were moved back"),
+        "queues/{name}/redrive" => (Subject::Queue(name), "dead-lettered messages were redriven"),
         "sources/{name}/run" => (Subject::Source(name), "a run was started"),
         "volumes/{name}" => (Subject::Volume(name), "removed"),
         "volumes/{name}/snapshots" => (Subject::Volume(name), "a snapshot was requested"),
-        "volumes/{name}/accept" => (Subject::Volume(name), "accepted in its current state"),
+        "volumes/{name}/accept" => (
+            Subject::Volume(name),
+            "current contents were accepted as valid",
+        ),
         "volumes/{name}/export" => (Subject::Volume(name), "an export was started"),
         "volumes/{name}/import" => (Subject::Volume(name), "an import was started"),
         "volumes/{name}/move" if role != View => (Subject::Volume(name), "a move was started"),

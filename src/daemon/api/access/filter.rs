@@ -93,7 +93,12 @@ pub(super) async fn apply(
         });
         return Ok(Response::from_parts(head, Body::from_stream(events)));
     }
-    let unfilterable = || ApiError::new(ErrorCode::Internal, "cannot filter this response");
+    let unfilterable = || {
+        ApiError::new(
+            ErrorCode::Internal,
+            "cannot filter the API response by token scope",
+        )
+    };
     if !is_json {
         return Err(unfilterable());
     }

@@ -188,7 +188,7 @@ impl ApiContext {
         };
         let deny = |reason: &str| {
             caller.deny(&format!("use image {}: {reason}", image.reference)).hint(
-                "set credentials on the component, upload the image with `maelctl apply`, or let an admin deploy it once",
+                "set registry credentials on the component, upload the image with `maelctl apply`, or ask an admin to deploy the image first",
             )
         };
         let resolved = image.resolved_reference();
@@ -199,7 +199,9 @@ impl ApiContext {
         if repository(image) == "sha256"
             || ImageRef::parse(&image.reference).is_ok_and(|parsed| parsed.is_kept())
         {
-            return Err(deny("image IDs and retention tags are not allowed"));
+            return Err(deny(
+                "image IDs and Maelstrom's internal image tags are not allowed",
+            ));
         }
         let mut image = image.clone();
         self.catalog.unseal_login(&new.name, &mut image);
@@ -216,7 +218,7 @@ impl ApiContext {
         if !resolved.contains('@') {
             // A node may have cached another image under this tag than the registry serves.
             return Err(deny(
-                "it is outside the token's scope, and not pinned to a registry digest",
+                "the image is outside the token's scope and is not pinned to a registry digest",
             ));
         }
         let verified = self.runtime.verify_pull_access(&image).await;
@@ -239,7 +241,9 @@ impl ApiContext {
                 .with_blob_store(move |store| store.manifest(digest))
                 .await?;
             let manifest = manifest.ok_or_else(|| {
-                ApiError::invalid(format!("pinned: {digest} is not an image manifest"))
+                ApiError::invalid(format!(
+                    "invalid pinned digest: {digest} is not an image manifest"
+                ))
             })?;
             let blobs = Vec::from_iter(manifest.blobs());
             self.require_blobs(caller, usage, &blobs).await?;
@@ -262,9 +266,9 @@ impl ApiContext {
         match self.foreign_blobs(caller, usage, digests).await?.first() {
             Some(digest) => Err(caller
                 .deny(&format!(
-                    "use blob {digest}, which it has not uploaded to this node"
+                    "use blob {digest}, which this token has not uploaded to this node"
                 ))
-                .hint("`maelctl apply` uploads it")),
+                .hint("upload the image or files with `maelctl apply`")),
             None => Ok(()),
         }
     }
@@ -297,6 +301,6 @@ impl ApiContext {
     ) -> Result<T, ApiError> {
         let store = self.blobs.store().clone();
         let done = on_disk(move || work(&store)).await;
-        done.ok_or_else(|| unavailable("the blob store failed, see the log of maelstromd"))
+        done.ok_or_else(|| unavailable("cannot access the blob store; see the maelstromd log"))
     }
 }

@@ -40,7 +40,10 @@ impl ApiContext {
         if author.is_some_and(|author| caller.has_all() || author.only == caller.patterns()) {
             return Ok(revisions);
         }
-        let action = format!("exec into function {name}, whose author has other permissions");
-        Err(caller.deny(&action).hint("deploy it with this token first"))
+        let action =
+            format!("exec into function {name}, which was deployed with different permissions");
+        Err(caller
+            .deny(&action)
+            .hint("redeploy the function with this token first"))
     }
 }

@@ -16,7 +16,9 @@ impl Caller {
         if self.role() == Role::Admin {
             return Ok(());
         }
-        Err(self.deny(what).hint("that needs the role admin"))
+        Err(self
+            .deny(what)
+            .hint("this operation requires the admin role"))
     }
 }
 

@@ -67,7 +67,7 @@ impl<'a> ComponentRelease<'a> {
     pub(super) fn describe_snapshots(&self) -> impl Iterator<Item = String> {
         self.snapshots
             .keys()
-            .map(|volume| format!("a snapshot of volume {volume} is taken first"))
+            .map(|volume| format!("a snapshot of volume {volume} will be taken first"))
     }
 
     /// Whether anything must precede the change. If not, the caller writes it directly.
@@ -90,7 +90,10 @@ impl<'a> ComponentRelease<'a> {
         } = self;
         let name = &new.name;
         let Ok(_upgrade_waits) = Arc::clone(&context.deploys).try_read_owned() else {
-            return Err(busy(name, "cannot be changed while this node is upgraded"));
+            return Err(busy(
+                name,
+                "cannot be changed while this node is being upgraded",
+            ));
         };
         let (owner, id) = (
             ReleaseOwner::Component(name.clone()),
@@ -157,7 +160,7 @@ impl<'a> ComponentRelease<'a> {
                     format!("component {name} was not changed: {text}")
                 } else {
                     format!(
-                        "component {name} was not changed, although the job that runs before a change has run: {text}{restore}"
+                        "component {name} was not changed, although its pre-deploy job has run: {text}{restore}"
                     )
                 };
                 ApiError::conflict(
@@ -166,11 +169,11 @@ impl<'a> ComponentRelease<'a> {
                 )
             }
             Some(job) => {
-                let message = format!(
-                    "nothing was changed, because the job {job}, which runs before a change, failed: {text}"
-                );
-                ApiError::new(ErrorCode::Upstream, message)
-                    .hint(format!("`maelctl logs {job}` shows its output{restore}"))
+                let message =
+                    format!("nothing was changed, because pre-deploy job {job} failed: {text}");
+                ApiError::new(ErrorCode::Upstream, message).hint(format!(
+                    "view the job output with `maelctl logs {job}`{restore}"
+                ))
             }
             None => ApiError::new(ErrorCode::Upstream, format!("nothing was changed: {text}")),
         })
@@ -198,23 +201,19 @@ async fn outcome(context: &ApiContext, name: &ComponentName, id: u64) -> Result<
             .await
             .is_none()
         {
-            let message =
-                "this node is stopping; the deploy continues on another node or after the restart";
+            let message = "this node is shutting down; the deploy will resume on another node or after this node restarts";
             return Err(ApiError::new(ErrorCode::Unavailable, message).hint(format!(
-                "`maelctl comp show {name}` says whether the change was made"
+                "check whether the change was applied with `maelctl comp show {name}`"
             )));
         }
     }
 }
 
 fn lost_race(name: &ComponentName) -> ApiError {
-    busy(
-        name,
-        "is being changed: another deploy began at the same time",
-    )
+    busy(name, "is locked by a concurrent deploy")
 }
 
 fn busy(name: &ComponentName, reason: &str) -> ApiError {
     ApiError::new(ErrorCode::Busy, format!("component {name} {reason}"))
-        .hint("try again later; `maelctl` waits for it")
+        .hint("try again later; `maelctl` retries automatically")
 }

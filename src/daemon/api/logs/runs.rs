@@ -70,13 +70,13 @@ pub(super) async fn select(
     if spans.is_empty() {
         let missing = ends.notes.iter().find(|note| note.missing);
         let message = match (is_known, missing) {
-            (true, _) => format!("run {id} has not started, so it has no lines"),
-            (false, None) => format!("run {id} does not exist, or its lines are no longer kept"),
+            (true, _) => format!("run {id} has not started, so it has no logs"),
+            (false, None) => format!("run {id} does not exist, or its logs have expired"),
             (false, Some(note)) => format!("run {id} was not found, but {}", note.text),
         };
         let error = ApiError::new(ErrorCode::NotFound, message);
         return Err(
-            error.hint("`maelctl cron history NAME -o name` lists the last runs of a schedule")
+            error.hint("`maelctl cron history NAME -o name` lists the recent runs of a schedule")
         );
     }
     selection.spans = spans;

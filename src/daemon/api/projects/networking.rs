@@ -51,7 +51,7 @@ impl ApiContext {
                 json!({"component": name, "http": {"path": "/", "port": http.container_port}});
             spec.sources.insert(name.clone(), route);
             warnings.push(format!(
-                "{name}: the ingress has port 80, and forwards all hosts without a route to this component, with the client's address in X-Forwarded-For"
+                "{name}: the ingress listens on port 80 and forwards requests that match no route to this component, with the client's address in X-Forwarded-For"
             ));
         }
         warnings
@@ -73,14 +73,14 @@ impl ApiContext {
             let Principal::Token(token) = &principal else {
                 if let Some(author) = definitions.authors.of(&Input::Definition(name.clone())) {
                     for network in author.restricted_networks(&definitions, &new) {
-                        warnings.push(format!("a change to {name} by an admin shares its names on network {network} beyond the scope of token {}", author.name));
+                        warnings.push(format!("updating {name} as an admin exposes its DNS names on network {network} outside the scope of token {}", author.name));
                     }
                 }
                 continue;
             };
             for network in token.restricted_networks(&definitions, &new) {
                 warnings.push(format!(
-                    "{name} shares names on network {network} only within the token's scope, until an admin applies a change to it"
+                    "{name} shares DNS names on network {network} only within the token's scope, until an admin updates the component"
                 ));
             }
             if let Some(old) = definitions.component(name).map(|entry| &entry.value)
@@ -96,7 +96,7 @@ impl ApiContext {
                             .map(|value| (field.to_owned(), value.clone())),
                     );
                 }
-                warnings.push(format!("{name} is privileged, so it resolves new services only after an admin applies the project"));
+                warnings.push(format!("{name} is privileged and cannot resolve the DNS names of new services until an admin applies the project"));
             }
         }
         Ok(warnings)

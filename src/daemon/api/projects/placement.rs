@@ -51,7 +51,7 @@ impl ApiContext {
                 && !target.bindings.contains_key(&component.name)
             {
                 plan.warnings.push(format!(
-                    "{}: the limit of instances per node spreads its replicas, so each node has separate data",
+                    "{}: the per-node instance limit spreads replicas across nodes, so each node has separate data",
                     component.name
                 ));
             }
@@ -128,7 +128,7 @@ impl ApiContext {
             let names = Vec::from_iter(nodes.into_iter().map(|node| self.node_bindings.name(node)))
                 .join(" and ");
             ApiError::invalid(format!(
-                "volumes: data that is mounted together is spread over the nodes {names}"
+                "volumes: volumes that are mounted together are on different nodes: {names}"
             ))
             .hint("move the data to one node, or choose a node with the constraint node=NAME")
         })
@@ -234,7 +234,7 @@ impl ApiContext {
                 component.name
             );
             let hint = format!(
-                "check its name, or create it with `docker volume create {volume}` on the node"
+                "check the volume name, or run `docker volume create {volume}` on the node"
             );
             return Err(ApiError::invalid(message).hint(hint));
         }

@@ -128,7 +128,7 @@ impl ApiContext {
             .filter(|one| !target.components.contains_key(*one))
         {
             if target.prune {
-                let effect = "ends its instances; its volumes stay".to_owned();
+                let effect = "stops all instances; volumes are kept".to_owned();
                 plan.changes.push(planned(
                     PlannedAction::Remove,
                     "component",
@@ -138,7 +138,7 @@ impl ApiContext {
                 ));
             } else {
                 plan.warnings.push(format!(
-                    "component {name} is no longer in the project, and stays; --prune removes it"
+                    "component {name} is no longer in the project but was kept; remove it with --prune"
                 ))
             }
         }
@@ -196,8 +196,8 @@ impl ApiContext {
         let has_ports = entry.value.declared_ports().next().is_some();
         (has_ports && entry.value.is_completed()).then(|| {
             format!(
-                "{name} has completed, so nothing serves its ports; `maelctl start {name}` runs it \
-                 again, and `restart: always` keeps it running"
+                "{name} has completed and no longer serves its ports; rerun it with `maelctl \
+                 start {name}`, or set `restart: always`"
             )
         })
     }
@@ -225,11 +225,11 @@ impl ApiContext {
         for label in new.engine_constraints() {
             if !engines.is_empty() && !engines.iter().any(|node| label.is_met(&node.labels)) {
                 let message = format!(
-                    "component {} requests a GPU or runtime, but no node has the label {label}",
+                    "component {} requests a GPU or container runtime, but no node has the label {label}",
                     new.name
                 );
                 let hint = format!(
-                    "remove the request, or set up Docker for it on a node and run `maelctl node label NODE {label}`"
+                    "configure the GPU or runtime in Docker on a node and run `maelctl node label NODE {label}`, or remove the requirement"
                 );
                 return Err(ApiError::invalid(message).hint(hint));
             }
@@ -270,7 +270,7 @@ impl ApiContext {
             1 if new.update_order == UpdateOrder::StopFirst => {
                 let time = self.start_seconds(&new.name);
                 let time = time.map_or_else(
-                    || "until the new one is ready".to_owned(),
+                    || "until the new instance is ready".to_owned(),
                     |time| format!("for about {time} s"),
                 );
                 format!(
@@ -290,7 +290,7 @@ impl ApiContext {
             .next()
             .is_some();
         let data = if is_replaced && keeps_data {
-            "; moves no data"
+            "; volumes are kept"
         } else {
             ""
         };
@@ -320,14 +320,17 @@ impl ApiContext {
 fn data_warnings(old: &Component, new: &Component, is_undo: bool) -> Vec<String> {
     let mut all = Vec::new();
     if is_undo && old.may_have_upgraded_data(new) {
-        all.push("the older image may not be able to read the files in its volumes".to_owned());
+        all.push(
+            "the older image may not be able to read volume data written by the newer image"
+                .to_owned(),
+        );
     }
     all.extend(new.orphaned_data_warning(old));
     for name in new.named_volumes().map(|one| &one.source) {
         if old.named_volumes().any(|one| one.source == *name)
             && old.volume_driver(name) != new.volume_driver(name)
         {
-            all.push(format!("the existing volume {name} keeps its driver and options; to create one with the new options, give it another `name`"));
+            all.push(format!("cannot change the driver or options of existing volume {name}; set a different `name` to create a new volume"));
         }
     }
     all.iter()
@@ -335,7 +338,7 @@ fn data_warnings(old: &Component, new: &Component, is_undo: bool) -> Vec<String>
         .collect()
 }
 
-const JOB_RUN_EFFECT: &str = "runs once, before what depends on it is changed";
+const JOB_RUN_EFFECT: &str = "runs once, before its dependents are updated";
 
 fn planned(
     action: PlannedAction,
@@ -357,10 +360,10 @@ fn starts(component: &Component, runs: bool) -> String {
     match (component.kind, component.min_instances) {
         (Kind::Job, _) if component.is_global => "runs once on each node".to_owned(),
         (Kind::Job, _) if runs => JOB_RUN_EFFECT.to_owned(),
-        (Kind::Job, _) => "does not run now".to_owned(),
+        (Kind::Job, _) => "not run in this release".to_owned(),
         _ if component.is_global => "starts one instance on each node".to_owned(),
-        (Kind::Worker, 0) => "starts no instance".to_owned(),
-        (_, 0) => "starts an instance, which stops when it is idle".to_owned(),
+        (Kind::Worker, 0) => "starts no instances".to_owned(),
+        (_, 0) => "starts 1 instance; scales to zero when idle".to_owned(),
         (Kind::Worker, 1) => "starts 1 worker".to_owned(),
         (Kind::Worker, count) => format!("starts {count} workers"),
         (_, 1) => "starts 1 instance".to_owned(),
@@ -409,7 +412,7 @@ fn migrations(
     if let Some(names) = find_cycle(&order) {
         let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
         return Err(ApiError::invalid(format!(
-            "before: {names} wait for each other"
+            "before: dependency cycle between {names}"
         )));
     }
     Ok(migrations)
@@ -428,7 +431,7 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
     };
     let mut all = Vec::new();
     if before["image"] == after["image"] && before["pinned"] != after["pinned"] {
-        all.push(format!("image {}: another build", value(&after, "image")));
+        all.push(format!("image {}: new digest", value(&after, "image")));
     }
     let files = new
         .volumes
@@ -468,7 +471,7 @@ fn check_names(
         let mut projects = definitions.projects.iter();
         let whose = match projects.find(|(_, one)| is_member(&one.members)) {
             Some((other, _)) => format!("belongs to project {other}"),
-            None => "exists already, and this project has not put it".to_owned(),
+            None => "already exists and is not managed by this project".to_owned(),
         };
         let hint = "give the project another name with --project-name, or rename the service";
         Err(ApiError::new(ErrorCode::Conflict, format!("{what} {whose}")).hint(hint))
@@ -535,13 +538,13 @@ fn source_changes(
             conflict(source, future.iter().copied()).or_else(|| Some(&port?.name));
         if let Some(other) = other {
             let message = format!(
-                "{} is taken by event source {other}",
+                "{} is already used by event source {other}",
                 listens_to(source, definitions, https_port)
             );
             let hint = if before.sources.contains_key(other) {
-                "--prune removes what is no longer in the project"
+                "use --prune to remove resources that are no longer in the project"
             } else {
-                "choose another host name with --host, or publish another port"
+                "choose another hostname with --host, or publish another port"
             };
             return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
         }

@@ -34,7 +34,7 @@ impl ApiContext {
         let ttl = match (&old, ttl_seconds) {
             (None, None) => return Ok(Vec::new()),
             (Some(old), _) if old.is_terminating => {
-                let hint = "try again once its instances have stopped and its volumes are deleted, which requires their nodes";
+                let hint = "try again after the preview's instances and volumes are deleted; their nodes must be online";
                 return Err(ApiError::new(
                     ErrorCode::Conflict,
                     format!("preview {name} is being removed"),
@@ -43,7 +43,7 @@ impl ApiContext {
             }
             (Some(_), None) => {
                 return Err(conflict(format!(
-                    "project {name} is a preview, which only --preview can update"
+                    "project {name} is a preview; use --preview to update it"
                 )));
             }
             (None, Some(_)) if exists => {
@@ -87,7 +87,7 @@ impl ApiContext {
                     || !definitions.image_volumes.of(component).is_empty())
             {
                 return Err(conflict(format!(
-                    "component {component} has data outside this preview"
+                    "name conflict: component {component} has data outside this preview"
                 )));
             }
         }
@@ -128,7 +128,7 @@ impl ApiContext {
             .find(|one| taken.contains(*one) || has_snapshots(one))
         {
             Some(volume) => Err(conflict(format!(
-                "volume {volume} has data outside this preview"
+                "name conflict: volume {volume} has data outside this preview"
             ))),
             None => Ok(()),
         }
@@ -149,7 +149,7 @@ fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<String> {
             merge(doc, &json!({"queue": null}));
         }
         if doc["kind"] == "worker" {
-            warnings.push(format!("worker {name} does not run in a preview; `maelctl comp set {name} --min 1` starts it"));
+            warnings.push(format!("worker {name} does not run in a preview; start it with `maelctl comp set {name} --min 1`"));
         } else if doc["kind"] == "service" {
             // A service that has completed would not start for the next request.
             merge(doc, &json!({"restart_policy": null}));
@@ -159,7 +159,7 @@ fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<String> {
         if doc.get("http").is_some() {
             return true;
         }
-        warnings.push(format!("event source {name} is off in a preview"));
+        warnings.push(format!("event source {name} is disabled in a preview"));
         doc["enabled"] = false.into();
         // Unlike a queue or port, a schedule is the preview's own, and may be enabled for a test.
         doc.get("cron").is_some()

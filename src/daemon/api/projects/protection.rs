@@ -48,7 +48,7 @@ impl ApiContext {
                     kind: "volume".to_owned(),
                     name: volume.clone(),
                     fields: changed_fields(&old, &new),
-                    effect: "changes its snapshot settings".to_owned(),
+                    effect: "changes the snapshot settings".to_owned(),
                 });
             }
             target.policies.insert(volume, update);
@@ -100,7 +100,7 @@ impl ApiContext {
                 .any(|one| one.volume_driver(&volume.name).is_some())
             {
                 volume.unprotected =
-                    Some("snapshots do not cover volumes with a driver".to_owned());
+                    Some("snapshots do not cover volumes with a custom driver".to_owned());
                 continue;
             }
             let protection = self.protection_after(target, &volume.name, node);
@@ -110,9 +110,9 @@ impl ApiContext {
             volume.snapshot = is_wanted && at_risk.get(&volume.name) == Some(&node);
             if is_wanted && !volume.snapshot && !volume.new {
                 volume.unprotected =
-                    Some("snapshots begin after Maelstrom has first mounted it".to_owned());
+                    Some("snapshots begin after the volume is first mounted".to_owned());
             } else if let Protection::Failing(cause) = protection {
-                volume.unprotected = Some(format!("its last snapshot failed: {cause}"));
+                volume.unprotected = Some(format!("the last snapshot failed: {cause}"));
                 target
                     .optional_snapshots
                     .extend(volume.snapshot.then(|| volume.name.clone()));
@@ -179,10 +179,10 @@ impl ApiContext {
         let (action, flag) = restore_advice(takeover::is_degraded_pair(&self.services));
         let (causes, lost) = (causes.join("; "), lost.join(" "));
         let message = format!(
-            "{causes}; if the node will not return, {action} `maelctl volume restore {lost}{flag}`"
+            "{causes}; if the node is permanently lost, {action} `maelctl volume restore {lost}{flag}`"
         );
         Err(ApiError::new(ErrorCode::Conflict, message).hint(
-            "nothing was changed; try again after the node has returned or the restore is done",
+            "nothing was changed; try again when the node is back online or the restore has completed",
         ))
     }
 
@@ -235,8 +235,8 @@ impl ApiContext {
 /// The reason why no snapshot can be attempted, if there is one.
 fn impossible(protection: &Protection) -> Option<String> {
     match protection {
-        Protection::Disabled => Some("its snapshots are turned off".to_owned()),
-        Protection::Unsupported(support) => Some(format!("{support} on its node")),
+        Protection::Disabled => Some("snapshots are disabled".to_owned()),
+        Protection::Unsupported(support) => Some(format!("{support} on the volume's node")),
         Protection::Protected
         | Protection::Pending
         | Protection::LocalOnly

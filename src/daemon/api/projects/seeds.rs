@@ -28,7 +28,7 @@ impl ApiContext {
                     kind: "volume".to_owned(),
                     name: volume.clone(),
                     fields: Vec::new(),
-                    effect: "gets the local changes".to_owned(),
+                    effect: "syncs local changes".to_owned(),
                 });
             }
         }
@@ -115,10 +115,10 @@ impl ApiContext {
                     continue;
                 };
                 if !deleted.is_empty() && !is_rollback {
-                    plan.warnings.push(format!("volume {volume}: deleting files that were deleted locally, which a rollback restores: {deleted}"));
+                    plan.warnings.push(format!("volume {volume}: deleting files that were deleted locally (a rollback restores them): {deleted}"));
                 }
                 if !retained.is_empty() {
-                    plan.warnings.push(format!("volume {volume} keeps files that are missing locally, because they may be data: {retained}"));
+                    plan.warnings.push(format!("volume {volume} keeps files that are missing locally, because they may be application data: {retained}"));
                 }
                 let resolution = Resolution {
                     answer,
@@ -135,12 +135,12 @@ impl ApiContext {
                 let (cause, hint) = explain(obstacle);
                 let problem = format!("volume {volume}: {cause}: {conflicts}");
                 let outcome = match (answer, obstacle) {
-                    (Some(OnConflict::Overwrite), None) => "overwriting them",
+                    (Some(OnConflict::Overwrite), None) => "overwriting the volume's version",
                     (Some(OnConflict::Keep), None) => "keeping the volume's version",
                     (
                         Some(OnConflict::Keep),
                         Some(Obstacle::BinaryFiles | Obstacle::Directory | Obstacle::NoAccess),
-                    ) => "no local change is applied to this volume",
+                    ) => "skipping all local changes for this volume",
                     _ => {
                         problems.push(problem);
                         hints.insert(hint);
@@ -158,8 +158,11 @@ impl ApiContext {
                     .flatten()
                     .find(|one| !one.conflicts.is_empty())
                 {
-                    problems.push(format!("volume {} would no longer be mounted, which hides files that a container has written: {}", request.volume, found.conflicts));
-                    hints.insert("copy the files that you need to the local folder with `maelctl cp`, then add `--on-conflict overwrite`; the old volume is kept");
+                    problems.push(format!(
+                        "unmounting volume {} would hide files that a container has written: {}",
+                        request.volume, found.conflicts
+                    ));
+                    hints.insert("copy any needed files to the local directory with `maelctl cp`, then add `--on-conflict overwrite` to unmount the volume without deleting it");
                 }
             }
         }
@@ -175,24 +178,24 @@ impl ApiContext {
 fn explain(obstacle: Option<Obstacle>) -> (&'static str, &'static str) {
     match obstacle {
         None => (
-            "files have changed both locally and in the volume, or are binary and missing locally",
-            "add `--on-conflict keep` to keep the volume's version, or `--on-conflict overwrite` to replace or delete it",
+            "files have changed both locally and in the volume, or binary files exist only in the volume",
+            "add `--on-conflict keep` to keep the volume's version, or `--on-conflict overwrite` to apply the local changes and deletions",
         ),
         Some(Obstacle::BinaryFiles) => (
-            "binary files have changed on both sides, and mixing them could corrupt a database",
-            "list the database's folder or files in .maelignore, or add `--on-conflict keep` to leave the whole volume as it is; `maelctl volume import` replaces its data",
+            "binary files have changed both locally and in the volume; merging could corrupt a database",
+            "add the database files to .maelignore, or use `--on-conflict keep` to leave the volume unchanged. To replace the volume's data, use `maelctl volume import`",
         ),
         Some(Obstacle::HiddenFiles) => (
             "a new nested mount would hide files that a container has written",
-            "copy those files to the local folder with `maelctl cp`, then delete them with `maelctl exec`",
+            "copy those files to the local directory with `maelctl cp`, then delete the originals with `maelctl exec`",
         ),
         Some(Obstacle::Directory) => (
-            "a local file would replace a directory to which a container has written",
-            "move that directory away with `maelctl exec`",
+            "a local file would replace a directory that contains files written by a container",
+            "rename the directory in the container with `maelctl exec`",
         ),
         Some(Obstacle::NoAccess) => (
             "maelstromd must run as root on the Docker host to update a writable mount",
-            "add :ro to the mount, or run maelstromd as root; `--on-conflict keep` leaves a folder's volume as it is",
+            "add :ro to the mount, or run maelstromd as root. To skip updating a mounted directory, use `--on-conflict keep`",
         ),
     }
 }

@@ -41,7 +41,7 @@ impl ApiContext {
         if !(1..=COMPONENTS_MAX).contains(&spec.components.len()) {
             let count = spec.components.len();
             return Err(ApiError::invalid(format!(
-                "components: project {project} has {count}; allowed: 1 to {COMPONENTS_MAX}"
+                "project {project} has {count} components; must have 1 to {COMPONENTS_MAX}"
             )));
         }
         let mut kept = Vec::new();
@@ -71,13 +71,13 @@ impl ApiContext {
             .find(|one| !after.contains_key(*one))
         {
             return Err(ApiError::invalid(format!(
-                "after: {other} is no component of the project"
+                "after: {other} is not a component of the project"
             )));
         }
         if let Some(names) = find_cycle(&after) {
             let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
             return Err(ApiError::invalid(format!(
-                "after: {names} wait for each other"
+                "after: dependency cycle between {names}"
             )));
         }
         for (name, doc) in spec.sources {
@@ -90,7 +90,7 @@ impl ApiContext {
                 .is_none_or(|wanted| wanted.doc.get("kind").is_some_and(|kind| kind == "worker"))
             {
                 return Err(ApiError::invalid(format!(
-                    "source {name}: {} is a worker, or no component of the project",
+                    "event source {name}: invalid target: {} is a worker or is not a component of the project",
                     source.component
                 )));
             }
@@ -135,7 +135,7 @@ impl ApiContext {
         self.complete(&mut component)?;
         if spec.runs && component.kind != Kind::Job {
             return Err(ApiError::invalid(format!(
-                "runs: component {name} is no job"
+                "runs: component {name} is not a job"
             )));
         }
         let mut canonical = component.to_doc();
@@ -184,17 +184,19 @@ impl ApiContext {
         let Some(value) = value else {
             let missing = || {
                 let hint = format!(
-                    "`maelctl cfg put {} --secret --file -` sets it",
+                    "set the secret with `maelctl cfg put {} --secret --file -`",
                     key.flags()
                 );
-                ApiError::invalid(format!("{key} has no value, and the cluster has none"))
-                    .hint(hint)
+                ApiError::invalid(format!(
+                    "{key} has no value in the project or in the cluster"
+                ))
+                .hint(hint)
             };
             return current.as_ref().map(SettingRow::from).ok_or_else(missing);
         };
         let value = BASE64_STANDARD.decode(value);
         let value =
-            value.map_err(|_| ApiError::invalid(format!("secrets: {key} is not base64")))?;
+            value.map_err(|_| ApiError::invalid(format!("secrets: {key} is not valid base64")))?;
         let place = SettingRows::key(&key.row_name()).map_err(change::to_api_error)?;
         let is_same =
             |row: &_| self.catalog.cluster_key.decrypt(&place, row).as_ref() == Ok(&value);

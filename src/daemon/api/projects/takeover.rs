@@ -73,16 +73,17 @@ impl ApiContext {
                 ..
             } = mount;
             let subject = format!("container {container} on node {}", self.cluster.name(*node));
-            let discard = format!("to start without that data, run `docker rm {container}`");
+            let discard =
+                format!("to start without the container's data, run `docker rm {container}`");
             if mount.is_running {
-                conflicts.insert(format!("{subject} can still write to its data; run `docker compose stop` in {origin} there"));
+                conflicts.insert(format!("{subject} can still write to its volumes; run `docker compose stop` in {origin} on that node"));
             } else if let Some(source) = &mount.source {
                 let mut volumes = component.volumes.iter();
                 let is_uploaded = source.starts_with('/')
                     && volumes.any(|one| one.target == *path && one.kind != VolumeKind::Bind);
                 if is_uploaded && directory != Some(origin.as_str()) {
                     conflicts.insert(format!(
-                        "{subject} has data in {source}; run the first `maelctl apply` in {origin} on that node to copy it; {discard}"
+                        "{subject} has data in {source}; run the first `maelctl apply` in {origin} on that node to import the data; {discard}"
                     ));
                 }
             } else if let Some(volume) = self.volume_at(component, path) {
@@ -98,8 +99,9 @@ impl ApiContext {
                     .is_ok_and(|found| found.contains(&volume))
                 {
                     conflicts.insert(format!(
-                        "{subject} has an anonymous volume at {path}; copy it there with `docker cp {container}:{path}/. - | \
-                         maelctl volume import {volume} --on {}`; {discard}",
+                        "{subject} has an anonymous volume at {path}; import the data on that \
+                         node with `docker cp {container}:{path}/. - | maelctl volume import \
+                         {volume} --on {}`; {discard}",
                         self.cluster.name(home)
                     ));
                 }

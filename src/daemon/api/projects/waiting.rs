@@ -30,14 +30,14 @@ pub(super) fn reasons(
         .get(name, release.id, SnapshotKind::Target)
         .cloned();
     let Some(target) = target else {
-        return vec!["its definitions have not reached this node".to_owned()];
+        return vec!["the release's definitions have not replicated to this node yet".to_owned()];
     };
     if let Some((volume, _)) = release.next_snapshot() {
         return vec![format!("the snapshot of volume {volume} has not finished")];
     }
     let needs_lock = !target.jobs.is_empty() || !release.snapshots.is_empty();
     if needs_lock && !release.is_locked {
-        return vec!["not all nodes have confirmed its deploy lock".to_owned()];
+        return vec!["not all nodes have acknowledged the deploy lock".to_owned()];
     }
     let names = target.components.keys().chain(target.external_jobs());
     names
@@ -69,24 +69,27 @@ fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Opt
     let has = |state| status.instance_reports(name).any(|one| one.state == state);
     let mut loads = status.loads.get(name).into_iter().flatten();
     Some(if ready == 0 && !placement.fits_anywhere(&needs) {
-        format!("no node can run it: {}", placement.explain_no_fit(&needs))
+        format!(
+            "no node can run the component: {}",
+            placement.explain_no_fit(&needs)
+        )
     } else if let Some(problem) = nodes.values().find_map(|node| node.problem.as_ref()) {
-        format!("it fails to start: {problem}")
+        format!("failing to start: {problem}")
     } else if status.awaits_verdict(name) {
         format!(
-            "revision {} fails requests and may be rolled back",
+            "revision {} is failing requests and may be rolled back",
             revision.number
         )
     } else if has(InstanceState::Pulling) {
-        "its image is being pulled".to_owned()
+        "the image is being pulled".to_owned()
     } else if has(InstanceState::Starting) {
         "an instance has started and is not ready yet".to_owned()
     } else if let Some((node, what)) =
         loads.find_map(|(node, load)| Some((*node, load.waits_for.as_ref()?)))
     {
-        format!("node {} waits for {what}", status.node_name(node))
+        format!("node {} is waiting for {what}", status.node_name(node))
     } else if component.kind == Kind::Job && ready > 0 {
-        format!("the job is running; `maelctl logs {name}` shows its output")
+        format!("the job is running; view the output with `maelctl logs {name}`")
     } else if ready < component.remaining_min() {
         format!(
             "{ready} of {} instances are ready",

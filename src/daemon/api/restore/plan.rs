@@ -55,7 +55,7 @@ pub(super) async fn plan(
                 .seed(&volume.name)
                 .is_some_and(|one| !one.seed.is_empty)
         {
-            planner.warnings.push(format!("volume {} keeps the local edits of the current release; `maelctl rollback` reverts those", volume.name));
+            planner.warnings.push(format!("volume {} keeps the local file changes synced by the current release; revert those changes with `maelctl rollback`", volume.name));
         }
     }
     Ok(RestorePlan {
@@ -108,9 +108,9 @@ impl<'a> Planner<'a> {
             .gather(available.clone(), &ListVolumes)
             .await;
         let unresponsive = context.cluster.names(&(&listed.missing & &available));
-        let warnings = unresponsive
-            .iter()
-            .map(|node| format!("node {node} did not respond, so its missing volumes are unknown"));
+        let warnings = unresponsive.iter().map(|node| {
+            format!("cannot check node {node} for missing volumes: the node did not respond")
+        });
 
         let definitions = context.catalog.read();
         let mut owners = snapshots::owners(&definitions);
@@ -163,7 +163,7 @@ impl<'a> Planner<'a> {
         } = selector;
         if (*import || clone_as.is_some()) && volumes.len() != 1 {
             return Err(ApiError::invalid(
-                "a clone or an import takes exactly one volume",
+                "a clone or an import requires exactly one volume",
             ));
         }
         let is_unknown =
@@ -199,14 +199,14 @@ impl<'a> Planner<'a> {
                 {
                     return Err(ApiError::new(
                         ErrorCode::NotFound,
-                        format!("no volume is on a node named {from:.80}"),
+                        format!("no volumes found on node {from:.80}"),
                     ));
                 }
                 Ok(&on_node & &self.lost)
             }
             (true, None, None, true) => Ok(self.lost.clone()),
             _ => Err(ApiError::invalid(
-                "set exactly one of volumes, project, from and all",
+                "set exactly one of `volumes`, `project`, `from` or `all`",
             )),
         }
     }
@@ -230,9 +230,8 @@ impl<'a> Planner<'a> {
             )));
         }
         for name in all.difference(&selected) {
-            self.warnings.push(format!(
-                "volume {name} is intact and keeps its current data"
-            ));
+            self.warnings
+                .push(format!("volume {name} is intact and will not be restored"));
         }
         Ok(selected)
     }
@@ -371,13 +370,13 @@ impl<'a> Planner<'a> {
         })?;
         if let Some(newest) = history.first().filter(|newest| newest.id != chosen.id) {
             self.warnings.push(format!(
-                "the newer snapshot {} of volume {source} is damaged or unreachable",
+                "the newer snapshot {} of volume {source} is corrupt or unreachable",
                 newest.id
             ));
         }
         if chosen.retired.is_some() && self.owners.contains_key(&source) {
             self.warnings.push(format!(
-                "snapshot {} is of an earlier, deleted volume named {source}",
+                "snapshot {} belongs to an earlier, deleted volume named {source}",
                 chosen.id
             ));
         }
@@ -421,7 +420,7 @@ impl<'a> Planner<'a> {
         }
         if may_be_empty {
             message += &format!(
-                "; `maelctl volume restore {name} --allow-empty` recreates it without its data"
+                "; `maelctl volume restore {name} --allow-empty` recreates the volume with no data"
             );
         }
         Err(ApiError::new(ErrorCode::NotFound, message))
@@ -463,7 +462,7 @@ impl<'a> Planner<'a> {
                     takeover::check(self.context, names, node, true).await
                 {
                     return Err(conflict(format!(
-                        "an unmanaged volume {volume} already exists on node {node}; remove it there with `docker volume rm {volume}`, or choose another name"
+                        "an unmanaged volume {volume} already exists on node {node}; run `docker volume rm {volume}` on that node, or choose another name"
                     )));
                 }
             }
@@ -540,7 +539,7 @@ impl<'a> Planner<'a> {
             )
         } else {
             format!(
-                "if node {node} is cut off but still running, it keeps accepting writes, which are lost when it reconnects; power it off first"
+                "if node {node} is partitioned but still running, any new writes there will be lost; power off the node first"
             )
         };
         if !self.warnings.contains(&warning) {
@@ -570,13 +569,17 @@ impl<'a> Planner<'a> {
             (last.holder() != last.from && snapshot.node != last.holder()).then_some(last.from)?
         };
         let node = self.context.node_bindings.name(source);
-        self.context.nodes_with_volume(volume).contains(&source).then(|| {
-            format!(
-                "the stale copy of volume {volume} on node {node} is newer than its latest snapshot; \
-                 to use it, run `maelctl volume export {volume} {volume}.tar --on {node}` and \
-                 `maelctl volume import {volume} {volume}.tar` after this restore"
-            )
-        })
+        self.context
+            .nodes_with_volume(volume)
+            .contains(&source)
+            .then(|| {
+                format!(
+                    "the stale copy of volume {volume} on node {node} is newer than the latest \
+                 snapshot; to recover that copy, run `maelctl volume export {volume} {volume}.tar \
+                 --on {node}` and `maelctl volume import {volume} {volume}.tar` after this \
+                 restore"
+                )
+            })
     }
 
     /// Points to the lost volumes of the affected projects that the user has not named.
@@ -586,7 +589,7 @@ impl<'a> Planner<'a> {
             let remaining = &(volumes & &self.lost) - &named;
             if !remaining.is_empty() && !volumes.is_disjoint(&named) {
                 self.warnings.push(format!(
-                    "project {project} has more lost volumes ({}); restore them with `maelctl volume restore --project {project}`",
+                    "project {project} has other lost volumes ({}); restore them with `maelctl volume restore --project {project}`",
                     list(&remaining)
                 ));
             }

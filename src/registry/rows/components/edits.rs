@@ -82,8 +82,8 @@ impl From<PutComponent> for Edit {
 pub(crate) fn undo(name: ComponentName, to: Option<u32>) -> Edit {
     Edit::new(move |definitions, now| {
         let text = match to {
-            Some(to) => format!("undone to revision {to}"),
-            None => "undone to the previous revision".to_owned(),
+            Some(to) => format!("rolled back to revision {to}"),
+            None => "rolled back to the previous revision".to_owned(),
         };
         let outcome = roll_back(definitions, &name, to, |to| ChangeReason::Undo { to }, now)?;
         Ok(outcome.logged(AuditEntry::put(definitions, &name, text)))
@@ -160,7 +160,7 @@ fn outcome_event(
         ),
         (Some(problem), Some(to)) => (
             EventKind::RolledBack,
-            format!("revision {number} failed and revision {to} is in force again: {problem}"),
+            format!("revision {number} failed and was rolled back to revision {to}: {problem}"),
         ),
         (Some(problem), None) => (
             EventKind::RolloutFailed,
@@ -179,7 +179,7 @@ pub(crate) fn reclassify_as_worker(name: ComponentName) -> Edit {
             return Ok(EditOutcome::default());
         };
         let write = ComponentRows::write(&name, Some(json_row(&worker.to_doc())))?;
-        let text = "it runs and listens on no port, so it is a worker now";
+        let text = "reclassified as a worker because the component does not listen on a port";
         Ok(EditOutcome::of([write]).logged(AuditEntry::put(definitions, &name, text)))
     })
 }
@@ -203,7 +203,7 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
                 WritePrecondition::Any,
             )?);
             edit_outcome.sources.push(source.clone());
-            also_removed.push(format!("source {source}"));
+            also_removed.push(format!("event source {source}"));
         }
         let events = definitions.queued_events.removed(&name)?;
         if !events.is_empty() {
@@ -244,7 +244,7 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
         let text = if also_removed.is_empty() {
             "removed".to_owned()
         } else {
-            format!("removed, with {}", also_removed.join(", "))
+            format!("removed, along with {}", also_removed.join(", "))
         };
         Ok(edit_outcome.logged(AuditEntry::component(EventKind::Removed, &name, text)))
     })
