@@ -84,8 +84,7 @@ impl Daemon {
         let http = sockets.reserve(&config).await?;
         let peer_socket = sockets.udp(lifecycle::listeners::peers(&config)).await?;
 
-        let seed = crate::base::clock::seed()
-            .map_err(DaemonError::io("read randomness from the system"))?;
+        let seed = crate::base::clock::seed().map_err(DaemonError::io("generate random bytes"))?;
         let (mut rng, clock, shutdown) = (Rng::from_seed(seed), Clock::new(), Shutdown::default());
         let mut saved = SavedState::open(&config, &mut rng).await?;
         if let Some(change) = registry::rows::node_labels::stored(&saved.registry, saved.node) {
@@ -197,7 +196,7 @@ impl Daemon {
     pub async fn stop(mut self) {
         tracing::info!(
             timeout = ?self.config.drain_timeout,
-            "stopping: refusing new connections, waiting for running requests"
+            "stopping: refusing new connections, waiting for in-flight requests"
         );
         self.update_info(|info| info.draining = true).await;
         self.shutdown.sources.cancel();
@@ -226,7 +225,7 @@ impl Daemon {
         {
             tracing::info!(
                 open = self.node.peer_requests.len(),
-                "requests of other nodes did not finish in time; stopping without them"
+                "timed out waiting for in-flight peer requests; shutting down anyway"
             );
         }
     }

@@ -61,8 +61,8 @@ impl Node {
     fn client(&self) -> anyhow::Result<Client> {
         let target: Target = format!("http://{}", self.api)
             .parse()
-            .context("the admin API's address")?;
-        Client::new([target], None).context("the admin API's client")
+            .context("invalid admin API address")?;
+        Client::new([target], None).context("cannot create the admin API client")
     }
 
     fn end(&mut self) {
@@ -92,7 +92,7 @@ pub(crate) fn run(flags: &Demo) -> anyhow::Result<ExitCode> {
             _ = signals.end() => Ok(()),
             done = serve(flags, &scratch.0, &mut nodes) => done,
         };
-        println!("\nStopping the nodes and their instances, and deleting their files.");
+        println!("\nStopping the demo nodes and instances, and deleting the demo data.");
         let stopped = stop(&mut nodes, flags, &scratch.0).await;
         done.and(stopped).map(|()| ExitCode::SUCCESS)
     })
@@ -104,7 +104,7 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
         let port = base
             .port()
             .checked_add(index)
-            .context("the ports of the nodes go beyond 65535")?;
+            .context("port out of range: the demo nodes would use ports above 65535")?;
         anyhow::Ok(SocketAddr::new(base.ip(), port))
     };
     let mut seeds = Vec::new();
@@ -139,7 +139,8 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
     for node in nodes.iter_mut() {
         ready(node).await?;
     }
-    let binary = std::env::current_exe().context("cannot find this program's own path")?;
+    let binary =
+        std::env::current_exe().context("cannot determine the path of the current executable")?;
     set_up(nodes, &binary).await?;
     tour(nodes, &binary);
     loop {
@@ -149,7 +150,7 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
                 None => {
                     if let Some(status) = node.child.try_wait()? {
                         println!(
-                            "{} ended ({status}); it starts again in {} s",
+                            "{} exited ({status}); restarting in {} s",
                             node.name,
                             RESTART_DELAY.as_secs()
                         );
@@ -161,7 +162,7 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
                     node.child = start(flags, &node.name, node.http, node.api, &node.dir)?;
                     node.restart_in = None;
                     ready(node).await?;
-                    println!("{} runs again: process {}", node.name, node.child.id());
+                    println!("{} restarted with PID {}", node.name, node.child.id());
                 }
                 Some(polls) => node.restart_in = Some(polls - 1),
             }
@@ -176,7 +177,8 @@ fn start(
     api: SocketAddr,
     dir: &Path,
 ) -> anyhow::Result<Child> {
-    let binary = std::env::current_exe().context("cannot find this program's own path")?;
+    let binary =
+        std::env::current_exe().context("cannot determine the path of the current executable")?;
     let mut command = Command::new(binary);
     for (key, _) in
         std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("MAEL_"))
@@ -225,7 +227,7 @@ async fn ready(node: &mut Node) -> anyhow::Result<()> {
         while client.version().await.is_err() {
             if let Some(status) = node.child.try_wait()? {
                 bail!(
-                    "{} did not start ({status}); see the error above",
+                    "{} failed to start ({status}); see the error above",
                     node.name
                 );
             }
@@ -235,7 +237,7 @@ async fn ready(node: &mut Node) -> anyhow::Result<()> {
     };
     tokio::time::timeout(START_TIMEOUT, wait)
         .await
-        .with_context(|| format!("{} does not answer", node.name))?
+        .with_context(|| format!("{} is not responding", node.name))?
 }
 
 /// Stops all nodes. A node that was killed is started again first, to stop its instances.
@@ -285,7 +287,7 @@ async fn set_up(nodes: &[Node], binary: &Path) -> anyhow::Result<()> {
     };
     tokio::time::timeout(START_TIMEOUT, replicated)
         .await
-        .context("the nodes do not find each other")
+        .context("the demo nodes failed to form a cluster")
 }
 
 fn tour(nodes: &[Node], binary: &Path) {
@@ -310,7 +312,7 @@ fn tour(nodes: &[Node], binary: &Path) {
         .iter()
         .map(|node| {
             format!(
-                "  {}  requests {}  api {}  process {}",
+                "  {}  HTTP {}  admin API {}  PID {}",
                 node.name,
                 node.http,
                 node.api,
@@ -319,37 +321,36 @@ fn tour(nodes: &[Node], binary: &Path) {
         })
         .collect();
     println!(
-        "Maelstrom demo: {} nodes, which run components as processes. All data is deleted at the \
-         end.\n\n{}",
+        "Maelstrom demo: {} nodes, which run components as processes. All data is deleted on exit.\n\n{}",
         nodes.len(),
         list.join("\n")
     );
     println!(
         "
-The component hello exists, but does not run yet. This request starts it:
+The component hello is deployed and scaled to zero. This request starts it:
 
   curl http://hello.localhost:{port}/
 
-Look at it. Without requests, it freezes after {IDLE_FREEZE_AFTER} and stops after {IDLE_STOP_AFTER}:
+Inspect it. When idle, it freezes after {IDLE_FREEZE_AFTER} and stops after {IDLE_STOP_AFTER}:
 
   {ctl} ps
   {ctl} logs -f hello
   {ctl} invoke hello --show-timing
   {ctl} comp show hello
 
-A schedule ({SCHEDULE}) also starts it, and so does a request for later:
+A schedule ({SCHEDULE}) also starts it, and so does a delayed request:
 
   {ctl} cron history every-two-minutes
   {ctl} invoke hello --in 20s
   {ctl} events -f
 
-Its queue stores events, responds at once, and delivers them with retries:
+Its queue stores events, responds immediately, and delivers them with retries:
 
   curl -d 'an event' http://hello.localhost:{port}/later
   {ctl} invoke hello --async -d 'another event'
   {ctl} queue ls
 
-Deploy your own program (any that serves HTTP on $PORT):
+Deploy your own application (anything that serves HTTP on $PORT):
 
   {ctl} comp put files --command \"sh -c 'exec python3 -u -m http.server \\$PORT'\"
   {ctl} es put files --component files --http-host files.localhost"
@@ -357,13 +358,13 @@ Deploy your own program (any that serves HTTP on $PORT):
     if nodes.len() > 1 {
         println!(
             "
-There is no leader, and all nodes know all components. Use another node:
+There is no leader, and every node can serve every component. Try another node:
 
   {other} comp ls
   {other} node ls
   curl http://hello.localhost:{other_port}/
 
-Kill it, see how the others react, and see it start again {restart_in} s later with all its data:
+Kill that node and watch the others react. It restarts {restart_in} s later with all its data:
 
   kill -9 {pid}
   {ctl} node ls",
@@ -373,5 +374,5 @@ Kill it, see how the others react, and see it start again {restart_in} s later w
             restart_in = RESTART_DELAY.as_secs(),
         );
     }
-    println!("\nCtrl-C ends the demo and deletes its files.");
+    println!("\nPress Ctrl-C to stop the demo and delete its data.");
 }

@@ -14,7 +14,9 @@ pub(crate) fn run() -> ExitCode {
         .ok()
         .and_then(|port| port.parse::<u16>().ok())
     else {
-        eprintln!("hello: PORT is not set; maelstromd sets it when it starts a component");
+        eprintln!(
+            "hello: the PORT environment variable is not set; run this program as a Maelstrom component"
+        );
         return ExitCode::FAILURE;
     };
     let listener = match TcpListener::bind(("127.0.0.1", port)) {

@@ -89,7 +89,7 @@ fn main() -> ExitCode {
                 println!("{id}");
                 ExitCode::SUCCESS
             })
-            .context("cannot start the new program"),
+            .context("cannot execute the new maelstromd binary"),
         Command::Guard(flags) => guard(flags),
         Command::Thaw { budget, controls } => {
             run_thaw_watchdog(Duration::from_millis(budget), &controls);
@@ -164,7 +164,7 @@ fn restore(flags: &cli::Restore) -> anyhow::Result<ExitCode> {
     } = flags;
     let url = file.to_string_lossy();
     if let Some(key_file) = key_file {
-        eprintln!("downloading the cluster state, images and files");
+        eprintln!("downloading the cluster state, images and uploaded files");
         let (restored, time) = daemon::restore_offsite(&url, key_file, at.as_deref(), data_dir)?;
         println!(
             "restored components ({}), event sources ({}), images and files as of {time:.0}
@@ -180,7 +180,9 @@ Next steps:
         return Ok(ExitCode::SUCCESS);
     }
     if url.contains(':') && !file.exists() {
-        anyhow::bail!("the backup file does not exist; an off-site repository requires --key-file");
+        anyhow::bail!(
+            "backup file not found; to restore from an off-site backup repository, add --key-file"
+        );
     }
     let restored = daemon::restore(file, data_dir)?;
     println!(
@@ -198,17 +200,17 @@ Next steps:
 /// Joins a cluster with the token on standard input.
 fn join(flags: &cli::Join) -> anyhow::Result<ExitCode> {
     if std::io::stdin().is_terminal() {
-        eprint!("Paste what `maelstromd token` prints on a node of the cluster: ");
+        eprint!("Paste a join token (run `maelstromd token` on an existing node): ");
     }
     let mut line = String::new();
     std::io::stdin()
         .read_line(&mut line)
-        .context("cannot read the token")?;
+        .context("cannot read the join token")?;
     if daemon::join(&flags.data_dir, &line.parse()?, &flags.seeds)? {
-        println!("the node has joined the cluster; `maelctl node ls` shows the others")
+        println!("the node has joined the cluster; list the nodes with `maelctl node ls`")
     } else {
         println!(
-            "the node joins the cluster when it starts: `maelstromd serve --data-dir {}`",
+            "the node will join the cluster when it starts; run `maelstromd serve --data-dir {}`",
             flags.data_dir.display()
         )
     }
@@ -224,8 +226,8 @@ fn token(flags: &cli::Token) -> anyhow::Result<ExitCode> {
     let mut token = match daemon::token(&flags.data_dir, flags.life, flags.once) {
         Err(DaemonError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             anyhow::bail!(
-                "no node has used {} yet: start one with `maelstromd serve`, or set --data-dir to \
-                 the directory of a node",
+                "no node data found in {}: start a node with `maelstromd serve`, or set --data-dir to an \
+                 existing data directory",
                 flags.data_dir.display()
             );
         }
@@ -242,6 +244,6 @@ fn token(flags: &cli::Token) -> anyhow::Result<ExitCode> {
 fn end_with_parent() {
     use rustix::process::{Signal, set_parent_process_death_signal};
     if let Err(error) = set_parent_process_death_signal(Some(Signal::TERM)) {
-        eprintln!("warning: this node may continue after the demo: {error}");
+        eprintln!("warning: this node may keep running after the demo exits: {error}");
     }
 }

@@ -44,8 +44,9 @@ pub(crate) const NODE_NAMES_KEY: &str = "names";
 
 /// Exit reason after an operator removed this node, whether detected in the local registry or
 /// reported by a peer.
-pub(crate) const NODE_REMOVED_MESSAGE: &str = "this node was removed from the cluster with `maelctl node rm`; to use the \
-                       machine again, start with an empty data directory";
+pub(crate) const NODE_REMOVED_MESSAGE: &str = "this node was removed from the cluster with \
+                       `maelctl node rm`; to reuse this host, start with \
+                       an empty data directory";
 
 /// Maximum number of persisted peer addresses.
 const PEERS_MAX: usize = 4096;

@@ -169,7 +169,7 @@ pub struct Config {
     /// Start the node in isolation to inspect its data, with peer connections, schedules and queues
     /// disabled. Changes made to the cluster state while the node is isolated are discarded when
     /// the daemon next starts
-    #[arg(long, env = "MAEL_ALONE", value_name = "BOOL")]
+    #[arg(long, env = "MAEL_ISOLATED", value_name = "BOOL")]
     #[arg(default_value = "false", default_missing_value = "true", action = ArgAction::Set)]
     #[arg(num_args = 0..=1, require_equals = true)]
     pub isolated: bool,
@@ -430,7 +430,7 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, String>
 fn address(text: &str) -> Result<SocketAddr, ValueError> {
     let invalid = |_| {
         ValueError::new(
-            "is not an address",
+            "is not a valid address",
             "IP:PORT, such as 0.0.0.0:8008 or [::]:8008",
         )
     };
@@ -441,24 +441,27 @@ fn port_or_none(text: &str) -> Result<PortOrNone, ValueError> {
     match text.parse() {
         Ok(port @ 1..) => Ok(Some(port)),
         _ if text == "none" => Ok(None),
-        _ => Err(ValueError::new("is not a port", "1 to 65535, or none")),
+        _ => Err(ValueError::new(
+            "is not a valid port",
+            "1 to 65535, or none",
+        )),
     }
 }
 
 fn directory(text: &str) -> Result<String, ValueError> {
     let is_url = text.starts_with("https://") && text.parse::<http::Uri>().is_ok();
-    let allowed = "such as https://acme-staging-v02.api.letsencrypt.org/directory, or none";
+    let allowed = "an ACME directory URL such as https://acme-staging-v02.api.letsencrypt.org/directory, or none";
     (is_url || text == "none")
         .then(|| text.to_owned())
-        .ok_or_else(|| ValueError::new("is not a URL with https", allowed))
+        .ok_or_else(|| ValueError::new("is not an https URL", allowed))
 }
 
 fn read_roots(path: &str) -> Result<RootCertificates, ValueError> {
-    let invalid = |problem| ValueError::new(problem, "a file with certificates in PEM");
+    let invalid = |problem| ValueError::new(problem, "the path to a PEM certificate bundle");
     let roots = CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect::<Result<RootCertificates, _>>);
     match roots.map_err(|error| invalid(format!("cannot be read: {error}")))? {
-        roots if roots.is_empty() => Err(invalid("has no certificate".to_owned())),
+        roots if roots.is_empty() => Err(invalid("contains no certificates".to_owned())),
         roots => Ok(roots),
     }
 }
@@ -482,7 +485,7 @@ pub fn host_port(text: &str) -> Result<String, ValueError> {
     let allowed = "HOST:PORT, such as 10.0.0.5:8374, node2.lan:8374 or [fd00::5]:8374";
     is_valid
         .then(|| text.to_owned())
-        .ok_or_else(|| ValueError::new("is not an address", allowed))
+        .ok_or_else(|| ValueError::new("is not a valid address", allowed))
 }
 
 fn memory(text: &str) -> Result<u64, ValueError> {
@@ -490,8 +493,8 @@ fn memory(text: &str) -> Result<u64, ValueError> {
     match units::parse_bytes(text)? {
         bytes if bytes >= 1 << 20 => Ok(bytes),
         _ => Err(ValueError::new(
-            "is less than any instance needs",
-            "the memory for all instances together, such as 4GiB",
+            "is too small to run an instance",
+            "the total memory for all instances, such as 4GiB",
         )),
     }
 }
@@ -525,8 +528,8 @@ pub(crate) fn label(text: &str) -> Result<(String, String), ValueError> {
     let (key, value) = pair
         .filter(|(key, value)| is_word(key) && is_word(value))
         .ok_or_else(|| {
-            let allowed = "KEY=VALUE, such as zone=a, of letters, digits and . _ / - each";
-            ValueError::new("is not a label", allowed)
+            let allowed = "KEY=VALUE using letters, digits and . _ / -, such as zone=a";
+            ValueError::new("is not a valid label", allowed)
         })?;
     Ok((key.to_owned(), value.to_owned()))
 }
@@ -535,7 +538,7 @@ pub(crate) fn label(text: &str) -> Result<(String, String), ValueError> {
 fn group(text: &str) -> Result<u32, ValueError> {
     let groups = std::fs::read_to_string("/etc/group").unwrap_or_default();
     group_number(text, &groups).ok_or_else(|| {
-        let allowed = "the name of a group in /etc/group, or a group number";
+        let allowed = "a group name from /etc/group, or a numeric GID";
         ValueError::new("does not exist", allowed)
     })
 }
@@ -553,7 +556,12 @@ fn group_number(group: &str, groups: &str) -> Option<u32> {
 
 /// Reads the join token from a file.
 fn read_token(path: &str) -> Result<AnyToken, ValueError> {
-    let invalid = |problem| ValueError::new(problem, "a file with what `maelstromd token` prints");
+    let invalid = |problem| {
+        ValueError::new(
+            problem,
+            "a file containing the output of `maelstromd token`",
+        )
+    };
     let text = std::fs::read_to_string(path)
         .map_err(|error| invalid(format!("cannot be read: {error}")))?;
     text.parse::<AnyToken>()

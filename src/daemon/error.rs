@@ -25,7 +25,7 @@ pub enum DaemonError {
     Identity(#[from] IdentityError),
     /// The transport to peers cannot be set up.
     #[error(
-        "cannot connect to other nodes on {address}: {because}; choose another address with --peer"
+        "cannot set up peer networking on {address}: {because}; choose another address with --peer"
     )]
     Peer {
         address: SocketAddr,

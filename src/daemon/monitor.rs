@@ -123,7 +123,7 @@ impl Monitor {
             minutes,
             cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
         });
-        telemetry::spawn_critical("metrics on disk", store(Arc::clone(&monitor), ended));
+        telemetry::spawn_critical("metrics writer", store(Arc::clone(&monitor), ended));
         let check_clock = local::check_clock(Arc::clone(&monitor), stop.clone());
         telemetry::spawn_critical("clock check", check_clock);
         telemetry::spawn_critical("metrics", collect(Arc::clone(&monitor), stop.clone()));
@@ -177,7 +177,7 @@ async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<MetricsBlock>)
             }
         };
         if let Some(Err(error)) = stored {
-            tracing::info!(%error, "cannot store the numbers of components; counting goes on");
+            tracing::info!(%error, "cannot write metrics to disk; collection continues in memory");
         }
     }
 }

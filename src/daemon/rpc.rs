@@ -60,15 +60,15 @@ pub(crate) enum RpcError {
     /// The node is down, or the connection failed.
     #[error("{0}")]
     Unreachable(String),
-    #[error("no answer before the deadline")]
+    #[error("timed out waiting for a response")]
     Timeout,
-    #[error("the node does not support the request {0}")]
+    #[error("the node does not support RPC method {0}")]
     UnknownMethod(String),
     #[error("the node is overloaded")]
     Overloaded,
-    #[error("the node is stopping")]
+    #[error("the node is shutting down")]
     Stopping,
-    #[error("invalid message: {0}")]
+    #[error("invalid RPC message: {0}")]
     Codec(String),
     /// The handler failed.
     #[error("{0}")]

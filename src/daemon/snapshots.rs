@@ -61,17 +61,19 @@ pub(crate) enum SnapshotError {
     #[error("this node's copy of volume {0} is stale")]
     Stale(String),
     #[error(
-        "components on several nodes write to different volumes named {0}; give each a unique \
-         name, or run `maelctl volume set {0} --every off`"
+        "volume name conflict: components on several nodes write to different volumes named {0}; \
+         give each volume a unique name, or disable snapshots with `maelctl volume set {0} \
+         --every off`"
     )]
     Ambiguous(String),
     #[error(
-        "the dump command failed: {cause}; change it with `maelctl volume set {volume} --command`"
+        "the dump command failed: {cause}; change the command with `maelctl volume set {volume} --command`"
     )]
     Dump { volume: String, cause: String },
     #[error(
-        "sparse files and hard links expand volume {volume} to {}, above the limit of {}; remove \
-         them, or set a dump command with `maelctl volume set {volume} --command`",
+        "volume {volume} is too large to snapshot: sparse files and hard links expand to {} \
+         (limit: {}); remove those files, or set a dump command with `maelctl volume set {volume} \
+         --command`",
         round_bytes(*bytes),
         round_bytes(*limit)
     )]
@@ -80,26 +82,26 @@ pub(crate) enum SnapshotError {
         bytes: u64,
         limit: u64,
     },
-    #[error("the snapshot could not be stored: {0}")]
+    #[error("cannot store the snapshot: {0}")]
     NotStored(String),
-    #[error("snapshot {id} is stored only on the volume's own node: {causes}")]
+    #[error("snapshot {id} was not replicated and is stored only on the volume's node: {causes}")]
     LocalOnly { id: String, causes: String },
     #[error(
-        "no replica of the snapshot is readable ({causes}); `maelctl volume snapshots {volume}` \
-         lists other snapshots"
+        "no replica of the snapshot is readable ({causes}); list other snapshots with `maelctl \
+         volume snapshots {volume}`"
     )]
     Unreadable { volume: String, causes: String },
     #[error(
-        "the restore needs {} of disk space, but only {} is available",
+        "not enough disk space: the restore needs {}, but only {} is available",
         round_bytes(*needed),
         round_bytes(*spare)
     )]
     NoSpace { needed: u64, spare: u64 },
     #[error("the node is down")]
     NodeDown,
-    #[error("it is no longer configured")]
+    #[error("the backup repository is no longer configured")]
     NoOffsite,
-    #[error("the snapshot key is missing from the cluster state or cannot be decrypted")]
+    #[error("the snapshot encryption key is missing from the cluster state or cannot be decrypted")]
     Key,
     #[error(transparent)]
     Copy(#[from] CopyError),

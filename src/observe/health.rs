@@ -56,13 +56,13 @@ impl Fault {
 
     /// Describes the fault in a sentence about its own component.
     pub fn sentence(&self) -> String {
-        format!("{}.", self.clause("It", "Its"))
+        format!("{}.", self.clause("The component", "The component's"))
     }
 
     /// Describes the fault of `dependency` in a sentence about a component that uses it.
     pub fn sentence_as_cause(&self, dependency: &ComponentName) -> String {
         format!(
-            "It depends on {dependency}, {}.",
+            "The component depends on {dependency}, {}.",
             self.clause("which", "whose")
         )
     }
@@ -126,14 +126,14 @@ impl ComponentState {
 pub fn scaling_limit(instances: &[u32], max: u32, max_per_node: u32) -> String {
     if instances.iter().sum::<u32>() >= max {
         format!(
-            "It has reached its maximum instance count ({max}): raise `--max` (Compose: `deploy.replicas`)."
+            "The component has reached its maximum instance count ({max}). Increase `--max` (Compose: `deploy.replicas`)."
         )
     } else if instances.iter().all(|count| *count >= max_per_node) {
         format!(
-            "It has reached its instance limit per node ({max_per_node}): raise `--per-node` (Compose: `x-maelstrom.instances.per_node`), or add nodes."
+            "The component has reached its per-node instance limit ({max_per_node}). Increase `--per-node` (Compose: `x-maelstrom.instances.per_node`), or add nodes."
         )
     } else {
-        "It is below its instance limits, so check for free memory: add memory or nodes, or lower its reservation.".to_owned()
+        "The component is below its instance limits, so nodes may lack free memory. Add memory or nodes, or reduce the component's memory reservation.".to_owned()
     }
 }
 
@@ -283,11 +283,11 @@ mod tests {
         let cycle = [("web", "api"), ("api", "db"), ("db", "web")];
         assert_eq!(
             cause("web", &cycle[..2], Fault::Failing).as_deref(),
-            Some("It depends on db, which is failing.")
+            Some("The component depends on db, which is failing.")
         );
         assert_eq!(
             cause("web", &cycle, node_down()).as_deref(),
-            Some("It depends on db, whose node n3 has been down since Jan 1 14:05 UTC.")
+            Some("The component depends on db, whose node n3 has been down since Jan 1 14:05 UTC.")
         );
         assert_eq!(cause("web", &cycle, Fault::Failing), None);
         assert_eq!(cause("db", &cycle, node_down()), None);

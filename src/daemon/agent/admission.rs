@@ -90,7 +90,7 @@ impl AdmissionHandle {
             // Replaces the per-node reasons, because problem texts are truncated.
             let node = &binding.name;
             reason = format!(
-                "its node {node} is unavailable; if it is lost, run `maelctl volume restore {volume}`"
+                "the volume's node {node} is unavailable; if the node is permanently lost, run `maelctl volume restore {volume}`"
             );
         }
         Err(Failure::Nowhere {
@@ -191,7 +191,10 @@ impl Admission for AdmissionHandle {
                 return Err(match error {
                     mpsc::error::TrySendError::Full(_) => Failure::QueueFull {
                         component: component.clone(),
-                        what: format!("{} requests are about to enter it", INBOX_CAPACITY),
+                        what: format!(
+                            "{} requests are queued, waiting for capacity",
+                            INBOX_CAPACITY
+                        ),
                         retry_after: Duration::from_secs(1),
                         is_shed: false,
                     },
@@ -293,7 +296,7 @@ impl Admission for AdmissionHandle {
     }
 
     fn suspect(&self, instance: &InstanceId, reason: &str) {
-        tracing::info!(%instance, reason, "cannot reach an instance");
+        tracing::info!(%instance, reason, "cannot connect to an instance");
         self.send(
             &instance.component(),
             ActivationInput::Suspect(instance.clone()),

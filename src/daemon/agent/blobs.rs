@@ -35,12 +35,12 @@ const CHUNK_SIZE: u64 = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TransferError {
     #[error(
-        "no live node has {0}; start the nodes that are down, or send it again with `maelctl apply`"
+        "{0} not found on any available node; start the nodes that are down, or repeat the upload with `maelctl apply`"
     )]
     Unavailable(Digest),
-    #[error("{0} is no manifest")]
+    #[error("{0} is not a valid artifact manifest")]
     NotAManifest(Digest),
-    #[error("{0} has ended early")]
+    #[error("{0} is truncated")]
     Truncated(Digest),
     #[error("the connection was lost ({0})")]
     Disconnected(std::io::Error),
@@ -49,7 +49,7 @@ pub(crate) enum TransferError {
     /// An error message from the peer.
     #[error("{0}")]
     Remote(String),
-    #[error("this node cannot get a blob from node {0}: {1}")]
+    #[error("cannot fetch a blob from node {0}: {1}")]
     Fetch(String, Box<Self>),
     #[error("node {0}: {1}")]
     Replicate(String, Box<Self>),
@@ -157,7 +157,7 @@ impl ClusterBlobs {
                         .await
                         .map_err(TransferError::Disconnected)
                 };
-                match within(STALL_TIMEOUT, "a part of a blob", read).await? {
+                match within(STALL_TIMEOUT, "reading a blob chunk", read).await? {
                     0 => return Err(TransferError::Truncated(digest)),
                     read => filled += read,
                 }
@@ -214,7 +214,9 @@ impl ClusterBlobs {
                 let size = stream.receive.read_u64().await?;
                 Ok::<_, TransferError>((size, stream))
             };
-            let Ok((size, mut stream)) = within(STALL_TIMEOUT, "the answer", offered).await else {
+            let Ok((size, mut stream)) =
+                within(STALL_TIMEOUT, "waiting for the response", offered).await
+            else {
                 continue;
             };
             let received = self.receive((digest, size), &mut stream.receive, &mut *on_progress);
@@ -242,7 +244,7 @@ impl ClusterBlobs {
             stream.send.shutdown().await
         };
         if let Err(error) = sent.await {
-            tracing::debug!(%digest, %error, "a blob was not sent");
+            tracing::debug!(%digest, %error, "failed to send a blob to a peer");
         }
     }
 }

@@ -69,7 +69,7 @@ impl CronStore {
         match self.registry_writer.edit(edit).await {
             Ok(_) => Input::Recorded(is_current.await.unwrap_or(false)),
             Err(error) => {
-                tracing::warn!(%source, %error, "cannot record runs of this schedule; retrying");
+                tracing::warn!(%source, %error, "cannot save the run history of the schedule; retrying");
                 Input::NotRecorded
             }
         }
@@ -160,7 +160,7 @@ impl CronBackend for CronStore {
             match stored {
                 Ok(_) | Err(EditError::Stale(_)) => {}
                 Err(error) => {
-                    tracing::warn!(run, component = %to, %error, "cannot store a dead letter");
+                    tracing::warn!(run, component = %to, %error, "cannot write an event to the dead-letter queue");
                 }
             }
         })

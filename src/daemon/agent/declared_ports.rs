@@ -95,7 +95,7 @@ impl DeclaredPorts<'_> {
         }
         let edit = observations::set_listening(self.component.name.clone(), ports);
         if let Err(error) = self.context.registry_writer.edit(edit).await {
-            tracing::debug!(instance = %self.id, %error, "cannot record the listening ports");
+            tracing::debug!(instance = %self.id, %error, "cannot save the instance's listening ports to the cluster state");
         }
     }
 

@@ -109,7 +109,9 @@ impl FencingWatchdogs {
             .stderr(Stdio::inherit());
         let mut child = command.spawn()?;
         let Some(input) = child.stdin.take() else {
-            return Err(std::io::Error::other("it has no stdin"));
+            return Err(std::io::Error::other(
+                "cannot open the stdin pipe of the fencing watchdog",
+            ));
         };
         // Make the pipe non-blocking, so that a stuck watchdog cannot block the daemon.
         rustix::io::ioctl_fionbio(&input, true)?;
@@ -137,7 +139,7 @@ impl FencingWatchdogs {
             if let Err(error) = send_time_left(input, until, now) {
                 tracing::warn!(
                     instance = %id, %error,
-                    "cannot reach the guard of a strict singleton"
+                    "cannot reach the fencing watchdog of a strict singleton"
                 );
             }
         }
@@ -202,13 +204,13 @@ pub fn run_watchdog(
         }
     }
     let failed = DaemonError::io(format!(
-        "kill instance {id}, whose singleton lease has ended"
+        "kill instance {id}, whose singleton lease has expired"
     ));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(&failed)?;
-    let mut last = std::io::Error::other("not tried");
+    let mut last = std::io::Error::other("not attempted");
     for _ in 0..KILL_RETRY.0 {
         match runtime.block_on(kill(config, id)) {
             Ok(()) => return Ok(()),

@@ -101,7 +101,7 @@ pub(crate) async fn inspect(
         all.keys().cloned().collect()
     };
     if let Some(open) = open {
-        let text = format!("it listens on {open}, {WILDCARD_BIND_HINT}");
+        let text = format!("listening on {open}, {WILDCARD_BIND_HINT}");
         context
             .event_log
             .record_instance_event(EventKind::Exposed, id, &text);
@@ -112,5 +112,4 @@ pub(crate) async fn inspect(
 }
 
 /// Warning suffix for a process that binds the wildcard address.
-const WILDCARD_BIND_HINT: &str =
-    "so other machines reach it without the node; let it listen on 127.0.0.1";
+const WILDCARD_BIND_HINT: &str = "so other hosts can bypass the ingress; bind to 127.0.0.1 instead";

@@ -133,10 +133,10 @@ enum HealthError {
     /// error would describe the supervisor process instead of the user's code.
     #[error("{0}")]
     FunctionPort(String),
-    #[error("the program listens on {0}, but accepts no connection")]
+    #[error("the process is listening on {0} but not accepting connections")]
     NotAccepting(SocketAddr),
     #[error(
-        "nothing listens on port {0}, unlike in the previous revision; if that is intended, remove it from `ports` and `expose`"
+        "nothing is listening on port {0}, which the previous revision served; if this is intended, remove the port from `ports` and `expose`"
     )]
     PortClosed(u16),
     #[error(transparent)]
@@ -402,7 +402,7 @@ impl InstanceWorker {
 
     pub(crate) fn send(&self, command: WorkerCommand) {
         if let Err(error) = self.commands.try_send(command) {
-            tracing::error!(%error, "lost a command, because an instance worker does not react");
+            tracing::error!(%error, "dropped a command because an instance worker is unresponsive");
         }
     }
 
@@ -416,7 +416,7 @@ impl InstanceWorker {
 fn other_port(component: &Component, found: SocketAddr, expected: SocketAddr) -> String {
     let (found, expected) = (found.port(), expected.port());
     let hint = port_hint(found, component.is_compose_service());
-    format!("the program listens on port {found}, not on {expected}: {hint}")
+    format!("the process is listening on port {found}, not on {expected}: {hint}")
 }
 
 struct InstanceTask {
@@ -505,7 +505,7 @@ impl InstanceTask {
             return self
                 .start_failed(
                     Phase::Start,
-                    format!("cannot start the guard of a strict singleton: {error}"),
+                    format!("cannot start the fencing watchdog of a strict singleton: {error}"),
                 )
                 .await;
         }
@@ -570,7 +570,7 @@ impl InstanceTask {
                 return self
                     .start_failed(
                         Phase::Start,
-                        "the runtime failed, see the log of maelstromd".into(),
+                        "internal runtime error; see the maelstromd log".into(),
                     )
                     .await;
             }
@@ -653,15 +653,16 @@ impl InstanceTask {
                 readiness = probe::wait_ready(target, left, WARN_AFTER, report_not_ready) => break readiness,
                 found = self.detect_listen_address(component, address) => found,
                 other = ports.until_idle(address), if component.named_port().is_some() => {
-                    let text = format!("nothing listens on port {}, so port {} is probed instead", address.port(), other.port());
+                    let text = format!("nothing is listening on port {}; probing port {} instead", address.port(), other.port());
                     self.worker_context.note(&component.name, Some(&self.id), &text);
                     address = other;
                     break Ok(());
                 }
                 () = self.until_worker(component) => return Ok(()),
             };
-            let text =
-                format!("the program listens on {found}, not on {address}, so requests go there");
+            let text = format!(
+                "the process is listening on {found}, not on {address}; routing requests to the detected address"
+            );
             tracing::warn!(instance = %self.id, "{text}");
             self.worker_context
                 .logs
@@ -926,8 +927,8 @@ impl InstanceTask {
             // For a function, a closed port means that it has not polled for an event, since its
             // supervisor listens only after the first poll.
             return PortDiagnosis::Warn(
-                "it runs, but has asked for no event: start it with a Lambda runtime client, or \
-                 leave out kind: function"
+                "the function is running but has not polled for an event; use a Lambda runtime \
+                 client as the entrypoint, or remove `kind: function`"
                     .to_owned(),
             );
         }
@@ -952,7 +953,7 @@ impl InstanceTask {
             match self.stop("SIGTERM", grace, may_work).await {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::debug!(instance = %self.id, %error, "cannot remove an instance yet")
+                    tracing::debug!(instance = %self.id, %error, "cannot remove an instance; will retry")
                 }
             }
             tokio::time::sleep(CLEAR_RETRY).await;

@@ -92,7 +92,7 @@ impl VolumeMover {
         if let Some(copier) = &self.copier
             && let Err(error) = copier.clear().await
         {
-            tracing::info!(%error, "cannot clean up after the move of a volume");
+            tracing::info!(%error, "cannot remove temporary Docker resources after a volume move");
         }
     }
 
@@ -113,7 +113,7 @@ pub(crate) async fn write_frame(
         send.write_all(bytes).await
     };
     let write = async { write.await.map_err(MoveError::Disconnected) };
-    within(STALL_TIMEOUT, "sending a part of the copy", write).await
+    within(STALL_TIMEOUT, "sending volume data", write).await
 }
 
 pub(crate) async fn read_frame(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, MoveError> {

@@ -82,7 +82,7 @@ pub(crate) async fn open_runtime(
         bytes: config.log_max_size,
     };
     let logs = LogStore::open_with(&config.data_dir, retention);
-    let logs = Arc::new(logs.map_err(DaemonError::io("open the logs in the data directory"))?);
+    let logs = Arc::new(logs.map_err(DaemonError::io("open the log files in the data directory"))?);
     let (sender, events) = mpsc::channel(EVENT_CHANNEL_CAPACITY);
     let runtime = connect(config, owner, &logs, sender).await?;
     runtime.confine(crate::runtime::IsolationConfig {
@@ -118,7 +118,7 @@ async fn connect(
             Err(error) => {
                 tracing::info!(
                     %error,
-                    "Docker does not answer, so this node only runs programs (runtime auto)"
+                    "Docker is not responding; falling back to host processes only (--runtime auto)"
                 );
                 false
             }
@@ -179,7 +179,7 @@ pub(crate) async fn follow_runtime(
                 }
             }
             RuntimeEvent::ChildOomKilled(id) => {
-                let text = "a child process ran out of memory and was killed (raise memory.limit, or mem_limit in Compose)";
+                let text = "a child process ran out of memory and was killed (increase memory.limit, or mem_limit in Compose)";
                 worker_context.logs.system(Clock::wall(), &id, text);
                 let now = clock.mono();
                 oom_events.retain(|_, at| now.since(*at) < OOM_EVENT_INTERVAL);
@@ -194,12 +194,12 @@ pub(crate) async fn follow_runtime(
             RuntimeEvent::Disconnected(reason) => {
                 tracing::warn!(
                     reason,
-                    "the runtime does not answer; instances may still be running"
+                    "the instance runtime is not responding; instances may still be running"
                 );
                 set_lost(&worker_context, true).await;
             }
             RuntimeEvent::Reconnected => {
-                tracing::info!("the runtime answers again");
+                tracing::info!("the instance runtime is responding again");
                 set_lost(&worker_context, false).await;
                 telemetry::spawn("adopt again", adopt_again(Arc::clone(&worker_context)));
             }
@@ -254,7 +254,7 @@ async fn record_completion(writer: &RegistryWriter, id: &InstanceId, version: St
         .edit(observations::complete(id.clone(), version))
         .await
     {
-        tracing::warn!(instance = %id, %error, "cannot record a completion, so the service will run again");
+        tracing::warn!(instance = %id, %error, "cannot record that a one-shot service completed; the service will run again");
     }
 }
 
@@ -279,7 +279,9 @@ async fn adopt_again(worker_context: Arc<WorkerContext>) {
                 let _ = worker_context.messages.send(found).await;
                 return;
             }
-            Err(error) => tracing::warn!(%error, "cannot list the instances of the runtime yet"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot get the instance list from the runtime; will retry")
+            }
         }
         tokio::time::sleep(ADOPT_RETRY).await;
     }

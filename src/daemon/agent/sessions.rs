@@ -56,29 +56,31 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An error from starting an exec session.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
-    #[error("its node is stopping; try again")]
+    #[error("the node is shutting down; try again")]
     Stopping,
-    #[error("the client has left")]
+    #[error("the client disconnected")]
     Disconnected,
-    #[error("no instance was there within {START_TIMEOUT:?}")]
+    #[error("timed out after {START_TIMEOUT:?} waiting for an available instance")]
     TimedOut,
-    #[error("its node does not know the component")]
+    #[error("the component was not found on the selected node")]
     UnknownComponent,
-    #[error("its volume is moving to another node; try again after the move")]
+    #[error("the component's volume is moving to another node; try again after the move")]
     VolumeMoving,
     #[error("{}", BootGate::REASON)]
     Fenced,
     #[error("{}", AllowedRevisions::DENIED)]
     RevisionDenied,
-    #[error("its image has volumes, and it has never run: `maelctl start {0} --wait` creates them")]
+    #[error(
+        "the volumes declared by the image do not exist yet; create them with `maelctl start {0} --wait`"
+    )]
     UndeclaredVolumes(ComponentName),
-    #[error("its instances have just moved; try again")]
+    #[error("the component was rescheduled to another node; try again")]
     Moved,
-    #[error("instance {0} has ended")]
+    #[error("instance {0} has exited")]
     Exited(InstanceId),
-    #[error("instance {0} was not thawed; try again")]
+    #[error("failed to resume frozen instance {0}; try again")]
     NotThawed(InstanceId),
-    #[error("its supervisor did not start: {0}")]
+    #[error("the supervisor process failed to start: {0}")]
     Supervisor(String),
     #[error(transparent)]
     Admission(#[from] Failure),
@@ -362,9 +364,9 @@ fn describe(exec: &Exec) -> String {
     let program = exec.command.first().map_or("a shell", String::as_str);
     let place = if exec.new { "a temporary" } else { "this" };
     let action = match exec.copy {
-        Some(FileCopy::Download { .. }) => "copies files from".to_owned(),
-        Some(FileCopy::Upload { .. }) => "copies files to".to_owned(),
-        None => format!("runs {program} in"),
+        Some(FileCopy::Download { .. }) => "copied files from".to_owned(),
+        Some(FileCopy::Upload { .. }) => "copied files to".to_owned(),
+        None => format!("ran {program} in"),
     };
     let user = exec.user.as_ref().map(|user| format!(" as {user}"));
     format!(
@@ -439,7 +441,7 @@ pub(crate) async fn relay(
 async fn remove(runtime: &dyn Runtime, id: &InstanceId) {
     if let Err(error) = runtime.stop(id, "SIGKILL", Duration::ZERO).await {
         // Only log the error: the canceled start or the next `adopt` removes the instance.
-        tracing::info!(instance = %id, %error, "a temporary instance is removed later");
+        tracing::info!(instance = %id, %error, "deferring removal of a temporary instance");
     }
 }
 

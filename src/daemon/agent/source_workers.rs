@@ -161,7 +161,7 @@ impl SourceWorkers {
 
     /// Signals a partition's worker to stop. [`WorkerReport::Ended`] follows.
     pub(crate) fn stop(&self, name: SourceName, partition: u32) {
-        tracing::info!(source = %name, partition, "no longer handling a partition of an event source");
+        tracing::info!(source = %name, partition, "released an event source partition");
         if let Some(running) = self.running.get(&(name, partition)) {
             running.stop.cancel();
         }
@@ -188,7 +188,7 @@ impl SourceWorkers {
         let Some((kind, source, worker)) = found else {
             return false;
         };
-        tracing::info!(source = %name, partition, "handling a partition of an event source");
+        tracing::info!(source = %name, partition, "acquired an event source partition");
         let stop = CancellationToken::new();
         let (source, source_seen) = watch::channel(Arc::clone(source));
         let (partitions, partitions_seen) =
@@ -254,10 +254,10 @@ async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Sour
         let Some((true, version)) = found else { return };
         let edit = sources::remove(done.name.clone(), WritePrecondition::Version(version));
         match registry_writer.edit(edit).await {
-            Ok(_) => return tracing::info!(source = %done.name, "removed a finished event source"),
+            Ok(_) => return tracing::info!(source = %done.name, "removed a completed event source"),
             Err(EditError::NotFound { .. }) => return,
             Err(error) => {
-                tracing::warn!(source = %done.name, %error, "cannot remove a finished event source")
+                tracing::warn!(source = %done.name, %error, "cannot remove a completed event source")
             }
         }
         tokio::time::sleep(RESTART_DELAY).await;
@@ -284,15 +284,15 @@ async fn supervise(
             biased;
             ended = &mut work => {
                 if let Err(error) = ended {
-                    tracing::error!(source = %name, partition, %error, "a source worker failed");
+                    tracing::error!(source = %name, partition, %error, "an event source worker failed");
                 }
                 break;
             }
             () = &mut waited => {
                 tracing::warn!(
                     source = %name, partition, after = ?HANDOVER_TIMEOUT,
-                    "a source worker has not finished in time; another node takes over its \
-                     partition"
+                    "timed out waiting for an event source worker to stop; another node will take \
+                     over the partition"
                 );
                 break;
             }
@@ -323,7 +323,7 @@ impl SourceDrainHandle {
         if tokio::time::timeout(limit, left).await.is_err() {
             tracing::info!(
                 open = self.background.len(),
-                "event sources did not finish in time; stopping without them"
+                "timed out waiting for event sources to stop; shutting down anyway"
             );
         }
     }

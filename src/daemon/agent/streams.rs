@@ -49,7 +49,7 @@ impl PeerStreamOpener for PeerConnector {
                 .open_data(node, address, OPEN_TIMEOUT)
                 .await;
             let stream = opened.map_err(|error| {
-                let text = format!("node {} is not reached: {error}", cluster.name(node));
+                let text = format!("node {} is unreachable: {error}", cluster.name(node));
                 io::Error::new(ErrorKind::HostUnreachable, text)
             })?;
             let silence = stream.silence();
@@ -159,6 +159,6 @@ async fn handle_stream_request(
         Some(StreamRequest::Resume(id)) => server.forwarder.tcp().resume(id, stream).await,
         Some(StreamRequest::Blob(digest)) => server.blobs.serve(digest, stream).await,
         Some(StreamRequest::KeepBlobs(artifact)) => server.blobs.keep(artifact, stream).await,
-        None => tracing::debug!("cannot read the request of another node"),
+        None => tracing::debug!("cannot read a peer request"),
     }
 }

@@ -463,7 +463,7 @@ impl NodeTask {
             return;
         }
         if self.node.set_mode(set.mode, set.keeps_bound) {
-            tracing::info!(mode = %set.mode, "the mode of this node has changed");
+            tracing::info!(mode = %set.mode, "node scheduling mode changed");
         }
     }
 
@@ -481,7 +481,7 @@ impl NodeTask {
         self.node.handle_disk(works);
         if !works {
             tracing::error!(
-                "cannot write to disk: other nodes take over the event sources if they can"
+                "cannot write to the data directory; event sources will fail over to other nodes if possible"
             );
         }
     }
@@ -490,17 +490,18 @@ impl NodeTask {
     fn report_join_failure(&self) {
         let unreachable = self.context.discovery.probe.unreachable().join(", ");
         let remedy = if unreachable.is_empty() {
-            "Give every node the same seeds with --join HOST:PORT, and start or remove the nodes \
-             that `maelctl node ls` shows as down"
+            "Set the same seed nodes on every node with --join HOST:PORT. Start or remove the \
+             nodes that `maelctl node ls` shows as down"
                 .to_owned()
         } else {
             format!(
-                "Start {unreachable} with the same token and open the UDP port, or correct --join"
+                "Start {unreachable} with the same token and open the peer UDP port, or correct the --join address"
             )
         };
         let problem = format!(
-            "this node finds no other node that is a member of its cluster, so it handles no schedules \
-             and queues yet. A new cluster is created only when all seeds answer and are empty. {remedy}"
+            "no cluster member found, so this node is not processing schedules or queues yet. A \
+             new cluster is bootstrapped only when all seed nodes respond and have no cluster \
+             state. {remedy}"
         );
         tracing::error!("{problem}");
         let name = self.node.view().status().node_name(self.node.view().me());

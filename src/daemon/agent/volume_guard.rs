@@ -30,12 +30,12 @@ pub(crate) enum MountError {
     Missing { volume: String, node: String },
     #[error(
         "volume {volume} was removed and recreated on node {node}; run `maelctl volume restore \
-         {volume}`, or `maelctl volume accept {volume} --on {node}` to use it as it is"
+         {volume}`, or `maelctl volume accept {volume} --on {node}` to keep the current contents"
     )]
     Recreated { volume: String, node: String },
     #[error(
         "container {container} on node {node} mounts volume {volume} read-write, and a second \
-         writer could corrupt it; run `docker stop {container}` there first"
+         writer could corrupt the data; run `docker stop {container}` on that node first"
     )]
     InUse {
         volume: String,
@@ -159,7 +159,9 @@ impl VolumeGuard {
             match self.runtime.mark_volume(&volume).await {
                 Ok(state) if self.is_bound(&volume) && state <= self.expected(&volume) => {}
                 Ok(state) => _ = volumes.insert(volume, state),
-                Err(error) => tracing::warn!(%error, volume, "cannot claim a volume yet"),
+                Err(error) => {
+                    tracing::warn!(%error, volume, "cannot acquire ownership of a volume; will retry")
+                }
             }
         }
         if !volumes.is_empty()
@@ -167,7 +169,7 @@ impl VolumeGuard {
                 .edit(volume_claims::claim(self.node, volumes))
                 .await
         {
-            tracing::warn!(%error, "cannot record volume claims yet");
+            tracing::warn!(%error, "cannot save volume ownership to the cluster state; will retry");
         }
     }
 

@@ -107,7 +107,7 @@ impl BindingResolver {
 /// An error from binding a component to a node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BindError {
-    #[error("volumes: they must be on one node, but are on the nodes {}", .0.join(" and "))]
+    #[error("volumes: must all be on one node, but are on nodes {}", .0.join(" and "))]
     VolumeNodeConflict(Vec<String>),
     #[error("constraints: node={name} is ambiguous, because {} nodes have this name", .nodes.len())]
     AmbiguousNode { name: String, nodes: Vec<NodeId> },
@@ -118,12 +118,12 @@ impl BindError {
     pub(crate) fn hint(&self) -> String {
         match self {
             Self::VolumeNodeConflict(_) => {
-                "`maelctl volume ls` shows where each one is, and `maelctl volume move` moves one"
+                "locate the volumes with `maelctl volume ls`, and move them to one node with `maelctl volume move`"
                     .to_owned()
             }
             Self::AmbiguousNode { nodes, .. } => {
                 let ids = Vec::from_iter(nodes.iter().map(|node| format!("node={node}")));
-                format!("use the ID: {}", ids.join(" or "))
+                format!("use the node ID: {}", ids.join(" or "))
             }
         }
     }

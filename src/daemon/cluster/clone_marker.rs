@@ -52,7 +52,7 @@ pub(crate) fn write_marker(data_dir: &Path, by: SocketAddr, peers: &[SocketAddr]
     let written = join_token::write_peers(data_dir, &peers);
     let written = written.and_then(|()| std::fs::write(&path, format!("{by}\n")));
     if let Err(error) = written {
-        tracing::warn!(%error, path = %path.display(), "cannot note that this data directory is a copy");
+        tracing::warn!(%error, path = %path.display(), "cannot write the marker file that identifies this data directory as a copy");
     }
     DaemonError::ClonedDataDir {
         by: by.to_string(),

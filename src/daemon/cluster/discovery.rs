@@ -191,13 +191,13 @@ async fn dial(
             log_failure(
                 given,
                 text,
-                &format!("its name could not be resolved within {DIAL_TIMEOUT:?}"),
+                &format!("DNS lookup timed out after {DIAL_TIMEOUT:?}"),
             );
             return None;
         }
     };
     if found.is_empty() {
-        log_failure(given, text, "its name has no address");
+        log_failure(given, text, "DNS lookup returned no addresses");
     }
     for address in found.into_iter().filter(|address| *address != me) {
         match transport.dial(address, DIAL_TIMEOUT).await {
@@ -218,8 +218,12 @@ async fn dial(
 
 fn log_failure(given: bool, seed: &str, why: &str) {
     if given {
-        tracing::warn!(seed, why, "cannot join through this node yet; retrying");
+        tracing::warn!(
+            seed,
+            why,
+            "cannot join the cluster through this peer; retrying"
+        );
     } else {
-        tracing::debug!(seed, why, "a peer from before the restart does not answer");
+        tracing::debug!(seed, why, "a previously known peer is not responding");
     }
 }

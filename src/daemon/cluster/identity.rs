@@ -22,18 +22,20 @@ pub(crate) const SECRET_METADATA_KEY: &str = "secret";
 
 /// Hint for a failed join. A node still waiting for the secret cannot respond, so other new nodes
 /// see it as down.
-pub(super) const JOIN_FAILURE_HINT: &str = "A join token needs a running member of its cluster: start one, and \
-    open its UDP port. If no host has the data of that cluster any more, run `maelstromd restore` on one, \
-    or create a new cluster: run `maelstromd token --new` once, put its output into the token file of \
-    every host, and restart them with all hosts in --join";
+pub(super) const JOIN_FAILURE_HINT: &str = "Check that a cluster node is running and that its UDP \
+    port is open. If all nodes have lost their data, run \
+    `maelstromd restore` on one host. To create a new \
+    cluster instead, run `maelstromd token --new` once, \
+    copy the output to every host's token file, and \
+    restart each daemon with all hosts in --join";
 
 /// An error from establishing this node's cluster identity at startup. Nothing was sent or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The token is for another cluster.
     #[error(
-        "the data directory belongs to cluster {own}, but the token to cluster {other}; use a \
-         token of cluster {own}, or an empty data directory to join cluster {other}"
+        "the data directory belongs to cluster {own}, but the token is for cluster {other}; use a \
+         token for cluster {own}, or an empty data directory to join cluster {other}"
     )]
     OtherCluster { own: ClusterId, other: ClusterId },
     /// The cluster secret could not be obtained from any node.
@@ -44,26 +46,26 @@ pub enum IdentityError {
     NoMember(String),
     /// Seeds were given without a token at the first start.
     #[error(
-        "at the first start, --join needs the token of the cluster; print it with `maelstromd \
-         token` on a node of the cluster, or with `maelstromd token --new` for a new cluster, \
-         and set it with --token-file or MAEL_JOIN_TOKEN"
+        "--join requires a join token on first start; set --token-file or the MAEL_JOIN_TOKEN \
+         environment variable. To create a token, run `maelstromd token` on a cluster node, or \
+         `maelstromd token --new` for a new cluster"
     )]
     NoToken,
     /// The advertised address cannot be used.
     #[error(
-        "advertise = {address:?}: {problem}; allowed: an address of this machine or of its NAT as HOST:PORT"
+        "advertise = {address:?}: {problem}; expected this host's address or its NAT address as HOST:PORT"
     )]
     Advertise { address: String, problem: String },
     /// The stored secret has a wrong length.
     #[error(
-        "the secret in the data directory is damaged: {0}; restore the directory, or start with an empty one"
+        "the cluster key in the data directory is corrupt: {0}; restore the directory, or start with an empty one"
     )]
     Damaged(String),
     /// The data directory cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The system random number generator is unavailable.
-    #[error("cannot create a secret: {0}")]
+    #[error("cannot generate a cluster key: {0}")]
     Random(String),
 }
 
@@ -182,7 +184,7 @@ pub(crate) fn address(
             .map_err(|error| invalid(error.to_string()))?;
         let address = found
             .next()
-            .ok_or_else(|| invalid("has no address".to_owned()))?;
+            .ok_or_else(|| invalid("does not resolve to an address".to_owned()))?;
         if address.ip().is_unspecified() {
             return Err(invalid(
                 "is not an address that other nodes can reach".to_owned(),
@@ -215,8 +217,7 @@ pub(crate) fn address(
         .find_map(local_ip_towards)
         .unwrap_or_else(|| {
             tracing::warn!(
-                "cannot find an address of this machine that other nodes can reach; set one with \
-                 --advertise"
+                "cannot detect an address that other nodes can reach; set one with --advertise"
             );
             if listen.is_ipv4() {
                 Ipv4Addr::LOCALHOST.into()

@@ -48,7 +48,7 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
                             tracing::warn!(
                                 seed,
                                 why,
-                                "cannot join through this node yet; retrying"
+                                "cannot join the cluster through this peer; retrying"
                             );
                             problem = format!("{seed}: {why}");
                         }
@@ -57,7 +57,7 @@ pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, 
                 }
             }
             if failures == 0 {
-                tracing::warn!("no seed has answered. {JOIN_FAILURE_HINT}");
+                tracing::warn!("no seed node responded. {JOIN_FAILURE_HINT}");
             }
             failures += 1;
             tokio::time::sleep(RETRY_BACKOFF.pause(failures, fastrand::u64(..))).await;
@@ -118,7 +118,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
         else {
             return Ok(false);
         };
-        let not_reloaded = DaemonError::io("reload the node");
+        let not_reloaded = DaemonError::io("reload maelstromd");
         match rustix::process::kill_process(daemon, Signal::USR2) {
             // The daemon has already exited, as it does right after startup if its secret has
             // expired.
@@ -132,7 +132,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
         };
         let timed_out = |_| {
             not_reloaded(io::Error::other(
-                "its log says why; it joins at its next start",
+                "see the maelstromd log; the node will join on its next start",
             ))
         };
         tokio::time::timeout(RELOAD_TIMEOUT, taken)

@@ -27,7 +27,7 @@ pub fn token(
     lifetime: Duration,
     is_single_use: bool,
 ) -> Result<JoinToken, DaemonError> {
-    let io = DaemonError::io("make a join token");
+    let io = DaemonError::io("create a join token");
     let ticket = JoinTicket::new(
         clock::seed().map_err(&io)?,
         clock::Clock::wall(),
@@ -53,7 +53,7 @@ pub(super) fn read(data_dir: &Path, name: &str) -> Result<Token, DaemonError> {
 /// # Errors
 /// The system random number generator is unavailable.
 pub fn new_token(seeds: Vec<String>) -> Result<Token, DaemonError> {
-    let io = DaemonError::io("create a secret");
+    let io = DaemonError::io("generate a cluster key");
     let secret =
         Secret::generate().map_err(|error| io(std::io::Error::other(error.to_string())))?;
     Ok(Token {

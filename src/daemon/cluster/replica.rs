@@ -78,7 +78,9 @@ impl RegistryHandle {
             .await
             .is_err()
         {
-            tracing::warn!("serving without all definitions: other nodes have not sent them yet");
+            tracing::warn!(
+                "serving with incomplete cluster state: the initial sync with peers has not finished"
+            );
         }
     }
 

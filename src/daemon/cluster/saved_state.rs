@@ -63,8 +63,8 @@ impl SavedState {
                 .map_err(DaemonError::io(format!("write to {}", dir.display())))?;
             tracing::warn!(
                 kept = %kept.display(),
-                "this data directory is a copy, so the node takes a new ID; the registry that was \
-                 copied was put aside"
+                "this data directory is a copy; assigned a new node ID and quarantined the copied \
+                 cluster state"
             );
         }
         let damage = match Self::read(config, rng).await {
@@ -82,7 +82,7 @@ impl SavedState {
         let kept = Store::quarantine_database(dir, "damaged", Clock::wall())?;
         tracing::error!(
             kept = %kept.display(), %damage,
-            "the registry is damaged and was put aside"
+            "the cluster state is corrupt and was quarantined"
         );
         Self::read(config, rng).await
     }
@@ -107,19 +107,19 @@ impl SavedState {
         .await;
         let (mut store, mut loaded) = opened
             .map_err(std::io::Error::other)
-            .map_err(DaemonError::io("open the store"))??;
+            .map_err(DaemonError::io("open the cluster state store"))??;
         for row in &loaded.quarantined {
             tracing::warn!(
                 key = row.key,
                 why = row.why,
-                "a stored row is damaged and was put aside"
+                "a cluster state entry is corrupt and was quarantined"
             );
         }
         if !loaded.is_durable {
             tracing::warn!(
                 data_dir = %config.data_dir.display(),
-                "the disk is full: this node serves what it knows, and takes no changes until there \
-                 is room"
+                "the disk is full; this node keeps serving traffic, but rejects configuration \
+                 changes until space is freed"
             );
         }
         let last_peers: Vec<SocketAddr> = identity::read(&mut store, PEERS_KEY)?;
@@ -128,9 +128,10 @@ impl SavedState {
         if let Some(last) = last_cluster.as_ref().filter(|_| config.token().is_none()) {
             tracing::warn!(
                 cluster = %last.cluster, nodes = last.seeds.join(", "),
-                "there is no registry here, so this machine joins its cluster as a new node. If the \
-                 old one is down, remove it with `maelctl node rm ID`. If none of the other nodes can \
-                 be reached, start with --join HOST:PORT of one, or restore the registry from a backup"
+                "no local cluster state found; joining the cluster as a new node. If this host's \
+                 previous node ID is listed as down, remove that node with `maelctl node rm ID`. \
+                 If no peer is reachable, start with --join HOST:PORT, or restore the cluster \
+                 state from a backup"
             );
         }
         let token = token(config, &mut store, loaded.cluster, is_unused, last_cluster).await?;

@@ -69,7 +69,7 @@ impl SeedProbe {
             let (mut round, transport) = (self.last.clone(), transport.clone());
             let (done, running) = oneshot::channel();
             self.running = Some(running);
-            telemetry::spawn("probe seeds", async move {
+            telemetry::spawn("probe seed nodes", async move {
                 let mut probes = Vec::new();
                 for (seed, nodes) in &mut round {
                     probes

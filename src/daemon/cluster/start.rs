@@ -63,7 +63,7 @@ pub(crate) async fn start(
     let own_seed = config.advertise.clone();
     let own_seed = own_seed.unwrap_or_else(|| me.address.to_string());
     if let Err(error) = write_token(config, saved, own_seed.clone()) {
-        tracing::warn!(%error, "cannot write the file that `maelstromd token` reads");
+        tracing::warn!(%error, "cannot write the join token file used by `maelstromd token`");
     }
     join::forget_joined(&config.data_dir, saved.cluster, &saved.secret);
     let members = Arc::new(ArcSwap::from_pointee(Members {

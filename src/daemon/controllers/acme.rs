@@ -170,7 +170,7 @@ async fn reconcile(
         Ok(Err(failed)) => AcmeOutcome::Failed(failed.fault, failed.reason),
         Err(_) => AcmeOutcome::Failed(
             OrderErrorKind::Transient,
-            format!("the CA did not finish within {STEP_TIMEOUT:?}"),
+            format!("certificate request to the CA timed out after {STEP_TIMEOUT:?}"),
         ),
     };
     let after = (before.clone().unwrap_or_default()).after(
@@ -197,7 +197,7 @@ async fn rotate_ticket_keys(context: &AcmeController) -> Result<(), EditError> {
     let random = || {
         let key =
             ring::rand::generate(&SystemRandom::new()).map(ring::rand::Random::<[u8; 32]>::expose);
-        key.map_err(|_| EditError::Rejected("the system returned no random bytes".to_owned()))
+        key.map_err(|_| EditError::Rejected("failed to generate random bytes".to_owned()))
     };
     let keys = match old.map(|old| old.keys) {
         Some([current, _, next]) => [next, current, random()?],

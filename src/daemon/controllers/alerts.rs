@@ -215,7 +215,7 @@ impl Controller for AlertController {
 fn problem(view: &ProblemView) -> Problem {
     let before = view.before.iter().map(|event| {
         format!(
-            "Just before, {} {}: {}",
+            "Possible cause: change to {} {}: {}",
             event.what, event.subject, event.text
         )
     });
@@ -223,7 +223,7 @@ fn problem(view: &ProblemView) -> Problem {
         .commands
         .iter()
         .take(1)
-        .map(|[command, _]| format!("See `{command}`"));
+        .map(|[command, _]| format!("To investigate, run `{command}`."));
     let lines = [view.text.clone()].into_iter().chain(before).chain(command);
     Problem {
         key: view.key.clone(),

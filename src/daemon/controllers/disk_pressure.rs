@@ -76,7 +76,9 @@ impl Controller for DiskPressureController {
         if should_drain != self.is_draining {
             self.is_draining = should_drain;
             if should_drain {
-                tracing::warn!("the data directory is full; moving instances to other nodes");
+                tracing::warn!(
+                    "the disk of the data directory is full; moving instances to other nodes"
+                );
             }
             let _ = self
                 .messages

@@ -108,7 +108,7 @@ impl GlobalJobController {
         let bytes = serde_json::to_vec(&results).unwrap_or_default();
         let written = on_disk(move || atomic_file::write(&file, &bytes, Durability::Synced));
         if let Some(Err(error)) = written.await {
-            tracing::warn!(%error, "global jobs will run again after a restart of this daemon");
+            tracing::warn!(%error, "cannot save global job results; the jobs will run again if the daemon restarts");
         }
         let change = NodeInfoUpdate(Box::new(move |info| info.ran = results));
         // Ignore a send error: the node task's channel closes only on daemon shutdown.

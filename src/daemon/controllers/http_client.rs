@@ -15,9 +15,9 @@ use crate::base::disk::on_disk;
 /// An error from building an HTTP client.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
-    #[error("{0}; install the package ca-certificates")]
+    #[error("{0}; install the ca-certificates package")]
     SystemRoots(io::Error),
-    #[error("this node is stopping")]
+    #[error("this node is shutting down")]
     Stopping,
     #[error(transparent)]
     Tls(#[from] rustls::Error),

@@ -144,12 +144,12 @@ impl ParkingController {
         let id = InstanceId::new(&name, fastrand::u64(..));
         let spec = self
             .spec(&id)
-            .ok_or("the component's settings are unavailable")?;
+            .ok_or("cannot load the component's settings")?;
         let (fingerprint, since) = (spec.version.clone(), self.services.clock.mono());
         self.pool.park(spec).await?;
         self.parked.insert(name.clone(), (id.clone(), since));
         self.reserve(name, Some((id.clone(), fingerprint))).await;
-        tracing::info!(instance = %id, "parked a container");
+        tracing::info!(instance = %id, "parked a container (prewarmed for the next cold start)");
         Ok(())
     }
 
@@ -181,7 +181,7 @@ impl Controller for ParkingController {
                 return Ok(());
             };
             if let Err(error) = self.park(name.clone()).await {
-                tracing::info!(component = %name, %error, "cannot park a container; the next cold start will be slower");
+                tracing::info!(component = %name, %error, "cannot prewarm (park) a container; the next cold start will be slower");
                 self.suspended
                     .insert(name, self.services.clock.mono().after(FAILURE_BACKOFF));
             }

@@ -62,7 +62,7 @@ impl Controller for PreviewController {
                 .cloned();
             // During a partition, a permanent project may have taken the name.
             if target
-                .ok_or("its release has not replicated yet")?
+                .ok_or("the preview's release has not replicated to this node yet")?
                 .preview
                 .is_none()
             {

@@ -187,7 +187,8 @@ impl ReleaseProgress {
             content(SnapshotKind::Target).zip(content(SnapshotKind::Before))
         else {
             if waited >= ROW_TIMEOUT {
-                let text = "its definitions were lost, and nothing was taken back".to_owned();
+                let text =
+                    "cannot roll back: the release's definitions are missing from the cluster state".to_owned();
                 let lost = ReleaseFailure {
                     component: None,
                     text,
@@ -336,7 +337,7 @@ impl ReleaseProgress {
             context.event_sender.clone(),
             observed.project.release.delivery(&name),
         );
-        telemetry::spawn("job of a release", async move {
+        telemetry::spawn("release job", async move {
             let ran = dropped.run_until_cancelled(sender.run_job(&name, delivery, true));
             if let Some(ran) = ran.await {
                 result.send_replace(match ran {
@@ -559,18 +560,19 @@ impl ReleaseController {
                 self.writer.edit(keep).await?;
             } else if current.is_some() || before.components.contains_key(&name) {
                 let why = permanent_failure(self.put_member(observed, before, name.clone()).await)?;
-                rollback_errors.extend(why.map(|why| format!("; {name} could not go back: {why}")));
+                rollback_errors
+                    .extend(why.map(|why| format!("; failed to roll back {name}: {why}")));
             }
         }
         let why = permanent_failure(self.put_sources(observed, before).await)?;
         rollback_errors
-            .extend(why.map(|why| format!("; an event source could not go back: {why}")));
+            .extend(why.map(|why| format!("; failed to roll back an event source: {why}")));
         for (volume, update) in &before.policies {
             let revert = snapshot_policies::put(volume.clone(), update.clone());
             let why = permanent_failure(self.edit_in(observed, revert).await)?;
-            rollback_errors.extend(
-                why.map(|why| format!("; volume {volume} keeps its new snapshot settings: {why}")),
-            );
+            rollback_errors.extend(why.map(|why| {
+                format!("; failed to roll back the snapshot settings of volume {volume}: {why}")
+            }));
         }
         problem.text.extend(rollback_errors);
         self.writer

@@ -83,7 +83,7 @@ impl Controller for KeyringController {
             let newest =
                 || Secret::from_bytes(catalog.cluster_key.keyring.borrow().newest().secret);
             if let Err(error) = join_token::replace_secret(&data_dir, newest) {
-                tracing::warn!(%error, "cannot write the file that `maelstromd token` reads");
+                tracing::warn!(%error, "cannot save the rotated cluster key to the data directory; `maelstromd token` may print an outdated token");
             }
         };
         crate::base::telemetry::spawn("token file", on_disk(write));

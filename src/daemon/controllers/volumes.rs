@@ -120,7 +120,7 @@ async fn former_nodes(
     match runtime.remove_left_by(&found).await {
         Ok(()) => found,
         Err(error) => {
-            tracing::debug!(%error, "cannot remove the instances of removed nodes yet");
+            tracing::debug!(%error, "cannot clean up instances that belonged to removed nodes; will retry");
             BTreeSet::new()
         }
     }

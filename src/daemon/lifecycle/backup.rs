@@ -53,7 +53,7 @@ pub(crate) fn restore_from(
     origin: Option<&Repository>,
     data_dir: &Path,
 ) -> Result<RestoreSummary, DaemonError> {
-    let seed = clock::seed().map_err(DaemonError::io("read randomness from the system"))?;
+    let seed = clock::seed().map_err(DaemonError::io("generate random bytes"))?;
     restore_as(|_| NodeId(seed), false, backup, origin, data_dir)
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn restore_as(
             let now = clock::Clock::wall();
             let writes = runs::restored(&definitions, now);
             let refused = |error: &dyn std::fmt::Display| DaemonError::Io {
-                doing: "adapt the backup to the new node".to_owned(),
+                doing: "prepare the backup for the new node".to_owned(),
                 source: std::io::Error::other(error.to_string()),
             };
             let mut writes = writes.map_err(|error| refused(&error))?;

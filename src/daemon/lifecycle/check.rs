@@ -30,10 +30,7 @@ pub fn check(config: &Config) -> Result<(), ServeError> {
     Store::check_holder(&config.data_dir).map_err(DaemonError::from)?;
     runtime.block_on(async {
         check_free_space(&config.data_dir).map_err(|source| DaemonError::Io {
-            doing: format!(
-                "write into the data directory {}",
-                config.data_dir.display()
-            ),
+            doing: format!("write to the data directory {}", config.data_dir.display()),
             source,
         })?;
         listeners::check(config).await?;

@@ -59,9 +59,12 @@ pub(super) async fn adopt(predecessor: Option<OwnedFd>, services: &Services) {
     if let Some(channel) = predecessor {
         let received = timeout(RESUME_TIMEOUT, receive(channel, &mut inherited)).await;
         if let Err(error) = received.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            tracing::warn!(%error, "cannot take over all TCP connections");
+            tracing::warn!(%error, "cannot take over some TCP connections from the previous daemon process");
         }
-        tracing::info!(count = inherited.len(), "took over TCP connections");
+        tracing::info!(
+            count = inherited.len(),
+            "took over TCP connections from the previous daemon process"
+        );
     }
     services.forwarder.tcp().adopt(&mut inherited);
     for connection in inherited {
@@ -71,7 +74,7 @@ pub(super) async fn adopt(predecessor: Option<OwnedFd>, services: &Services) {
         let forwarder = Arc::clone(&services.forwarder);
         workers::spawn("inherited connection", async move {
             if let Err(failure) = forwarder.serve_connection(connection, live).await {
-                tracing::debug!(%failure, "an inherited connection was reset");
+                tracing::debug!(%failure, "a connection inherited from the previous daemon process was reset");
             }
         });
     }

@@ -66,7 +66,7 @@ pub(crate) fn http(config: &Config) -> ListenerConfig {
 pub(crate) fn https(config: &Config) -> Option<ListenerConfig> {
     config.https.map(|address| ListenerConfig {
         flag: "--https",
-        what: "requests with TLS",
+        what: "HTTPS requests",
         address: Address::Tcp(address),
     })
 }
@@ -77,7 +77,7 @@ pub(crate) fn redirect(config: &Config) -> Option<ListenerConfig> {
         .filter(|address| address.port() != config.http.port());
     address.map(|address| ListenerConfig {
         flag: "--redirect-port",
-        what: "redirects to https",
+        what: "HTTPS redirects",
         address: Address::Tcp(address),
     })
 }
@@ -85,7 +85,7 @@ pub(crate) fn redirect(config: &Config) -> Option<ListenerConfig> {
 pub(crate) fn invoke_api(config: &Config) -> Option<ListenerConfig> {
     config.lambda_api.map(|address| ListenerConfig {
         flag: "--lambda-api",
-        what: "AWS Lambda's Invoke API",
+        what: "the Lambda Invoke API",
         address: Address::Tcp(address),
     })
 }
@@ -117,7 +117,7 @@ pub(crate) fn admin_socket(config: &Config) -> ListenerConfig {
 pub(crate) fn peers(config: &Config) -> ListenerConfig {
     ListenerConfig {
         flag: "--peer",
-        what: "other nodes",
+        what: "peer traffic",
         address: Address::Udp(config.peer),
     }
 }
@@ -139,7 +139,7 @@ fn check_distinct(listeners: &[ListenerConfig]) -> Result<(), DaemonError> {
     for (index, listener) in listeners.iter().enumerate() {
         let overlaps = |other: &&ListenerConfig| other.address.overlaps(&listener.address);
         if let Some(other) = listeners[..index].iter().find(overlaps) {
-            let text = format!("{} has the same port", other.flag);
+            let text = format!("{} uses the same port", other.flag);
             return Err(listener.failed(io::Error::new(ErrorKind::AddrInUse, text)));
         }
     }
@@ -390,7 +390,7 @@ impl Sockets {
             if let Address::Unix(path) = &closed.address
                 && let Err(error) = fs::remove_file(path)
             {
-                tracing::debug!(path = %path.display(), %error, "the socket file is gone already");
+                tracing::debug!(path = %path.display(), %error, "the socket file was already removed");
             }
         }
     }
@@ -413,8 +413,9 @@ impl Drop for Sockets {
 /// node, which passes its sockets on at reload.
 pub(crate) async fn check(config: &Config) -> Result<(), DaemonError> {
     check_distinct(&all(config))?;
-    let (given, _) =
-        take_inherited().map_err(DaemonError::io("take over the sockets of the running node"))?;
+    let (given, _) = take_inherited().map_err(DaemonError::io(
+        "take over the listening sockets of the running daemon",
+    ))?;
     // If at most the HTTP socket was inherited, the running node's other ports are unknown.
     let has_all_sockets = given.len() > 1;
     for listener in all(config) {

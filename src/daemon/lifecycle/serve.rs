@@ -48,7 +48,7 @@ pub enum ServeError {
     #[error("{0}")]
     Fatal(String),
     /// The successor could not be started after this daemon had released its resources.
-    #[error("cannot start the new program {program}: {source}")]
+    #[error("cannot start the new binary {program}: {source}")]
     Successor {
         program: String,
         source: std::io::Error,
@@ -97,7 +97,9 @@ fn worker_threads() -> usize {
 /// failed task. The next start recovers as it does after SIGKILL.
 #[expect(clippy::disallowed_methods, reason = "clean-up must be skipped")]
 fn crash(failure: TaskFailure) -> ! {
-    tracing::error!("{failure}: exiting; instances keep running, and the next start adopts them");
+    tracing::error!(
+        "{failure}: exiting; instances keep running and will be reattached when the daemon restarts"
+    );
     std::process::exit(1)
 }
 
@@ -115,7 +117,7 @@ fn raise_nofile_limit() {
             maximum,
         },
     ) {
-        tracing::warn!(?current, %error, "cannot raise the limit of open files");
+        tracing::warn!(?current, %error, "cannot raise the open file limit");
     }
 }
 
@@ -140,7 +142,7 @@ async fn run(config: Config) -> Result<(), ServeError> {
                 SignalAction::Shutdown => break None,
                 SignalAction::Reload => {
                     // `ExecReload` of the systemd unit waits for one of these status lines.
-                    notify_systemd(NotifyState::Status("checking the new program"));
+                    notify_systemd(NotifyState::Status("checking the new binary"));
                     let preparation = async {
                         check_successor(&sockets).await?;
                         let channel = sockets.share()?;
@@ -162,10 +164,9 @@ async fn run(config: Config) -> Result<(), ServeError> {
                         Err(error) => {
                             tracing::error!(
                                 %error,
-                                "the daemon was not replaced, because the new program cannot \
-                                 start"
+                                "upgrade aborted: the new binary cannot start"
                             );
-                            notify_systemd(NotifyState::Status(&format!("not replaced: {error}")));
+                            notify_systemd(NotifyState::Status(&format!("reload failed: {error}")));
                         }
                     }
                 }
@@ -192,7 +193,7 @@ async fn replace(
     notify_systemd(NotifyState::MainPid(pid));
     tracing::info!(
         pid,
-        "started the new program; this process finishes its requests and then exits"
+        "started the new binary; this process will exit after draining in-flight requests"
     );
     retired.finished(successor).await;
     Ok(())
@@ -281,7 +282,7 @@ enum SuccessorError {
     ShareSockets(#[from] std::io::Error),
     #[error("{0}: {1}")]
     Spawn(PathBuf, std::io::Error),
-    #[error("{0} did not finish its check within {CHECK_TIMEOUT:?}")]
+    #[error("the preflight check of {0} timed out after {CHECK_TIMEOUT:?}")]
     TimedOut(PathBuf),
     #[error("{stderr}")]
     CheckFailed { stderr: String },

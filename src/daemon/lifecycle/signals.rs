@@ -61,8 +61,8 @@ impl Signals {
             }
             let number = self.end().await;
             tracing::warn!(
-                "second signal: exiting at once; instances may keep running, and the next start \
-                 takes them over"
+                "received a second signal: exiting immediately; instances that are still running \
+                 will be reattached when the daemon restarts"
             );
             #[expect(
                 clippy::disallowed_methods,

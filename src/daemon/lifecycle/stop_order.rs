@@ -39,7 +39,7 @@ pub(crate) async fn stop_in_order(services: &Services) {
             .await
             .is_err()
         {
-            tracing::info!(%component, "stopping although its clients are still running");
+            tracing::info!(%component, "timed out waiting for dependent components to stop; stopping the component anyway");
         }
         stop(services, StopScope::Component(component)).await;
         stopped[index].cancel();

@@ -44,7 +44,7 @@ impl DrainingDaemon {
     pub async fn finished(mut self, successor: OwnedFd) {
         let connections = self.forwarder.tcp();
         if let Err(error) = super::connections::send(successor, connections).await {
-            tracing::error!(%error, "cannot hand over TCP connections; they will be reset");
+            tracing::error!(%error, "cannot hand over TCP connections to the new daemon; the connections will be reset");
         }
         let ended = async {
             tokio::join!(
@@ -66,7 +66,7 @@ impl Daemon {
         // process. The job's timeout bounds the wait.
         let deploys = Arc::clone(&self.node.services.deploys);
         if deploys.try_write().is_err() {
-            tracing::info!("the upgrade waits for a deploy whose job is running");
+            tracing::info!("delaying the upgrade until a pre-deploy job finishes");
         }
         let _no_deploys = deploys.write().await;
         tracing::info!(
@@ -94,6 +94,7 @@ impl Daemon {
             let _ = tokio::time::timeout(limit, ended).await;
         }
         self.send(Message::KeepInstances).await;
+        // Repeated for the peers that have restarted or joined in the meantime.
         self.announce_restart(true).await;
         let has_peers = self.has_peers();
         // Without peers this node must still start instances for requests, so it only gives up the
@@ -131,7 +132,7 @@ impl Daemon {
         self.wait_for_queued_requests(FINAL_GRACE_PERIOD).await;
         self.end(OnShutdown::Leave, true).await;
         if let Err(error) = self.node.services.cluster.transport.release_port() {
-            tracing::warn!(%error, "packets of other nodes may get lost until this process has ended");
+            tracing::warn!(%error, "packets from peers may be dropped until this process exits");
         }
         DrainingDaemon {
             drain_timeout: self.config.drain_timeout,
@@ -169,7 +170,7 @@ impl Daemon {
         if tokio::time::timeout(limit, queues_empty).await.is_err() {
             tracing::warn!(
                 waiting = self.registry.catalog.endpoint_sets.waiting(),
-                "requests are still waiting for an instance"
+                "timed out waiting for queued requests to drain before the upgrade"
             );
         }
     }

@@ -32,6 +32,6 @@ pub(crate) fn start_watchdog(node: mpsc::Sender<Message>) {
 /// listening.
 pub(super) fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "cannot report the state of this daemon to systemd");
+        tracing::warn!(%error, "cannot send a status notification to systemd");
     }
 }

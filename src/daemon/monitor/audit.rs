@@ -41,8 +41,7 @@ fn write(entry: AuditEntry, catalog: &Catalog, event_log: &EventLog) {
     if fingerprint(&catalog.read(), name).is_some_and(|now| now != before) {
         let revision =
             revisions::current_revision(&catalog.read(), name).map_or(0, |one| one.number);
-        let text =
-            format!("revision {revision} is in force; instances of other revisions are replaced");
+        let text = format!("updating instances to revision {revision}");
         event_log.note(EventKind::Rollout, subject, component, &text);
     }
 }

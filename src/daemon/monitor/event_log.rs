@@ -286,7 +286,7 @@ impl EventLog {
         match lost {
             Some(node) => self.write(entry(
                 EventKind::Moved,
-                &format!("takes over from node {node}, which is gone"),
+                &format!("rescheduled from unavailable node {node}"),
             )),
             None => self.write(entry(what, text)),
         }

@@ -28,8 +28,8 @@ impl Monitor {
                 || !definitions.volume_claims.on(me).is_empty())
         {
             let text = format!(
-                "It starts no components with volumes until it has synced with a majority of the \
-                 nodes. Start them, or run `maelctl node unfence {node}`."
+                "The node will not start components with volumes until it has synced with a majority of \
+                 nodes. Start the other nodes, or run `maelctl node unfence {node}`."
             );
             problems.push(problem(ProblemKind::Fenced, text));
         }
@@ -39,9 +39,9 @@ impl Monitor {
         }));
         if let Some(first) = diverged.first() {
             let text = format!(
-                "Its diverged copy of volume {} may have writes that the restored volume lacks. Save \
-                 it with `maelctl volume export {first} FILE --on {node}`, then run \
-                 `maelctl volume rm {first} --on {node}`.",
+                "The diverged copy of volume {} may contain writes that the restored volume \
+                 lacks. Export the copy with `maelctl volume export {first} FILE --on {node}`, \
+                 then run `maelctl volume rm {first} --on {node}`.",
                 diverged.join(", ")
             );
             problems.push(problem(ProblemKind::DivergedVolume, text));
@@ -55,7 +55,7 @@ impl Monitor {
             problem.kind,
             ProblemKind::Fenced | ProblemKind::DivergedVolume
         ) {
-            tracing::warn!(kind = %problem.kind, detail = problem.text, "this node needs attention");
+            tracing::warn!(kind = %problem.kind, detail = problem.text, "this node is fenced or has a diverged volume copy");
             let (subject, text) = (
                 Subject::Node(problem.subject.clone()),
                 problem.text.trim_end_matches('.'),

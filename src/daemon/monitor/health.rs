@@ -59,7 +59,7 @@ impl Monitor {
             subject: name.to_string(),
             since: since.wall,
             text: if fault == Fault::Missing {
-                "An event source refers to this component, which does not exist.".to_owned()
+                "The component does not exist but is referenced by an event source.".to_owned()
             } else {
                 fault.sentence()
             },

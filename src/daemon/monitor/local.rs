@@ -84,11 +84,11 @@ impl QueueHealthTracker {
             self.last_dead = Some(now);
         }
         let fills =
-            || format!("{waiting} messages wait in queue {name}, and they do not get fewer.");
+            || format!("Queue {name} has a backlog of {waiting} messages that is not shrinking.");
         let unreadable = queue
             .problem
             .as_ref()
-            .map(|problem| format!("Queue {name} cannot be read: {problem}."));
+            .map(|problem| format!("Cannot poll queue {name}: {problem}."));
         let stuck = unreadable.or_else(|| self.is_filling.then(fills));
         let dead = self
             .last_dead
@@ -96,7 +96,7 @@ impl QueueHealthTracker {
         let dead = dead.map(|_| {
             (
                 ProblemKind::DeadLetter,
-                format!("Messages of queue {name} have failed for good."),
+                format!("Processing of messages from queue {name} failed permanently."),
             )
         });
         stuck
@@ -147,7 +147,7 @@ impl LocalProblems {
             found.push(problem(
                 ProblemKind::Clock,
                 node,
-                format!("It is {seconds} s {way} those of other nodes."),
+                format!("The node's clock is {seconds} s {way} its peers."),
             ));
         }
         found
@@ -258,11 +258,11 @@ impl Monitor {
         for one in outliers {
             let node = self.cluster.name(one.node);
             let symptom = match one.reason {
-                EjectionReason::Errors => "fails far more requests",
+                EjectionReason::Errors => "has a much higher error rate",
                 EjectionReason::Latency => "is much slower",
             };
             let text = format!(
-                "Instance {} on node {node} {symptom} than the others.",
+                "Instance {} on node {node} {symptom} than the other instances.",
                 one.instance
             );
             texts

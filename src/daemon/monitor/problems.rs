@@ -40,10 +40,10 @@ const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Suggested only if a change is the probable cause.
 const HISTORY: [&str; 2] = [
     "maelctl comp rollout history {}",
-    "see its revisions; `undo` goes back",
+    "find a revision to roll back to",
 ];
 
-const RESTORE_PURPOSE: &str = "fail over; loses the writes since the snapshot";
+const RESTORE_PURPOSE: &str = "fail over (loses writes made after the snapshot)";
 
 fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
     let subject = subject.to_owned();
@@ -215,7 +215,7 @@ impl Monitor {
         let failures = loads.filter_map(|(name, (node, load))| {
             let failure = load.failure.as_ref()?;
             let text = format!(
-                "A start on node {} failed: {}.",
+                "An instance failed to start on node {}: {}.",
                 status.node_name(*node),
                 failure.problem
             );
@@ -310,17 +310,17 @@ impl Monitor {
                     now.since(since) >= GRACE_PERIOD || self.is_open(ProblemKind::Node, &name);
                 (
                     is_due,
-                    "It was shut down, and has not been restarted or removed.",
+                    "The node was shut down and has not been restarted or removed.",
                 )
             } else {
                 (
                     true,
-                    "Other nodes take over its instances, except those with a volume there.",
+                    "The node's instances are rescheduled to other nodes, except those that use a local volume.",
                 )
             };
             let text = if self.cluster.is_name_reused(*node) {
                 format!(
-                    "Another node now has its name, {}. {text}",
+                    "Another node now uses the name {}. {text}",
                     self.cluster.name(*node)
                 )
             } else {
@@ -430,54 +430,56 @@ fn since(now: Wall, time: Duration) -> Filter {
 /// Returns a problem's subject kind, title and suggested commands. `{}` is a placeholder for the
 /// subject.
 fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'static str; 2]]) {
-    const LOGS: [&str; 2] = ["maelctl logs {component}", "read what it wrote"];
-    const EXPLAIN: [&str; 2] = ["maelctl explain comp {}", "see its scaling and placement"];
-    const SCALE: [&str; 2] = ["maelctl comp show {}", "see its limits"];
-    const INSTANCES: [&str; 2] = ["maelctl ps {}", "list its instances"];
-    const RUNS: [&str; 2] = ["maelctl cron history {}", "see its runs and their output"];
-    const RUN: [&str; 2] = ["maelctl cron run {}", "run it now"];
-    const QUEUES: [&str; 2] = ["maelctl queue ls", "see the queues and their dead letters"];
+    const LOGS: [&str; 2] = ["maelctl logs {component}", "view logs"];
+    const EXPLAIN: [&str; 2] = ["maelctl explain comp {}", "explain scaling and placement"];
+    const SCALE: [&str; 2] = ["maelctl comp show {}", "show scaling limits"];
+    const INSTANCES: [&str; 2] = ["maelctl ps {}", "list instances"];
+    const RUNS: [&str; 2] = ["maelctl cron history {}", "view run history"];
+    const RUN: [&str; 2] = ["maelctl cron run {}", "trigger a run now"];
+    const QUEUES: [&str; 2] = [
+        "maelctl queue ls",
+        "show backlogs and dead-lettered messages",
+    ];
     const CERTIFICATES: [&str; 2] = [
         "maelctl cert ls -o wide",
-        "see why, and when it is tried again",
+        "show the error and the next retry",
     ];
-    const NODES: [&str; 2] = ["maelctl node ls", "see all nodes, their disks and clocks"];
-    const REMOVE: [&str; 2] = ["maelctl node rm {}", "only if it will never come back"];
+    const NODES: [&str; 2] = ["maelctl node ls", "check node status"];
+    const REMOVE: [&str; 2] = ["maelctl node rm {}", "only if the node is permanently lost"];
     match kind {
         ProblemKind::Crash => (
             "component",
-            "{} crashes or does not start",
+            "{} is crashing or failing to start",
             &[LOGS, HISTORY],
         ),
-        ProblemKind::Rollback => ("component", "A release of {} failed", &[LOGS, HISTORY]),
+        ProblemKind::Rollback => ("component", "Rollout of {} failed", &[LOGS, HISTORY]),
         ProblemKind::Errors => ("component", "{} is failing", &[LOGS, HISTORY]),
-        ProblemKind::Unavailable => ("component", "{} is missing instances", &[EXPLAIN, HISTORY]),
+        ProblemKind::Unavailable => ("component", "{} has too few instances", &[EXPLAIN, HISTORY]),
         ProblemKind::Overloaded => ("component", "{} is overloaded", &[EXPLAIN, SCALE]),
-        ProblemKind::Unhealthy => (
-            "component",
-            "{} repeatedly fails its health checks",
-            &[LOGS, HISTORY],
-        ),
+        ProblemKind::Unhealthy => ("component", "{} is failing health checks", &[LOGS, HISTORY]),
         ProblemKind::Outlier => (
             "component",
-            "An instance of {} is ejected",
+            "An instance of {} was ejected from load balancing",
             &[LOGS, INSTANCES],
         ),
-        ProblemKind::Slow => ("component", "{} is slow", &[LOGS, HISTORY]),
+        ProblemKind::Slow => ("component", "{} has high latency", &[LOGS, HISTORY]),
         ProblemKind::FailedRun => ("source", "The last run of {} failed", &[RUNS, RUN]),
-        ProblemKind::MissingRun => ("source", "A run of {} is missing", &[RUNS, RUN]),
-        ProblemKind::Queue => ("source", "Messages of {} pile up", &[QUEUES, LOGS]),
-        ProblemKind::DeadLetter => ("source", "{} has dead letters", &[QUEUES, LOGS]),
+        ProblemKind::MissingRun => ("source", "A scheduled run of {} is overdue", &[RUNS, RUN]),
+        ProblemKind::Queue => ("source", "{} has a queue backlog", &[QUEUES, LOGS]),
+        ProblemKind::DeadLetter => ("source", "{} has dead-lettered messages", &[QUEUES, LOGS]),
         ProblemKind::Listener => (
             "source",
-            "The port of {} is unavailable",
-            &[["maelctl es ls", "see the ports of event sources"]],
+            "The TCP port for {} is unavailable",
+            &[["maelctl es ls", "list event sources and ports"]],
         ),
         ProblemKind::OomKill => (
             "component",
-            "A process of {} was OOM-killed",
+            "A process in {} was OOM-killed",
             &[
-                ["maelctl comp show {}", "compare its memory usage and limit"],
+                [
+                    "maelctl comp show {}",
+                    "compare memory usage with the limit",
+                ],
                 LOGS,
             ],
         ),
@@ -485,22 +487,22 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
             "volume",
             "Snapshots of volume {} need attention",
             &[
-                ["maelctl volume snapshots {}", "list its snapshots"],
-                ["maelctl volume snapshot {}", "retry after fixing the cause"],
+                ["maelctl volume snapshots {}", "list snapshots"],
+                ["maelctl volume snapshot {}", "retry after fixing the error"],
                 [
                     "maelctl volume set {} --every off",
-                    "only if its data is disposable",
+                    "only if the data is disposable",
                 ],
             ],
         ),
         ProblemKind::Offsite => (
             "backup",
             "The off-site backup needs attention",
-            &[["maelctl offsite show", "see its age and errors"]],
+            &[["maelctl offsite show", "show backup age and errors"]],
         ),
         ProblemKind::Certificate => (
             "certificate",
-            "The certificate of {} needs attention",
+            "The certificate for {} needs attention",
             &[CERTIFICATES],
         ),
         ProblemKind::Fenced => (
@@ -517,10 +519,10 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
         ProblemKind::DivergedVolume => (
             "node",
             "Node {} has a diverged copy of a volume",
-            &[["maelctl volume ls", "see all copies"]],
+            &[["maelctl volume ls", "list volumes and stale copies"]],
         ),
         ProblemKind::Node => ("node", "Node {} is down", &[NODES, REMOVE]),
-        ProblemKind::Disk => ("node", "The disk of node {} is nearly full", &[NODES]),
-        ProblemKind::Clock => ("node", "The clock of node {} is wrong", &[NODES]),
+        ProblemKind::Disk => ("node", "Node {} is low on disk space", &[NODES]),
+        ProblemKind::Clock => ("node", "Clock skew detected on node {}", &[NODES]),
     }
 }

@@ -229,7 +229,7 @@ impl Monitor {
         let (volumes, now) = (volumes::statuses(&self.services), Clock::wall());
         text.metric(
             "maelstrom_volume_size_bytes",
-            "Allocated size at the last snapshot attempt, by `volume` (cluster-wide).",
+            "Disk usage at the last snapshot attempt, by `volume` (cluster-wide).",
         );
         for volume in &volumes {
             if let Some(bytes) = volume.bytes {
@@ -238,7 +238,7 @@ impl Monitor {
         }
         text.metric(
             "maelstrom_volume_snapshot_age_seconds",
-            "Time since the volume last matched a snapshot, or +Inf if it has none, by `volume` (cluster-wide).",
+            "Time since the volume's data was last fully captured in a snapshot (+Inf if never), by `volume` (cluster-wide).",
         );
         for volume in &volumes {
             let age = volume

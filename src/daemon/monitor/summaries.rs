@@ -193,11 +193,7 @@ fn problem(
     history: &RunHistory,
 ) -> Option<(ProblemKind, Wall, String)> {
     if let Some(run) = failed(history) {
-        let reason = run
-            .outcome
-            .problem
-            .as_deref()
-            .unwrap_or("the reason is unknown");
+        let reason = run.outcome.problem.as_deref().unwrap_or("unknown error");
         return Some((
             ProblemKind::FailedRun,
             run.at,
@@ -225,7 +221,7 @@ fn problem(
     Some((
         ProblemKind::MissingRun,
         due,
-        format!("No run has succeeded since the one for {planned} was due."),
+        format!("A run was due at {planned}, but no run has succeeded since then."),
     ))
 }
 

@@ -178,8 +178,9 @@ impl VolumeStatus {
             (None, Protection::LocalOnly) => (
                 State::LocalOnly,
                 format!(
-                    "snapshots are stored only on node {node} and will not survive the loss of its \
-                     disk; add a node with restic, or run `maelctl offsite put`"
+                    "snapshots are stored only on node {node} and will be lost if its disk fails; \
+                     add a node with restic installed, or configure off-site backups with \
+                     `maelctl offsite put`"
                 ),
             ),
             (None, Protection::Unsupported(why)) => {
@@ -189,7 +190,7 @@ impl VolumeStatus {
             (None, Protection::Overdue(cause)) => (
                 State::Overdue,
                 cause.clone().unwrap_or_else(|| {
-                    format!("node {node} has completed none for three intervals")
+                    format!("node {node} has not completed a snapshot in the last three scheduled intervals")
                 }),
             ),
         };
@@ -216,7 +217,7 @@ impl VolumeStatus {
         let reason = self.state().1.unwrap_or_default();
         let cause = match self.protection {
             Protection::Disabled => return None,
-            Protection::Failing(_) => format!("The last attempt failed: {reason}"),
+            Protection::Failing(_) => format!("The last snapshot attempt failed: {reason}"),
             Protection::Overdue(_) => format!("Snapshots are overdue: {reason}"),
             // Without earlier snapshots this is a choice of setup, as on a developer's machine.
             Protection::Unsupported(_) if self.snapshot.is_none() => return None,
@@ -232,7 +233,7 @@ impl VolumeStatus {
                     return None;
                 }
                 let nodes = damaged_on.join(", ");
-                format!("Snapshot {id} is damaged or missing on {nodes}; check the disk there")
+                format!("Snapshot {id} is corrupt or missing on {nodes}; check for disk errors")
             }
         };
         let text = match self.describe_age(now) {
@@ -252,7 +253,7 @@ impl VolumeStatus {
 /// can fence the lost node.
 pub(crate) fn restore_advice(needs_force: bool) -> (&'static str, &'static str) {
     if needs_force {
-        ("power it off and run", " --force")
+        ("power off the node and run", " --force")
     } else {
         ("run", "")
     }
@@ -285,11 +286,13 @@ pub(super) fn recovery(
     let mut text = String::new();
     if let Some(command) = &command {
         let ages = ages.join(", ");
-        text = format!(" If the node will not return, {action} `{command}`. Snapshot age: {ages}.");
+        text = format!(
+            " If the node is permanently lost, {action} `{command}`. Snapshot age: {ages}."
+        );
     }
     if !without.is_empty() {
         let names = without.join(", ");
-        text.push_str(&format!(" Volumes without a snapshot elsewhere: {names}."));
+        text.push_str(&format!(" Volumes with no reachable snapshot: {names}."));
     }
     (text, command)
 }
@@ -379,7 +382,7 @@ mod tests {
             .expect("a snapshot")
             .damaged_on
             .push("n3".to_owned());
-        assert!(text(&volume).contains("0a1b2c3d is damaged or missing on n3"));
+        assert!(text(&volume).contains("0a1b2c3d is corrupt or missing on n3"));
         volume
             .snapshot
             .as_mut()
@@ -401,7 +404,7 @@ mod tests {
         assert!(text.ends_with("`maelctl volume restore --from n1`. Snapshot age: data 12m."));
         let (text, command) = recovery(&[&cache, &data], NOW, false);
         assert_eq!(command.as_deref(), Some("maelctl volume restore data"));
-        assert!(text.ends_with("without a snapshot elsewhere: cache."));
+        assert!(text.ends_with("with no reachable snapshot: cache."));
         assert_eq!(recovery(&[&cache], NOW, false).1, None);
         assert_eq!(recovery(&[], NOW, false), (String::new(), None));
     }

@@ -91,7 +91,7 @@ pub(crate) async fn read_local(
             return (
                 vec![missing(
                     node.as_str(),
-                    format!("node {node} cannot search: {error}"),
+                    format!("node {node} cannot search logs: {error}"),
                 )],
                 None,
             );
@@ -116,7 +116,7 @@ pub(crate) async fn read_local(
         .ok()
         .flatten();
     read.unwrap_or_else(|| {
-        let text = format!("the disk of node {node} does not answer; its lines are missing");
+        let text = format!("the disk on node {node} is not responding; its logs are missing");
         (vec![missing(node.as_str(), text)], None)
     })
 }
@@ -128,9 +128,9 @@ fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLi
         let what = match kind {
             LogKind::Output => format!("the log of {name} begins"),
             LogKind::Access => format!("the access log of {name} begins"),
-            LogKind::Events => format!("the events about {name} begin"),
+            LogKind::Events => format!("the events for {name} begin"),
         };
-        let text = format!("on node {node} {what} at {at}; what is older was removed");
+        let text = format!("on node {node}, {what} at {at}; older entries were removed");
         warnings.push(LogLine {
             at: rfc3339(*at),
             ..diagnostic_line(node, text)
@@ -138,7 +138,7 @@ fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLi
     }
     if let Some(first) = found.lines.first().filter(|_| found.is_too_large) {
         let text = format!(
-            "node {node} has too many lines for one answer; those before {} are left out",
+            "the response from node {node} was truncated; lines before {} are omitted",
             first.at
         );
         warnings.push(LogLine {
@@ -148,7 +148,7 @@ fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLi
     }
     if found.is_stopped {
         let text = format!(
-            "node {node} stopped its search after {SEARCH_TIMEOUT:?}; ask for a shorter time or fewer components"
+            "the log search on node {node} timed out after {SEARCH_TIMEOUT:?}; use a shorter time range or fewer components"
         );
         warnings.push(missing(node, text));
     }
@@ -167,7 +167,7 @@ pub(crate) async fn next(
         FollowEvent::Line(line) => log_line(&line, kind, node),
         FollowEvent::Gap(count) => diagnostic_line(
             node.as_str(),
-            format!("{count} lines were skipped, because the client reads too slowly"),
+            format!("{count} lines were skipped because the client is reading too slowly"),
         ),
     })
 }
@@ -306,11 +306,11 @@ fn encoded(line: &LogLine) -> Vec<u8> {
 /// An error reading a peer's log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TailError {
-    #[error("it did not answer in time")]
+    #[error("the request timed out")]
     TimedOut,
     #[error("the connection was lost")]
     Disconnected,
-    #[error("it sent more than was requested")]
+    #[error("the peer sent more data than requested")]
     TooLarge,
     #[error(transparent)]
     Io(#[from] std::io::Error),

@@ -40,7 +40,7 @@ impl Rpc for AnnounceRestart {
     }
 }
 
-/// Handler state for the [`DescribeNode`] RPC.
+/// Handler state for the RPCs that describe and diagnose this node.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
     services: Arc<Services>,

@@ -68,22 +68,26 @@ async fn begin_move(
     let target = services.node_bindings.name(to);
     match last.filter(|last| last.is_in_progress()) {
         Some(last) if last.from == last.to => {
-            return Err(refused("it is being restored".to_owned()));
+            return Err(refused("a restore is in progress".to_owned()));
         }
         Some(last) if last.to == to => {}
         Some(last) => {
             let other = services.node_bindings.name(last.to);
-            return Err(refused(format!("it is on its way to node {other}")));
+            return Err(refused(format!(
+                "a move to node {other} is already in progress"
+            )));
         }
         None if from == to => {
             return Ok(view_of(services, &group, 0, (from, to), MoveState::Done));
         }
         None if from != services.me.node => {
-            return Err(refused("it has just moved; try again".to_owned()));
+            return Err(refused(
+                "the volume was just moved to another node; try again".to_owned(),
+            ));
         }
         None => {
             let peer = services.cluster.live_peer(to);
-            let peer = peer.ok_or_else(|| refused(format!("node {target} is not alive")))?;
+            let peer = peer.ok_or_else(|| refused(format!("node {target} is unavailable")))?;
             for component in group.components.values() {
                 check_fit(services, component, to, &target)
                     .map_err(|error| refused(error.to_string()))?;
@@ -95,7 +99,8 @@ async fn begin_move(
             started.map_err(|error| refused(error.to_string()))?;
         }
     }
-    move_view(services, name).ok_or_else(|| refused("the move was not recorded".to_owned()))
+    move_view(services, name)
+        .ok_or_else(|| refused("the move was not recorded in the cluster state".to_owned()))
 }
 
 /// Returns the most recent move of a volume, according to the local registry replica.
@@ -155,16 +160,16 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, N
             return Err(ApiError::not_found("volume", name, known));
         }
         [] => (
-            format!("volume {name} has no home"),
-            "its component has not served yet, or has a separate volume on each node",
+            format!("volume {name} is not bound to a node"),
+            "the volume's component has not become ready yet, or has a separate volume on each node",
         ),
         [one, other, ..] => (
             format!(
-                "components on the nodes {} and {} have different volumes with the same name",
+                "volume name conflict: components on nodes {} and {} have different volumes with the same name",
                 services.node_bindings.name(one),
                 services.node_bindings.name(other)
             ),
-            "`maelctl volume ls` lists them; only a volume with a name of its own can move",
+            "only a uniquely named volume can be moved; see `maelctl volume ls`",
         ),
     };
     Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))
@@ -173,10 +178,12 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, N
 /// The reason why a host path keeps a volume group on its node.
 #[derive(Debug, thiserror::Error)]
 enum HostPathError {
-    #[error("component {0} shares a host path with its components, and would stay behind")]
+    #[error(
+        "component {0} shares a host path with the volume's components but is not included in the move"
+    )]
     Shared(ComponentName),
     #[error(
-        "host path {0} is not copied by a move; stop its components and copy it to the destination first"
+        "host path {0} is missing on the destination node; stop the components that mount the path, and copy it manually first"
     )]
     Missing(String),
     #[error("cannot inspect the host paths: {0}")]
@@ -212,9 +219,9 @@ async fn check_host_paths(
 /// The reason why a component cannot follow its volumes to another node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FitError {
-    #[error("{0} also keeps data in a folder of its node")]
+    #[error("component {0} is pinned to its current node by a host path mount")]
     BindMount(ComponentName),
-    #[error("{component} cannot run there: node {node} {reason}")]
+    #[error("{component} cannot run on the destination: node {node} {reason}")]
     Ineligible {
         component: ComponentName,
         node: String,

@@ -144,7 +144,7 @@ impl Rpc for FindData {
             return Ok(BTreeSet::new());
         }
         let volumes = services.runtime.volumes().await;
-        let volumes = volumes.ok_or_else(|| RpcError::remote("cannot list the volumes"))?;
+        let volumes = volumes.ok_or_else(|| RpcError::remote("cannot list the node's volumes"))?;
         let exists = move |source: &String| {
             let path = Path::new(source);
             if path.is_absolute() {

@@ -40,10 +40,7 @@ async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
         };
         let response = match response {
             Ok(secret) => {
-                let text = format!(
-                    "the machine at {} has got the secret for a join token",
-                    from.ip()
-                );
+                let text = format!("the host at {} used a join token", from.ip());
                 writer.event_log.note(
                     EventKind::Action,
                     Subject::Node(name.to_string()),

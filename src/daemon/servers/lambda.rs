@@ -91,7 +91,7 @@ pub(super) fn router(services: &Services) -> Router {
         .route("/2015-03-31/functions", get(list_functions))
         .route("/2016-08-19/account-settings", get(get_account_settings))
         .fallback(async || {
-            let message = "only functions can be called, shown and listed here";
+            let message = "this endpoint only supports invoking, getting and listing functions";
             LambdaError::new(StatusCode::NOT_FOUND, "UnknownOperationException", message)
         })
         .with_state(context)
@@ -195,11 +195,11 @@ async fn invoke(
         body
     };
     let Ok(text) = std::str::from_utf8(&body) else {
-        return Err(LambdaError::invalid("the payload is not UTF-8"));
+        return Err(LambdaError::invalid("the payload is not valid UTF-8"));
     };
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
         return Err(LambdaError::invalid(format!(
-            "the payload is not JSON: {error}"
+            "the payload is not valid JSON: {error}"
         )));
     }
     let mut id = request_id();
@@ -216,7 +216,7 @@ async fn invoke(
         "DryRun" => StatusCode::NO_CONTENT.into_response(),
         other => {
             let message =
-                format!("invocation type {other:?}; use RequestResponse, Event or DryRun");
+                format!("invalid invocation type {other:?}; use RequestResponse, Event or DryRun");
             let kind = "InvalidParameterValueException";
             return Err(LambdaError::new(StatusCode::BAD_REQUEST, kind, message));
         }
@@ -313,7 +313,7 @@ impl InvokeApi {
                 Ok((component, token))
             }
             Some(_) => Err(unknown(format!("component {name} is not a function"))),
-            None => Err(unknown(format!("there is no function {name}"))),
+            None => Err(unknown(format!("function {name} not found"))),
         }
     }
 
@@ -337,7 +337,7 @@ impl InvokeApi {
         let event = Event {
             source: "invoke"
                 .parse()
-                .map_err(|_| LambdaError::service("no source"))?,
+                .map_err(|_| LambdaError::service("invalid event source name"))?,
             component: function.name.clone(),
             method: Method::POST,
             path: "/".to_owned(),
@@ -401,10 +401,10 @@ fn result(response: http::Response<proxy::Body>) -> Result<Response, LambdaError
         StatusCode::INTERNAL_SERVER_ERROR => true,
         StatusCode::PAYLOAD_TOO_LARGE => {
             return Err(LambdaError::too_large(
-                "the payload is larger than max_body",
+                "the payload exceeds the max_body limit",
             ));
         }
-        status => return Err(LambdaError::busy(format!("the function answered {status}"))),
+        status => return Err(LambdaError::busy(format!("the function returned {status}"))),
     };
     let mut answer = Response::new(Body::new(body));
     let headers = answer.headers_mut();

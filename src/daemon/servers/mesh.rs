@@ -113,7 +113,7 @@ impl MeshServer {
     pub(crate) fn start(services: Arc<Services>, invoke_api: Router, drain: Duration) -> Self {
         let (options, stop) = (ingress::Options::default(), CancellationToken::new());
         let limits = Limits {
-            name: "server of calls",
+            name: "mesh server",
             connections: CONNECTIONS_MAX,
             linger: options.linger,
             drain,
@@ -175,9 +175,12 @@ impl MeshState {
                     let serve = caller::serve(Arc::clone(self), id.clone(), dir, names);
                     match spawn_thread(serve) {
                         Ok(thread) => drop(known.insert(id, thread)),
-                        Err(error) => {
-                            self.note(&id, format!("its calls cannot be served yet: {error}"))
-                        }
+                        Err(error) => self.note(
+                            &id,
+                            format!(
+                                "cannot set up the service mesh for this instance (will retry): {error}"
+                            ),
+                        ),
                     }
                 }
             }
@@ -221,8 +224,9 @@ impl MeshState {
                 return self.failed(&stream, local, &caller.id, reason);
             };
             let Ok(own) = Arc::clone(&caller.connection_limit).try_acquire_owned() else {
-                let reason =
-                    format!("an instance may have {INSTANCE_CONNECTIONS_MAX} open connections");
+                let reason = format!(
+                    "connection limit reached ({INSTANCE_CONNECTIONS_MAX} open connections per instance)"
+                );
                 return self.failed(&stream, local, &caller.id, &reason);
             };
             let permit = [permit, own];
@@ -279,7 +283,7 @@ impl MeshState {
         };
         // A request would run the job, such as a migration.
         if live.0.kind == Kind::Job && !is_dependency {
-            let reason = format!("{callee} is a job; add it to `uses` to run it by request");
+            let reason = format!("cannot invoke job {callee}; add the job to the caller's `uses`");
             return self.failed(&stream, connection_info.local, caller, &reason);
         }
         let instance = instance.clone();
@@ -350,7 +354,9 @@ fn spawn_thread(
     thread.spawn(
         || match runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime.block_on(task),
-            Err(error) => tracing::warn!(%error, "cannot serve the calls of an instance yet"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot set up the service mesh for an instance; will retry")
+            }
         },
     )
 }

@@ -60,7 +60,7 @@ fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
         };
         let pair = before.remove(&certificate.key).unwrap_or_else(|| {
             let pair = parse(catalog, name, certificate);
-            pair.inspect_err(|error| tracing::warn!(name, %error, "cannot use a certificate"))
+            pair.inspect_err(|error| tracing::warn!(name, %error, "cannot load a TLS certificate"))
                 .ok()
         });
         keys.certificates

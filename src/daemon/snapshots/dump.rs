@@ -90,13 +90,13 @@ enum DumpError {
     Exit(u8, String),
     #[error("{0}")]
     NotStarted(String),
-    #[error("no output for ten minutes")]
+    #[error("timed out after 10 minutes without output")]
     Stalled,
-    #[error("it did not finish within {} hours", ARCHIVE_TIMEOUT.as_secs() / 3600)]
+    #[error("timed out after {} hours", ARCHIVE_TIMEOUT.as_secs() / 3600)]
     TimedOut,
     #[error("the instance stopped")]
     Disconnected,
-    #[error("its output continues after the end of the archive")]
+    #[error("unexpected output after the end of the archive")]
     Unread,
 }
 

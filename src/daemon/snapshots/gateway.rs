@@ -177,7 +177,7 @@ async fn serve_connection(socket: TcpStream, expected: Digest, requests: mpsc::S
         .header_read_timeout(IDLE_TIMEOUT)
         .serve_connection(TokioIo::new(socket), service);
     if let Err(error) = connection.await {
-        tracing::debug!(%error, "repository connection closed");
+        tracing::debug!(%error, "snapshot repository connection closed");
     }
 }
 

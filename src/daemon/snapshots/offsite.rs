@@ -72,21 +72,21 @@ pub(crate) enum OffsiteError {
     #[error("no off-site backup is configured; set one up with `maelctl offsite put`")]
     NotConfigured,
     #[error(
-        "this cluster was restored from a backup and only reads the repository; unless this is a \
-         drill, resume backups with `maelctl offsite put`"
+        "the backup repository is read-only because this cluster was restored from a backup; \
+         unless this is a recovery drill, resume backups with `maelctl offsite put`"
     )]
     ReadOnly,
     #[error(
-        "wrong key: the repository exists, and requires the recovery file that it was created with"
+        "wrong key for the existing backup repository; use the repository's original recovery file"
     )]
     WrongKey,
-    #[error("cannot open the repository; check its address and the credentials: {0}")]
+    #[error("cannot open the backup repository (check the URL and credentials): {0}")]
     Inaccessible(String),
     #[error(
-        "the repository did not respond within {PROBE_TIMEOUT:?}; check its address and the credentials"
+        "connection to the backup repository timed out after {PROBE_TIMEOUT:?}; check the URL and credentials"
     )]
     Timeout,
-    #[error("the repository has no backup of the cluster state")]
+    #[error("no backup of the cluster state found in the backup repository")]
     Empty,
     #[error("{reason}; select one of these backups with --at ID:{choices}")]
     Ambiguous {
@@ -95,7 +95,7 @@ pub(crate) enum OffsiteError {
     },
     #[error("the off-site backup is incomplete: {}", .0.join("; "))]
     Incomplete(Vec<String>),
-    #[error("the off-site configuration {0}")]
+    #[error("the off-site backup configuration {0}")]
     Secret(#[from] SecretError),
     #[error("invalid JSON: {0}")]
     Json(#[from] serde_json::Error),

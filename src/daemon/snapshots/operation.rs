@@ -138,7 +138,7 @@ impl Operations {
                     "interrupted by a shutdown or upgrade of node {}; try again",
                     view.node
                 )),
-                Err(_) => Some("internal error; see the log of maelstromd".to_owned()),
+                Err(_) => Some("internal error; see the maelstromd log".to_owned()),
             };
             view.state = if view.error.is_some() {
                 OperationState::Failed
@@ -161,7 +161,8 @@ impl Operations {
             if same.count() >= PER_VOLUME_MAX {
                 let message =
                     format!("volume {volume} already has {PER_VOLUME_MAX} pending operations");
-                return Err(ApiError::new(ErrorCode::Busy, message).hint("try again after them"));
+                return Err(ApiError::new(ErrorCode::Busy, message)
+                    .hint("try again when the operations finish"));
             }
         }
         if running.len() >= RUNNING_MAX {

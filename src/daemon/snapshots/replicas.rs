@@ -73,7 +73,7 @@ pub(crate) fn is_under_replicated(services: &Services, volume: &str, snapshot: &
 pub(super) fn describe(services: &Services, location: Location) -> String {
     match location {
         Location::Node(node) => format!("node {}", services.cluster.name(node)),
-        Location::Offsite => "the off-site repository".to_owned(),
+        Location::Offsite => "the off-site backup repository".to_owned(),
     }
 }
 
@@ -158,7 +158,7 @@ pub(crate) async fn download(
             }
             for failure in failures {
                 progress.warn(format!(
-                    "used another replica of {volume}, because of {failure}"
+                    "used another snapshot replica of volume {volume} after a failure on {failure}"
                 ));
             }
             return Ok(());

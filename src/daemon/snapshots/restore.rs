@@ -34,7 +34,9 @@ use crate::runtime::docker::CopyError;
 /// An error from restoring or importing volumes. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RestoreError {
-    #[error("node {0} is busy with another restore, import or move; try again after it")]
+    #[error(
+        "node {0} is busy with another restore, import or move; try again when that operation finishes"
+    )]
     Busy(String),
     #[error("node {0} is down or its container engine is unavailable")]
     Unavailable(String),
@@ -42,18 +44,20 @@ pub(crate) enum RestoreError {
     Unsupported(String, SnapshotSupport),
     #[error("another restore or move has changed volume {0} since this restore was planned")]
     Outdated(String),
-    #[error("snapshot {id} of volume {volume} has expired, or is not known on the target node yet")]
+    #[error(
+        "snapshot {id} of volume {volume} has expired, or has not replicated to the target node yet"
+    )]
     UnknownSnapshot { volume: String, id: String },
     #[error("cannot fetch the image of component {0}: {1}")]
     Image(ComponentName, MoveError),
-    #[error("the request has no archive")]
+    #[error("no archive was included in the import request")]
     NoArchive,
     #[error("the upload is incomplete, so nothing was changed: {0}")]
     Upload(MoveError),
     #[error("cannot unpack the archive, so nothing was changed: {0}")]
     Archive(CopyError),
     #[error(
-        "cannot take a snapshot of the current data, so nothing was changed (use --no-snapshot to replace it anyway): {0}"
+        "cannot take a snapshot of the current data, so nothing was changed (use --no-snapshot to skip the snapshot): {0}"
     )]
     UndoSnapshot(SnapshotError),
     #[error(transparent)]
@@ -191,7 +195,7 @@ async fn execute(
     for component in &components {
         if let Workload::Image(image) = &component.workload {
             let fetch = async { copier.fetch(image).await.map_err(MoveError::Copy) };
-            let fetched = within(STEP_TIMEOUT, "the pull", fetch).await;
+            let fetched = within(STEP_TIMEOUT, "pulling the image", fetch).await;
             fetched.map_err(|cause| RestoreError::Image(component.name.clone(), cause))?;
         }
     }
@@ -225,7 +229,7 @@ async fn execute(
 
     let needs_snapshot = !existing.is_empty() && !options.no_snapshot;
     lock.volumes.retain(|volume| existing.contains(volume));
-    progress.phase("stopping writers", None);
+    progress.phase("stopping instances that write to the volume", None);
     takeover.stop_writers().await?;
     if needs_snapshot {
         let created = super::create(services, &lock, Trigger::Restore, progress).await;

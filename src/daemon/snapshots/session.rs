@@ -77,20 +77,22 @@ pub(super) type Response = Result<u64, StoreError>;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum StoreError {
-    #[error("the snapshot is not in the repository")]
+    #[error("snapshot not found in the snapshot repository")]
     NotFound,
-    #[error("the disk is too full; its remaining space is reserved for applications")]
+    #[error(
+        "not enough disk space for snapshots; the remaining space is reserved for applications"
+    )]
     DiskFull,
     #[error(
-        "snapshots have reached their quota of {}, a quarter of the disk; lower `maelctl volume set --keep`",
+        "snapshot quota of {} (25% of the disk) reached; reduce retention with `maelctl volume set --keep`",
         round_bytes(*.0)
     )]
     QuotaExceeded(u64),
-    #[error("the volume has been restored since, so this copy is stale")]
+    #[error("this copy of the volume is stale: a later restore replaced it")]
     StaleEpoch,
-    #[error("the repository is being pruned")]
+    #[error("the snapshot repository is being pruned")]
     Busy,
-    #[error("the request is invalid")]
+    #[error("invalid snapshot repository request")]
     Invalid,
     #[error("checksum mismatch")]
     Checksum,

@@ -75,7 +75,7 @@ impl RepositoryStore {
     pub(crate) async fn serve(self: Arc<Self>, request: SessionRequest, mut stream: PeerStream) {
         let mut needed = Requested::default();
         if let Err(error) = self.run(&request, &mut stream, &mut needed).await {
-            tracing::debug!(%error, volume = request.volume, "repository session ended");
+            tracing::debug!(%error, volume = request.volume, "snapshot repository session ended");
         }
         self.take_requested(&request.volume, &mut needed);
         if needed != Requested::default() {

@@ -30,31 +30,33 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeoverError {
     #[error(
-        "no quorum: a restore needs a majority of the {0} nodes; start the others, or make sure \
-         that they are powered off and use --force"
+        "no quorum: a restore needs a majority of the {0} nodes. Start the unreachable nodes, or \
+         confirm that they are powered off and use --force"
     )]
     NoQuorum(usize),
     #[error(
         "the restore is committed on this node, but a majority of the nodes has not acknowledged \
-         it; the former owner is not fenced until they reconnect"
+         the restore; the volume's previous node is not fenced until the nodes reconnect"
     )]
     Unacknowledged,
     #[error("volume {0} is being moved; try again after the move")]
     Moving(String),
     #[error("a volume has moved to another node during the restore; try again")]
     OwnerChanged,
-    #[error("several nodes use a volume named {0}; restore it under a new name with --as")]
+    #[error(
+        "volume name conflict: several nodes use a volume named {0}; restore under a new name with --as"
+    )]
     Ambiguous(String),
-    #[error("volumes {0} and {1} must stay on one node; restore them together")]
+    #[error("volumes {0} and {1} must be on the same node; restore them together")]
     SplitGroup(String, String),
     #[error(
-        "node {node} has a stale copy of volume {volume}; remove it with `maelctl volume rm \
+        "node {node} has a stale copy of volume {volume}; remove the copy with `maelctl volume rm \
          {volume} --on {node}`, or choose another node"
     )]
     StaleCopy { volume: String, node: String },
     #[error(
-        "another volume named {volume} already exists on node {node}; remove it there with \
-         `docker volume rm {volume}`, or choose another node"
+        "another volume named {volume} already exists on node {node}; run `docker volume rm \
+         {volume}` on that node, or choose another node"
     )]
     Exists { volume: String, node: String },
     #[error("cannot inspect the volumes of node {0}: {1}")]
@@ -212,7 +214,7 @@ impl Takeover {
             let is_owned = self.owners.get(&volume) == Some(&me)
                 || volume_restores::owners(&services.catalog.read(), &volume).contains(&me);
             if !is_owned && let Err(error) = services.runtime.remove_volume(&volume).await {
-                tracing::warn!(%error, volume, "cannot remove the copy of a failed restore");
+                tracing::warn!(%error, volume, "cannot remove the volume left behind by a failed restore");
             }
         }
     }

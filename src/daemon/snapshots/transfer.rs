@@ -81,13 +81,13 @@ pub(crate) async fn import(
         send_archive(archive, &mut peer.send).await?;
         within(
             STALL_TIMEOUT,
-            "the acknowledgment",
+            "waiting for the upload acknowledgment",
             read_frame(&mut peer.receive),
         )
         .await
     };
     if let Err(error) = upload.await {
-        tracing::debug!(%error, "the upload of an archive was aborted");
+        tracing::debug!(%error, "volume archive upload aborted");
     }
     Ok(operation)
 }
@@ -95,7 +95,13 @@ pub(crate) async fn import(
 /// Serves an export or an import on the node with the volume.
 pub(crate) async fn serve(services: Arc<Services>, mut peer: PeerStream) {
     let served = async {
-        match within(STALL_TIMEOUT, "the request", read_json(&mut peer.receive)).await? {
+        match within(
+            STALL_TIMEOUT,
+            "waiting for the request",
+            read_json(&mut peer.receive),
+        )
+        .await?
+        {
             TransferRequest::Export(volume) => serve_export(&services, &volume, peer).await,
             TransferRequest::Import(request) => {
                 // The operation's frames pass through a pipe, so that they follow the response.
@@ -119,7 +125,7 @@ pub(crate) async fn serve(services: Arc<Services>, mut peer: PeerStream) {
         .run_until_cancelled(Box::pin(served))
         .await
     {
-        tracing::info!(%error, "the transfer of an archive failed");
+        tracing::info!(%error, "volume archive transfer failed");
     }
 }
 
@@ -244,7 +250,7 @@ async fn call<T: DeserializeOwned>(
         let response: Result<T, ApiError> = read_json(&mut peer.receive).await?;
         Ok::<_, MoveError>(response.map(|response| (response, peer)))
     };
-    let exchanged = within(STEP_TIMEOUT, "the response", exchange).await;
+    let exchanged = within(STEP_TIMEOUT, "waiting for the response", exchange).await;
     exchanged
         .map_err(|error| ApiError::new(ErrorCode::Unavailable, format!("node {name}: {error}")))?
 }

@@ -28,10 +28,8 @@ impl AlertMessage {
             kind: ProblemKind::Node,
             subject: node.to_owned(),
             component: None,
-            title: format!("Test of the alert {alert}"),
-            text: format!(
-                "Nothing is wrong. Node {node} sent this message for `maelctl alert test`."
-            ),
+            title: format!("Test notification for alert {alert}"),
+            text: format!("Sent by `maelctl alert test` from node {node}. No action is required."),
             since: now,
         };
         let entry = NotificationEntry {
@@ -101,7 +99,7 @@ impl AlertMessage {
         })
     }
 
-    /// Renders an email for `sendmail -t`. The `AlertMessage-ID` is deterministic, so that mail clients
+    /// Renders an email for `sendmail -t`. The `Message-ID` is deterministic, so that mail clients
     /// drop duplicates.
     pub fn mail(&self, to: &str) -> String {
         let updates = self.marks.iter().map(|entry| {
@@ -155,7 +153,9 @@ impl AlertMessage {
         }
         let left_out = self.marks.len() + self.more - parts.len();
         if left_out > 0 {
-            parts.push(format!("And {left_out} more: `maelctl top` shows all."));
+            parts.push(format!(
+                "{left_out} more not shown. Run `maelctl status` to list all open problems."
+            ));
         }
         parts.join("\n\n")
     }
@@ -163,8 +163,8 @@ impl AlertMessage {
 
 fn title(entry: &NotificationEntry) -> String {
     match (entry.is_open(), entry.is_flapping()) {
-        (false, _) => format!("Over: {}", entry.problem.title),
-        (true, true) => format!("Again and again: {}", entry.problem.title),
+        (false, _) => format!("Resolved: {}", entry.problem.title),
+        (true, true) => format!("Flapping: {}", entry.problem.title),
         (true, false) => entry.problem.title.clone(),
     }
 }
@@ -173,12 +173,12 @@ fn details(entry: &NotificationEntry) -> String {
     let Problem { text, since, .. } = &entry.problem;
     match (entry.until, entry.is_flapping()) {
         (Some(until), _) => format!(
-            "It lasted from {} to {}.",
+            "Started at {}, resolved at {}.",
             format_time(*since),
             format_time(until)
         ),
         (None, true) => format!(
-            "{text}\nIt has begun {} times since {}. Brief recurrences are not notified.",
+            "{text}\nFired {} times since {}. Notifications for brief recurrences are suppressed.",
             entry.times,
             format_time(entry.first)
         ),

@@ -100,8 +100,8 @@ fn simultaneous_problems_are_batched_even_on_a_full_disk() {
         };
         let expected = [
             "110 a crashes (and 1 more)",
-            "415 Over: b crashes",
-            "510 Over: a crashes",
+            "415 Resolved: b crashes",
+            "510 Resolved: a crashes",
         ];
         assert_eq!(rig.titles(1000), expected);
     }
@@ -112,11 +112,11 @@ fn flapping_problem_notifies_three_times_and_resolves_after_a_quiet_hour() {
     let problems = [100, 200, 700, 1300, 1900, 2500].map(|start| ("a", start..start + 1));
     let expected = [
         "110 a crashes",
-        "510 Over: a crashes",
+        "510 Resolved: a crashes",
         "710 a crashes",
-        "1010 Over: a crashes",
-        "1310 Again and again: a crashes",
-        "6110 Over: a crashes",
+        "1010 Resolved: a crashes",
+        "1310 Flapping: a crashes",
+        "6110 Resolved: a crashes",
     ];
     assert_eq!(rig(AlertFormat::Ntfy, &problems).titles(7000), expected);
 }
@@ -130,10 +130,7 @@ fn flap_suppression_does_not_hide_a_lasting_outage() {
     };
     assert_eq!(
         rig.titles(4000)[4..],
-        [
-            "1310 Again and again: a crashes",
-            "2545 Again and again: a crashes"
-        ]
+        ["1310 Flapping: a crashes", "2545 Flapping: a crashes"]
     );
 }
 
@@ -146,7 +143,7 @@ fn retry_after_is_honored_and_missed_notifications_are_sent() {
     let attempts = [110, 210, 310, 410, 510].map(|second| format!("{second} a crashes"));
     assert_eq!(
         rig.titles(1000),
-        [&attempts[..], &["511 Over: a crashes".to_owned()]].concat()
+        [&attempts[..], &["511 Resolved: a crashes".to_owned()]].concat()
     );
 }
 

@@ -160,7 +160,9 @@ impl OutageDetector {
         let problems = episodes.into_iter().filter_map(|(kind, episode)| {
             let episode = episode.as_ref().filter(|episode| episode.is_firing)?;
             let what = match &episode.reason {
-                Some(limit) if kind == ProblemKind::Overloaded => format!("were shed: {limit}"),
+                Some(limit) if kind == ProblemKind::Overloaded => {
+                    format!("were rejected due to overload: {limit}")
+                }
                 Some(error) => format!("failed. Last error: {error}"),
                 None => {
                     format!("hung for at least {OVERDUE_TICKS} s or until the client disconnected")

@@ -77,8 +77,9 @@ impl SpikeDetector {
             if self.errors.is_none()
                 && is_error_rate_significant(errors, requests, self.usual.share())
             {
-                let text =
-                    format!("At first, {errors} of {requests} requests got a 5xx or no answer.");
+                let text = format!(
+                    "{errors} of {requests} requests failed (5xx or no response) when the spike was detected."
+                );
                 let kind = ProblemKind::Errors;
                 self.errors = Some(Spike { kind, since, text });
             }
@@ -136,7 +137,7 @@ impl SpikeDetector {
                 self.slow.get_or_insert_with(|| Spike {
                     kind: ProblemKind::Slow,
                     since: since.wall,
-                    text: format!("Its p95 rose from {baseline} ms to {now} ms."),
+                    text: format!("p95 latency rose from {baseline} ms to {now} ms."),
                 });
             }
         }

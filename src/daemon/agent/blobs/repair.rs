@@ -59,7 +59,7 @@ impl ClusterBlobs {
         let needed = BTreeSet::from_iter(needed.await);
         let swept = self.on_disk(move |store| Ok(store.sweep(&needed, after, Clock::wall())));
         if let Ok(count @ 1..) = swept.await {
-            tracing::info!(count, "removed blobs that no definition needs");
+            tracing::info!(count, "removed unreferenced blobs");
         }
     }
 
@@ -127,7 +127,7 @@ impl ClusterBlobs {
             }
             match within(
                 COPY_TIMEOUT,
-                "the copy",
+                "replication",
                 self.request_replica(node, artifact),
             )
             .await

@@ -12,47 +12,47 @@ use crate::runtime::docker::CopyError;
 /// An error from moving or seeding a volume. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MoveError {
-    #[error("it is busy with another move; try again after that one")]
+    #[error("another volume move is in progress; try again when it finishes")]
     Busy,
     #[error(
-        "less than {0} MiB arrived in a minute; copy the archive to a node and import it there"
+        "the upload is too slow (less than {0} MiB per minute); copy the archive to a node and run the import on that node"
     )]
     TooSlow(usize),
-    #[error("it runs programs, which have no volumes")]
+    #[error("the process runtime does not support volumes")]
     Unsupported,
     #[error(
-        "another container uses volume {name}; `docker ps -a --filter volume={name}` on node {node} shows it"
+        "another container is using volume {name}; find the container with `docker ps -a --filter volume={name}` on node {node}"
     )]
     InUse { name: String, node: String },
     #[error(
-        "it has an old copy of volume {name}; `maelctl volume rm {name} --on {node}` removes that"
+        "a stale copy of volume {name} exists; remove the copy with `maelctl volume rm {name} --on {node}`"
     )]
     StaleCopy { name: String, node: String },
     #[error(
-        "it has a volume {0} already: either another one with this name, or both nodes use one Docker engine"
+        "volume {0} already exists: either an unrelated volume has the same name, or both nodes share one Docker engine"
     )]
     Exists(String),
-    #[error("it cannot run {0}: {1}")]
+    #[error("cannot run {0}: {1}")]
     Image(ComponentName, CopyError),
-    #[error("the other node is gone")]
+    #[error("the source node is unavailable")]
     SourceGone,
-    #[error("node {0} is gone")]
+    #[error("node {0} is unavailable")]
     TargetGone(String),
-    #[error("its node is stopping")]
+    #[error("the source node is stopping")]
     SourceStopping,
-    #[error("it is stopping")]
+    #[error("the target node is stopping")]
     TargetStopping,
-    #[error("the other node has given up")]
+    #[error("the peer aborted the transfer")]
     Abandoned,
-    #[error("a restore on another node has superseded this operation")]
+    #[error("operation canceled: the volume was restored on another node")]
     Superseded,
-    #[error("the move failed, see the log of maelstromd")]
+    #[error("the volume move failed; see the maelstromd log")]
     Panicked,
     #[error("the connection was lost ({0})")]
     Disconnected(io::Error),
-    #[error("a frame has {0} bytes")]
+    #[error("protocol error: frame too large ({0} bytes)")]
     FrameTooLarge(usize),
-    #[error("it answered too early")]
+    #[error("protocol error: unexpected response before the volume transfer finished")]
     EarlyResponse,
     /// An error message from the target node.
     #[error("{0}")]

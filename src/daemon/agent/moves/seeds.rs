@@ -21,7 +21,10 @@ impl VolumeMover {
     ) -> Result<(), RuntimeError> {
         for name in component.named_volumes().map(|volume| &volume.source) {
             let failed = |cause| {
-                RuntimeError::new(Phase::Pull, format!("cannot fill volume {name}: {cause}"))
+                RuntimeError::new(
+                    Phase::Pull,
+                    format!("cannot populate volume {name}: {cause}"),
+                )
             };
             self.sync_seed(name, blobs, progress)
                 .await
@@ -83,7 +86,7 @@ impl VolumeMover {
         if let Some(base) = self.copier()?.merge_base(name).await?
             && let Err(error) = fetch(base).await
         {
-            tracing::info!(%error, volume = name, "the merge base is unavailable");
+            tracing::info!(%error, volume = name, "cannot fetch the previous version of the uploaded directory to merge changes into the volume");
         }
         Ok(fetch(index).await?)
     }

@@ -149,7 +149,7 @@ impl Services {
                 return Err(at_target(early.err().unwrap_or(MoveError::EarlyResponse)));
             }
         }
-        let kept = within(STEP_TIMEOUT, "flushing the copy", response).await;
+        let kept = within(STEP_TIMEOUT, "flushing volume data to disk", response).await;
         kept.map_err(at_target)?;
         Ok(numbers)
     }
@@ -189,7 +189,7 @@ impl Services {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        within(STEP_TIMEOUT, "the stop of the instances", stopped).await?;
+        within(STEP_TIMEOUT, "stopping the instances", stopped).await?;
         let end = self.clock.mono().after(REMOVE_TIMEOUT);
         loop {
             let uses = self.runtime.volume_uses().await?;
@@ -224,7 +224,7 @@ impl Services {
     ) -> Result<(), MoveError> {
         let archive = self.moves.copier()?.export(names).await?;
         let mut archive = pin!(archive.map_err(MoveError::Copy));
-        let what = "reading a part of the volume";
+        let what = "reading volume data";
         while let Some(bytes) = within(STALL_TIMEOUT, what, archive.try_next()).await? {
             for frame in bytes.chunks(FRAME_MAX) {
                 write_frame(to, frame).await?;
@@ -243,7 +243,7 @@ impl Services {
         if let Some(edit) = edit
             && let Err(error) = self.registry_writer.edit(edit).await
         {
-            tracing::info!(%error, "cannot end the move of a volume yet");
+            tracing::info!(%error, "cannot finalize a volume move; will retry");
         }
     }
 

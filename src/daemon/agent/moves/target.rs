@@ -48,7 +48,7 @@ pub(crate) async fn serve(
     let answer = result.err().map(|error| error.to_string());
     let answer = answer.unwrap_or_default();
     if let Err(error) = write_frame(&mut stream.send, answer.as_bytes()).await {
-        tracing::info!(answer, %error, "cannot answer the source of a volume");
+        tracing::info!(answer, %error, "cannot respond to the source node of a volume move");
     }
 }
 
@@ -71,7 +71,7 @@ impl VolumeMover {
         write_frame(&mut stream.send, &[]).await?;
 
         let first = read_frame(&mut stream.receive);
-        let first = within(STEP_TIMEOUT, "the stop of the instances", first).await?;
+        let first = within(STEP_TIMEOUT, "stopping the instances", first).await?;
         self.until_known(offer, |last, number| last.may_write(me, number))
             .await?;
         self.check_absent(&names).await?;
@@ -97,7 +97,7 @@ impl VolumeMover {
             }
             Ok(())
         };
-        within(ROW_TIMEOUT, "the update of its registry", wait).await
+        within(ROW_TIMEOUT, "syncing the cluster state", wait).await
     }
 
     /// Fails if any of the volumes already exists here. A move never overwrites data.
@@ -142,7 +142,7 @@ async fn forward_frames(
             let _ = frames.send(frame).await;
             read_frame(receive).await
         };
-        frame = within(STALL_TIMEOUT, "writing a part of the copy", next).await?;
+        frame = within(STALL_TIMEOUT, "writing volume data", next).await?;
     }
     Ok(())
 }

@@ -42,7 +42,7 @@ impl NodeTask {
                 self.send_command(&id, WorkerCommand::Stop(Some(component)))
             }
             Effect::Discard(id) => {
-                let text = "its component was removed while its node was down";
+                let text = "the component was removed while the node was down";
                 self.context
                     .event_log
                     .record_instance_event(EventKind::Stopped, &id, text);

@@ -41,7 +41,7 @@ impl PeerMetadata {
                     writer.note(KNOWN_NODES_KEY, &peer_metadata.known).await;
                     tracing::debug!(
                         voter = !peer_metadata.known.is_newcomer,
-                        "persisted the known nodes"
+                        "saved the cluster member list to disk"
                     );
                     // Confirm the write to the node task. Its channel closes only on daemon
                     // shutdown, so a send error is ignored.
@@ -56,7 +56,7 @@ impl PeerMetadata {
                     let (dir, peers) = (data_dir.clone(), peer_metadata.peers.clone());
                     let write = move || join_token::write_peers(&dir, &peers);
                     if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-                        tracing::warn!(%error, "cannot store the addresses of the other nodes");
+                        tracing::warn!(%error, "cannot persist peer addresses");
                     }
                 }
                 stored = peer_metadata;

@@ -88,22 +88,22 @@ impl NodeTask {
         match incoming {
             TransportEvent::Datagram { from, bytes } => {
                 if let Err(error) = self.node.handle_packet(from, &bytes, now) {
-                    tracing::debug!(%from, %error, "refused a packet of a peer");
+                    tracing::debug!(%from, %error, "rejected a packet from a peer");
                 }
             }
             TransportEvent::Push { from, bytes } => {
                 if !self.context.registry_writer.frame(from, bytes) {
                     tracing::debug!(
                         %from,
-                        "the registry is busy: dropped a frame, which is repeated later"
+                        "the cluster state writer is busy; dropped a replication message, which will be resent"
                     );
                 }
             }
             TransportEvent::DuplicateNodeId { by } => {
                 let reason = format!(
-                    "another process with the ID of this node is alive, as the node at {by} says: \
-                     the data directory was copied, or this node was replaced while no other node \
-                     could reach it"
+                    "duplicate node ID: the node at {by} reports another running process with \
+                     this node's ID: the data directory was copied, or this node was replaced \
+                     while it was unreachable"
                 );
                 self.context.fatal.send_replace(Some(reason));
             }
@@ -115,8 +115,8 @@ impl NodeTask {
                 if peer.clock_offset_ms.unsigned_abs() > CLOCK_SKEW_WARN_MS {
                     tracing::warn!(
                         node = %peer.hello.name, offset_ms = peer.clock_offset_ms,
-                        "the clock of this node differs from ours, so schedules may run at the \
-                         wrong time; synchronize the clocks (NTP)"
+                        "clock skew detected with a peer, so schedules may run at the wrong time; \
+                         synchronize the clocks (NTP)"
                     );
                 }
                 let view = self.node.view();
@@ -126,8 +126,7 @@ impl NodeTask {
                 if is_new && peer.hello.name.as_str() == own_name {
                     tracing::warn!(
                         name = own_name, other = %peer.hello.node, address = %peer.hello.address,
-                        "another node has the same name; commands need the IDs of the two, or \
-                         another --name for one"
+                        "duplicate node name; refer to the nodes by ID, or rename one with --name"
                     );
                 }
                 let identity = Peer {
@@ -206,16 +205,16 @@ impl NodeTask {
                 }
             }
             Output::BootGate(gate) => {
-                tracing::info!(?gate, "the boot gate for volumes has changed")
+                tracing::info!(?gate, "volume fencing state changed")
             }
             Output::Stalled(time) => {
                 self.timers.last_stall_end = Some(self.context.clock.mono());
                 tracing::warn!(
                     ?time,
-                    "this node stood still; it fires nothing until it knows what the others did"
+                    "the daemon was unresponsive or suspended; schedules are paused until this node has synced with its peers"
                 );
             }
-            Output::Livelock => tracing::error!("two parts of this node answer each other"),
+            Output::Livelock => tracing::error!("livelock detected in the node's event loop"),
         }
         false
     }
@@ -252,7 +251,7 @@ impl NodeTask {
                 // The published member list predates this event, so it shows whether the peer was
                 // considered down.
                 if cluster.members.load().all.iter().any(is_shown_as_down) {
-                    let text = "back, after it was considered down";
+                    let text = "recovered after being marked down";
                     note(EventKind::Up, peer, text);
                 }
                 log.fetch_history(cluster, peer);
@@ -260,10 +259,12 @@ impl NodeTask {
             Event::Suspect(peer) => {
                 tracing::info!(node = name(&peer), "node is suspected to be down")
             }
-            Event::Trusted(peer) => tracing::info!(node = name(&peer), "node is alive after all"),
+            Event::Trusted(peer) => {
+                tracing::info!(node = name(&peer), "node marked suspect is reachable again")
+            }
             Event::Down(peer) => {
                 tracing::warn!(node = name(&peer), address = %peer.address, "node is down");
-                let text = "it does not answer probes";
+                let text = "not responding to probes";
                 note(EventKind::Down, peer, text);
                 // Close the connection, whose retransmissions are in exponential backoff. A new
                 // connection succeeds as soon as the network recovers.
@@ -271,27 +272,28 @@ impl NodeTask {
                 cluster.transport.abandon_data(peer.node);
             }
             Event::Left(peer) => {
-                tracing::info!(node = name(&peer), "node has left");
+                tracing::info!(node = name(&peer), "node has left the cluster");
                 note(EventKind::Left, peer, "stopped");
             }
             Event::Renewed(peer) => tracing::warn!(
                 incarnation = peer.incarnation,
-                "this node was taken for dead and has joined again"
+                "this node was marked down and has rejoined"
             ),
             Event::DuplicateNodeId { by } => {
                 let reason = format!(
-                    "another process with the ID {} of this node runs at {}: the data directory was \
-                     copied, or this node was replaced while no other node could reach it",
+                    "duplicate node ID: another process with this node's ID {} is running at {}: \
+                     the data directory was copied, or this node was replaced while it was \
+                     unreachable",
                     by.node, by.address
                 );
                 self.context.fatal.send_replace(Some(reason));
             }
             Event::Frozen(true) => tracing::error!(
-                "more than a third of the nodes disappeared at once: this may be the smaller side \
-                 of a network partition, so no instances are moved until they are back"
+                "more than a third of the nodes became unreachable at once, possibly due to a \
+                 network partition; rescheduling is paused until the nodes are back online"
             ),
             Event::Frozen(false) => tracing::info!(
-                "the lost nodes are back or were given up, so instances are moved again"
+                "the unreachable nodes are back online or considered lost; resuming rescheduling"
             ),
         }
     }
@@ -316,8 +318,9 @@ impl NodeTask {
             }
             Some(LockoutVerdict::Continue(by)) => tracing::warn!(
                 peer = %by,
-                "this peer has rotated the secret without the others; a majority of the nodes accepts this one, so it \
-                 goes on. To be one cluster again, run `maelstromd join` here with a token of that peer"
+                "cluster key mismatch: a peer rotated the cluster key independently. This node \
+                 keeps running because a majority still accepts this node's key. To reconnect, \
+                 run `maelstromd join` on this node with a token from that peer"
             ),
             None => {}
         }
@@ -446,7 +449,7 @@ impl NodeTask {
         if u128::from(wall.0.abs_diff(self.timers.renewed.0)) >= CERT_RENEWAL_INTERVAL.as_millis() {
             self.timers.renewed = wall;
             if let Err(error) = self.context.cluster.transport.renew(wall) {
-                tracing::error!(%error, "cannot renew the certificate of this node");
+                tracing::error!(%error, "cannot renew this node's TLS certificate");
             }
         }
     }
@@ -466,9 +469,9 @@ impl NodeTask {
         let nodes = nodes.join(", ");
         tracing::warn!(
             nodes,
-            "cannot find these nodes of the cluster; if they have new addresses, start this node \
-             with --join HOST:PORT of one of them; remove nodes that will not come back with \
-             `maelctl node rm NAME`"
+            "cannot reach these cluster members. If their addresses changed, restart this node \
+             with --join HOST:PORT of any member. Remove permanently lost nodes with `maelctl \
+             node rm NAME`"
         );
     }
 
@@ -486,7 +489,7 @@ impl NodeTask {
                 }
             };
             if tokio::time::timeout(SAVE_TIMEOUT, stored).await.is_err() {
-                tracing::warn!("the disk did not take what this node must know when it returns");
+                tracing::warn!("timed out persisting membership state before leaving the cluster");
             }
         }
         self.node.leave(self.context.clock.now());

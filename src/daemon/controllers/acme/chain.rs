@@ -68,10 +68,7 @@ pub(crate) fn parse(
     Ok(Certificate {
         chain: Vec::from_iter(blocks).join("\n"),
         key: sealed,
-        issuer: format!(
-            "{:.100}",
-            sanitized(issuer.unwrap_or("an unnamed authority"))
-        ),
+        issuer: format!("{:.100}", sanitized(issuer.unwrap_or("an unnamed CA"))),
         not_before: wall(parsed.validity().not_before.timestamp()),
         not_after: wall(parsed.validity().not_after.timestamp()),
         stored: Clock::wall(),

@@ -112,7 +112,7 @@ pub(super) async fn complete(
     let plain = unseal(&context.catalog.cluster_key, name, order)
         .map_err(|error| failed(OrderErrorKind::OrderLost)(error.to_string()))?;
     let placed =
-        serde_json::from_slice(&plain).map_err(|_| "the stored order cannot be read".to_owned());
+        serde_json::from_slice(&plain).map_err(|_| "cannot parse the stored ACME order".to_owned());
     let PendingOrder {
         url,
         key,
@@ -121,7 +121,7 @@ pub(super) async fn complete(
     let origin = |url: &str| Url::parse(url).map(|url| url.origin());
     if origin(&url) != origin(&authority.directory) {
         return Err(failed(OrderErrorKind::OrderLost)(
-            "the order is one of another CA".to_owned(),
+            "the stored ACME order belongs to a different CA".to_owned(),
         ));
     }
     let order = account(context, authority).await?.order(url).await;
@@ -174,7 +174,7 @@ async fn begin_check(order: &mut Order) -> Result<(), AcmeError> {
             .challenge(ChallengeType::Http01)
             .ok_or_else(|| AcmeError {
                 fault: OrderErrorKind::Rejected,
-                reason: "the CA offers no challenge http-01".to_owned(),
+                reason: "the CA does not offer the http-01 challenge".to_owned(),
             })?;
         if challenge.status == ChallengeStatus::Pending {
             challenge.set_ready().await?;
@@ -196,14 +196,17 @@ async fn order_error(order: &mut Order, self_check: &SelfCheck) -> AcmeError {
                 .or(problem);
         }
     }
-    let reason = problem
-        .as_ref()
-        .map_or_else(|| "the CA has ended the order".to_owned(), describe_problem);
+    let reason = problem.as_ref().map_or_else(
+        || "the CA marked the ACME order as invalid".to_owned(),
+        describe_problem,
+    );
     let (fault, reason) = match self_check {
         SelfCheck::Passed => (OrderErrorKind::Rejected, reason),
         SelfCheck::Redirected => (
             OrderErrorKind::Rejected,
-            format!("another server redirects {CHALLENGE}: exempt that path; {reason}"),
+            format!(
+                "another server redirects {CHALLENGE} (exclude that path from the redirect); {reason}"
+            ),
         ),
         SelfCheck::Failed(cause) => (OrderErrorKind::ForcedRejected, format!("{cause}; {reason}")),
     };
@@ -239,7 +242,7 @@ async fn account(context: &AcmeController, authority: &AcmeConfig) -> Result<Acc
     let thumbprint = account.key_thumbprint().to_owned();
     let edit = AccountKey { key, thumbprint }.put(&context.catalog);
     let saved = context.writer.edit(edit).await;
-    saved.map_err(|error| format!("cannot save the account: {error}"))?;
+    saved.map_err(|error| format!("cannot save the ACME account: {error}"))?;
     Ok(account)
 }
 
@@ -273,7 +276,9 @@ impl HttpClient for AcmeHttpClient {
                 .map_err(failed)?;
             let response = tokio::time::timeout(CALL_TIMEOUT, client.execute(request))
                 .await
-                .map_err(|_| Error::Other(format!("no answer within {CALL_TIMEOUT:?}").into()))?;
+                .map_err(|_| {
+                    Error::Other(format!("request timed out after {CALL_TIMEOUT:?}").into())
+                })?;
             let response = http::Response::<reqwest::Body>::from(response.map_err(failed)?);
             Ok(response
                 .map(|body| Limited::new(body, MAX_RESPONSE_SIZE))
@@ -285,8 +290,8 @@ impl HttpClient for AcmeHttpClient {
 fn describe_problem(problem: &Problem) -> String {
     let detail = problem.detail.as_ref().or(problem.r#type.as_ref());
     format!(
-        "the CA says: {:.500}",
-        sanitized(detail.map_or("no reason", String::as_str))
+        "the CA returned an error: {:.500}",
+        sanitized(detail.map_or("no reason given", String::as_str))
     )
 }
 
@@ -300,7 +305,7 @@ impl From<String> for AcmeError {
 impl From<Error> for AcmeError {
     fn from(error: Error) -> Self {
         let Error::Api(problem) = &error else {
-            return format!("cannot talk to the CA: {}", cause(&error)).into();
+            return format!("the request to the CA failed: {}", cause(&error)).into();
         };
         // Treat `orderNotReady` as transient too: it occurs when another node completes the order
         // concurrently.

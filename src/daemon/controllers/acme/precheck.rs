@@ -23,9 +23,11 @@ const MAX_RESPONSE_SIZE: usize = 16 << 10;
 /// The reason a certificate authority would fail to validate a host name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PrecheckError {
-    #[error("DNS has no address for {0}; point it at the nodes")]
+    #[error(
+        "no DNS record found for {0}; create an A or AAAA record that points to the cluster's nodes"
+    )]
     NoAddress(String),
-    #[error("DNS did not answer for {0}")]
+    #[error("DNS lookup failed for {0}")]
     DnsTimeout(String),
 }
 
@@ -70,7 +72,7 @@ pub(crate) async fn probe(
             SelfCheck::Passed
         } else {
             SelfCheck::Failed(format!(
-                "{name} leads to {address}, where no node of this cluster with --https answers (status {})",
+                "{name} resolves to {address}, which is not a node of this cluster with --https enabled (status {})",
                 status.as_u16()
             ))
         })

@@ -30,7 +30,7 @@ const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MailError {
     #[error(
-        "the node has no sendmail; install one on every node, such as the package dma or msmtp-mta"
+        "sendmail not found; install a mail transfer agent, such as dma or msmtp-mta, on every node"
     )]
     NotInstalled,
     #[error("cannot run sendmail: {0}")]
@@ -56,7 +56,7 @@ impl Receiver {
     pub(crate) fn new(url: &str, format: AlertFormat) -> Result<Self, &'static str> {
         const NO_URL: &str = "must be https://HOST/PATH, http://HOST/PATH or mailto:ADDRESS";
         if url.len() > URL_MAX || !url.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err("must have at most 2048 characters of ASCII, and no spaces");
+            return Err("must be at most 2048 ASCII characters, without spaces");
         }
         let mut to = String::new();
         match (url.strip_prefix("mailto:"), format == AlertFormat::Mail) {
@@ -66,9 +66,7 @@ impl Receiver {
                 return Ok(Self { format, url, to });
             }
             (_, true) => {
-                return Err(
-                    "must be mailto:ADDRESS for mail, with commas between several addresses",
-                );
+                return Err("must be mailto:ADDRESS[,ADDRESS...] for the mail format");
             }
             (Some(_), false) => return Err("begins with mailto:, so the format must be mail"),
         }
@@ -81,7 +79,7 @@ impl Receiver {
             // Post to the root URL; on the topic URL, ntfy would display the JSON verbatim.
             let parts = path.rsplit_once('/');
             let (root, topic) =
-                parts.ok_or("must end with the topic for ntfy: https://ntfy.sh/TOPIC")?;
+                parts.ok_or("must end with the ntfy topic, as in https://ntfy.sh/TOPIC")?;
             url.set_path(&format!("{root}/"));
             to = topic.to_owned();
         } else if format == AlertFormat::Alertmanager && !path.ends_with(ALERTMANAGER_PATH) {
@@ -123,7 +121,7 @@ impl Receiver {
             self.call(body.map(|body| body.to_string())).await
         };
         let sent = tokio::time::timeout(SEND_TIMEOUT, send).await;
-        sent.unwrap_or_else(|_| Err(format!("no answer within {SEND_TIMEOUT:?}").into()))
+        sent.unwrap_or_else(|_| Err(format!("request timed out after {SEND_TIMEOUT:?}").into()))
     }
 
     /// POSTs the JSON body, or sends a GET without one. Notifications are rare, so each builds its
@@ -148,7 +146,7 @@ impl Receiver {
         let seconds = response.headers().get(RETRY_AFTER);
         let seconds = seconds.and_then(|value| value.to_str().ok()?.parse().ok());
         Err(NotificationError {
-            reason: format!("the receiver answered {}", response.status()),
+            reason: format!("the receiver returned {}", response.status()),
             retry_after: seconds.map(Duration::from_secs),
         })
     }

@@ -100,8 +100,8 @@ impl Controller for ImageController {
 
 async fn remove(runtime: &dyn Runtime, name: &str) {
     match runtime.remove_image(name).await {
-        Ok(()) => tracing::info!(image = name, "removed an image that no definition needs"),
-        Err(error) => tracing::debug!(image = name, %error, "cannot remove an image yet"),
+        Ok(()) => tracing::info!(image = name, "removed an unused image"),
+        Err(error) => tracing::debug!(image = name, %error, "cannot remove an image; will retry"),
     }
 }
 

@@ -58,7 +58,7 @@ impl LogController {
 
     fn report_pruned(&self, pruned: PruneSummary, has_free_space: bool) {
         let reason = if has_free_space {
-            "logs take more than a tenth of the disk"
+            "logs exceed 10% of disk capacity"
         } else {
             "the disk is nearly full"
         };

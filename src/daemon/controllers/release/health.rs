@@ -123,7 +123,7 @@ impl HealthTracker {
             let (cron_store, name) = (Arc::clone(&context.cron_store), name.clone());
             // Start an instance in the background. The result is ignored, because start failures
             // are reported through node status.
-            telemetry::spawn("start of a release", async move {
+            telemetry::spawn("release start", async move {
                 cron_store.warm(&name, PREWARM_TIMEOUT).await
             });
         }
@@ -134,7 +134,7 @@ impl HealthTracker {
         let waited = now.since(*since);
         if waited >= UNSCHEDULABLE_TIMEOUT && ready == 0 && fitting == 0 {
             return Health::Failed(format!(
-                "no node can run it: {}",
+                "no node can run the component: {}",
                 placement.explain_no_fit(&needs)
             ));
         }
@@ -143,10 +143,10 @@ impl HealthTracker {
         }
         let reason = problem
             .cloned()
-            .unwrap_or_else(|| format!("`maelctl explain placement {name}` may say why"));
+            .unwrap_or_else(|| format!("see `maelctl explain placement {name}`"));
         let time = format_duration(component.rollout.deadline);
         Health::Failed(format!(
-            "after {time} only {ready} of its instances are ready: {reason}"
+            "timed out after {time} with only {ready} instance(s) ready: {reason}"
         ))
     }
 }

@@ -29,7 +29,7 @@ enum TransientError {
     Unavailable(String, RpcError),
     #[error("the volume is no longer bound to a node")]
     Unbound,
-    #[error("the release has not replicated to node {0}, whose disk may be full")]
+    #[error("the release has not replicated to node {0}; the node's disk may be full")]
     NotReplicated(String),
     #[error("{0}")]
     Remote(String),

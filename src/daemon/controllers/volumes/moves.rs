@@ -51,7 +51,7 @@ impl Controller for MoveController {
         let me = self.node_bindings.view.me();
         let (name, problem) = (
             self.node_bindings.name(me),
-            "the daemon of its node was stopped or replaced",
+            "the daemon on the source node was stopped or upgraded",
         );
         let edit = volume_moves::repair(&self.catalog.read(), me, &name, problem);
         let repaired = match edit {

@@ -54,11 +54,11 @@ pub(super) fn bind_udp(address: SocketAddr) -> io::Result<OwnedFd> {
 pub(super) async fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
     match fs::symlink_metadata(path) {
         Ok(metadata) if !metadata.file_type().is_socket() => {
-            return Err(io::Error::other("a file that is not a socket is there"));
+            return Err(io::Error::other("the path exists and is not a socket"));
         }
         Ok(_) => {
             if UnixStream::connect(path).await.is_ok() {
-                let text = "another maelstromd answers there";
+                let text = "another maelstromd is listening on this socket";
                 return Err(io::Error::new(ErrorKind::AddrInUse, text));
             }
             fs::remove_file(path)?;
@@ -92,10 +92,10 @@ pub(super) fn allow(path: &Path, group: Option<u32>) -> Result<(), DaemonError> 
     changed.map_err(|source| DaemonError::Io {
         doing: match group {
             Some(group) => format!(
-                "give {} to group {group}, as only root and its members may",
+                "change the group of {} to {group} (requires root or membership in the group)",
                 path.display()
             ),
-            None => format!("change the mode of {}", path.display()),
+            None => format!("change the permissions of {}", path.display()),
         },
         source,
     })

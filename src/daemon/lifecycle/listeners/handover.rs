@@ -47,7 +47,9 @@ pub(crate) fn send_message(
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut rights = SendAncillaryBuffer::new(&mut space);
     if !rights.push(SendAncillaryMessage::ScmRights(descriptors)) {
-        return Err(io::Error::other("too many sockets"));
+        return Err(io::Error::other(
+            "too many sockets to hand over to the new daemon",
+        ));
     }
     let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
     net::sendmsg(channel, &[IoSlice::new(payload)], &mut rights, flags)?;

@@ -47,7 +47,7 @@ fn sockets_are_passed_with_their_flags_and_addresses() {
 async fn new_port_listens_immediately_only_in_a_successor() {
     let listener = || ListenerConfig {
         flag: "--https",
-        what: "requests with TLS",
+        what: "HTTPS requests",
         address: Address::Tcp((Ipv4Addr::LOCALHOST, 0).into()),
     };
     for has_predecessor in [false, true] {

@@ -41,8 +41,10 @@ const REDIRECTED: &str = "redirected";
 /// directory.
 const HOLDER_EXIT_GRACE: Duration = Duration::from_secs(10);
 
-const HOLDER_KILLED_MESSAGE: &str = "its process maelstrom-keeper was killed, so only the names in `uses` resolve, and calls will \
-                         fail after the next restart or upgrade of maelstromd; run `maelctl restart`";
+const HOLDER_KILLED_MESSAGE: &str = "the instance's maelstrom-keeper process was killed. Only the \
+                         names in `uses` resolve, and calls to other components will \
+                         fail after the next restart or upgrade of maelstromd. To \
+                         recover, run `maelctl restart`";
 
 struct CallerSockets {
     shared: Arc<MeshState>,
@@ -90,7 +92,9 @@ pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, 
     stop.run_until_cancelled(async {
         while caller.dir.exists() {
             if let Err(error) = caller.run().await {
-                caller.log_once(format!("its calls cannot be served yet: {error}"));
+                caller.log_once(format!(
+                    "cannot set up the service mesh for this instance (will retry): {error}"
+                ));
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
@@ -162,11 +166,11 @@ impl CallerSockets {
         let written = match stored {
             _ if self.names.is_on_host || !self.names.has_names() => Ok(()),
             Some(_) => write_dns_table(&self.dir, &table),
-            None => Err(io::Error::other("the table is unreadable")),
+            None => Err(io::Error::other("cannot read the service mesh DNS table")),
         };
         self.directory = written.is_ok().then_some(directory);
         if let Err(error) = written {
-            tracing::debug!(instance = %self.client.id, %error, "cannot update the DNS table yet");
+            tracing::debug!(instance = %self.client.id, %error, "cannot update the service mesh DNS table; will retry");
         }
     }
 
@@ -196,7 +200,7 @@ impl CallerSockets {
             if let Some(name) = self.names.hostname.clone()
                 && let Err(error) = redirect::set_hostname(pid, name).await
             {
-                self.log_once(format!("only `hostname -f` includes its domain, because maelstromd cannot set its hostname: {error}"));
+                self.log_once(format!("maelstromd cannot set the instance's hostname, so only `hostname -f` includes the domain: {error}"));
             }
             let added = async { Namespace::open(pid, "net")?.add_rules().await };
             match added.await {
@@ -205,8 +209,9 @@ impl CallerSockets {
                     std::fs::write(self.dir.join(REDIRECTED), "")?;
                 }
                 Err(error) => self.log_once(format!(
-                    "it reaches only the known ports of the components that were in `uses` when it started, \
-                     because maelstromd cannot add NAT rules, which needs root: {error}"
+                    "maelstromd cannot add NAT rules (requires root), so this instance can reach \
+                     only the known ports of components that were in `uses` when it started: \
+                     {error}"
                 )),
             }
         }
@@ -237,7 +242,7 @@ impl CallerSockets {
                 let (name, all) = (&callee.name, ports.iter().map(u16::to_string));
                 let all = all.collect::<Vec<_>>().join(", ");
                 self.log_once(format!(
-                    "it reaches {name} at port {all}; add others to `expose` of {name}"
+                    "{name} is reachable on port {all}; to use other ports, add them to `expose` of {name}"
                 ));
                 for port in ports {
                     wanted.insert(at(callee.address, port), name.clone());
@@ -257,9 +262,9 @@ impl CallerSockets {
                 self.is_incomplete = true;
                 let port = address.port();
                 self.log_once(format!(
-                    "the node cannot listen for calls to {name}:{port}: {error}. Whoever listens \
-                     on this port of every address gets them, whichever it is; {name}:{CALL_PORT} always \
-                     reaches the component"
+                    "the service mesh cannot listen on {name}:{port}: {error}. Connections will \
+                     go to whichever process has bound this port on all interfaces; use \
+                     {name}:{CALL_PORT} to reach the component reliably"
                 ));
             }
         }
@@ -303,8 +308,8 @@ impl CallerSockets {
             if port != CALL_PORT && ports.remove(&port) {
                 let name = &callee.name;
                 self.log_once(format!(
-                    "it cannot call {name}:{port}, because it has this port itself; call \
-                     {name}:{CALL_PORT}, or give one of the two another port"
+                    "cannot route to {name}:{port} because this instance uses the same port; \
+                     connect to {name}:{CALL_PORT}, or change one of the ports"
                 ));
             }
         }
@@ -319,7 +324,9 @@ impl CallerSockets {
                 self.unbound.extend(holder.new_socket().await?);
             }
             let Some(socket) = self.unbound.pop() else {
-                return Ok(Err(io::Error::other("the instance makes no more sockets")));
+                return Ok(Err(io::Error::other(
+                    "cannot create another socket in the instance's network namespace",
+                )));
             };
             let reused = sockopt::set_socket_reuseaddr(&socket, true);
             if let Err(error) = reused.and_then(|()| net::bind(&socket, &address)) {

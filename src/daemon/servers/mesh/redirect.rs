@@ -24,7 +24,9 @@ impl Namespace {
     pub(super) fn open(pid: i32, kind: &str) -> io::Result<Self> {
         let file = File::open(format!("/proc/{pid}/ns/{kind}"))?;
         if file.metadata()?.ino() == fs::metadata(format!("/proc/self/ns/{kind}"))?.ino() {
-            return Err(io::Error::other("it shares the node's namespace"));
+            return Err(io::Error::other(
+                "the instance shares the host's network namespace",
+            ));
         }
         Ok(Self(file))
     }

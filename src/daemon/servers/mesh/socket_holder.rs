@@ -38,7 +38,7 @@ impl SocketHolderClient {
         let mut all = Vec::new();
         while let Some(socket) = self.receive().await? {
             if all.len() >= SOCKETS_MAX {
-                return Err(io::Error::other("the keeper has sent too many sockets"));
+                return Err(io::Error::other("maelstrom-keeper sent too many sockets"));
             }
             all.push(socket);
         }
@@ -83,7 +83,7 @@ impl SocketHolderClient {
             }
             match socket {
                 None if message[0] == Message::Socket as u8 => {
-                    Err(io::Error::other("this process may open no more files"))
+                    Err(io::Error::other("too many open files"))
                 }
                 socket => Ok(socket),
             }

@@ -85,7 +85,7 @@ impl Offsite<'_> {
                 .flat_map(|one| one.value.kept_volumes());
             kept.filter(|name| existing.contains(*name) && !owners.contains_key(*name))
                 .map(|name| {
-                    format!("volume {name} has no snapshot until its component becomes ready")
+                    format!("volume {name} has no snapshot yet: waiting for the component to become ready")
                 })
                 .collect::<Vec<_>>()
         };
@@ -105,7 +105,7 @@ impl Offsite<'_> {
         });
         for name in existing.iter().filter(|name| !selected.contains_key(*name)) {
             progress.warn(format!(
-                "volume {name} gets no snapshots and is skipped; see `maelctl volume ls`"
+                "skipped volume {name}, which is not covered by snapshots; see `maelctl volume ls`"
             ));
         }
         (selected, errors)
@@ -223,7 +223,7 @@ impl Offsite<'_> {
         .await?;
 
         // The blobs have a snapshot of their own, so that they are read only when the set changes.
-        let bytes = progress.phase("uploading images and files", None);
+        let bytes = progress.phase("uploading images and other artifacts", None);
         let (digests, missing) = self.stage_blobs(artifacts, dir).await?;
         let blobs = fingerprint(digests.iter().map(|digest| digest.0));
         let blobs_id = match self.saved().filter(|saved| saved.blobs == blobs) {

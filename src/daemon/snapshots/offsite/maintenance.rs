@@ -80,7 +80,10 @@ impl Offsite<'_> {
         if !garbage.is_empty() {
             let args = [&["forget", "--prune", "--quiet"], garbage.as_slice()].concat();
             retry_locked(restic, repository, || restic.run(repository, &args)).await?;
-            tracing::info!(snapshots = garbage.len(), "pruned the off-site repository");
+            tracing::info!(
+                snapshots = garbage.len(),
+                "pruned the off-site backup repository"
+            );
         }
         Ok(())
     }
@@ -99,7 +102,7 @@ impl Offsite<'_> {
         }
         tracing::warn!(
             ?missing,
-            "snapshots are missing from the off-site repository"
+            "snapshots are missing from the off-site backup repository"
         );
         let writer = &self.services.registry_writer;
         writer

@@ -113,7 +113,7 @@ fn select<'a>(
     let latest = *retained.first().ok_or(OffsiteError::Empty)?;
     let reason = match at {
         None if retained.iter().all(|one| one.lineage() == latest.lineage()) => return Ok(latest),
-        None => "the repository has backups of several clusters",
+        None => "the backup repository contains backups of several clusters",
         Some(id) => {
             let matching = all
                 .iter()
@@ -121,7 +121,7 @@ fn select<'a>(
             if let [only] = Vec::from_iter(matching)[..] {
                 return Ok(only);
             }
-            "the ID does not identify a backup"
+            "the backup ID is unknown or ambiguous"
         }
     };
     let lines = retained.iter().map(|one| {

@@ -66,7 +66,7 @@ pub(crate) fn problem(definitions: &Definitions, now: Wall) -> Option<(Wall, Str
         BACKUP_INTERVAL,
     )
     .or_else(|| volumes(definitions, since).find_map(volume))
-    .or_else(|| check("repository check", status.check, CHECK_INTERVAL))
+    .or_else(|| check("backup repository check", status.check, CHECK_INTERVAL))
     .or_else(|| check("deletion of old backups", status.prune, PRUNE_INTERVAL))
 }
 
