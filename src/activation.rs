@@ -289,18 +289,16 @@ impl Activation {
             self.instances.values().filter(is_match).count()
         };
         if self.is_rollout_held() && ready(true) > 0 {
-            return Some("its turn in the rollout".to_owned());
+            return Some("this node's turn in the rollout".to_owned());
         }
         if self.target.count > 0 && self.is_fenced() {
             return Some(
-                "a sync with a majority of the nodes, or `maelctl node unfence`".to_owned(),
+                "a cluster state sync with a majority of the nodes, or `maelctl node unfence`"
+                    .to_owned(),
             );
         }
         if self.target.count > 0 && !self.has_lease(now) {
-            return Some(
-                "the votes of more than half of the nodes, which a strict singleton needs"
-                    .to_owned(),
-            );
+            return Some("a quorum, which a strict singleton requires".to_owned());
         }
         if let Some(what) = self
             .memory
@@ -310,7 +308,7 @@ impl Activation {
             return Some(what);
         }
         if self.target.held_elsewhere > 0 {
-            return Some("the end of open connections to instances on other nodes".to_owned());
+            return Some("connections to instances on other nodes to close".to_owned());
         }
         let (count, here) = (self.target.count as usize, ready(false));
         let serving = here + ready(true) + self.target.serving_elsewhere as usize;
@@ -319,7 +317,7 @@ impl Activation {
             && serving <= self.target.placed_total as usize;
         is_needed.then(|| {
             format!(
-                "new instances on other nodes, before {} here can stop",
+                "replacements on other nodes before stopping {} on this node",
                 here - count
             )
         })
@@ -449,7 +447,7 @@ impl Activation {
             ActivationInput::Stopped(id, Ok(())) => self.stopped(id, now.mono, out),
             // Only log the error, because the instance worker retries the stop.
             ActivationInput::Stopped(id, Err(reason)) => {
-                let text = format!("could not be stopped: {reason}");
+                let text = format!("failed to stop: {reason}");
                 out.push(Effect::Log(Some(id), None, text));
             }
             ActivationInput::Checked(id, result) => self.checked(id, result, now, out),
@@ -575,7 +573,7 @@ impl Activation {
         }
         (overrides.access == VolumeAccess::Stale).then(|| Failure::Nowhere {
             component: name.clone(),
-            reason: "its volume has moved, and this node has no valid copy".to_owned(),
+            reason: "the component's volume has moved, and this node has no valid copy".to_owned(),
         })
     }
 

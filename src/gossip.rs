@@ -153,14 +153,14 @@ pub enum PacketError {
     /// Not a membership packet, or from a newer version.
     #[error(transparent)]
     Malformed(#[from] WireError),
-    #[error("the packet has {0} bytes; the limit is {PACKET_MAX}")]
+    #[error("gossip packet too large: {0} bytes; the limit is {PACKET_MAX}")]
     TooLong(usize),
-    #[error("invalid SWIM message: {0}")]
+    #[error("invalid gossip message: {0}")]
     Swim(String),
-    #[error("a relayed packet cannot be relayed again")]
+    #[error("a gossip packet cannot be relayed more than once")]
     NestedRelay,
     /// The packet claims to come from another node.
-    #[error("node {from} sent a packet that says it is from {claimed}")]
+    #[error("node {from} sent a gossip packet claiming to be from {claimed}")]
     Sender {
         /// The sender claimed in the packet.
         claimed: NodeId,
@@ -168,7 +168,7 @@ pub enum PacketError {
         from: NodeId,
     },
     /// The node was removed from the cluster.
-    #[error("node {0} is banned from the cluster")]
+    #[error("node {0} was removed from the cluster")]
     Banned(NodeId),
 }
 

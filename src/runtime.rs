@@ -261,19 +261,19 @@ impl fmt::Display for InstanceExit {
             (true, _) => f.write_str(
                 "ran out of memory and was killed (raise memory.limit, or mem_limit in Compose)",
             ),
-            (false, Some(SIGKILL)) if self.is_host_oom => f.write_str(
-                "was killed by signal 9, probably because the machine has no memory left",
-            ),
+            (false, Some(SIGKILL)) if self.is_host_oom => {
+                f.write_str("was killed by signal 9, probably because the host ran out of memory")
+            }
             (false, Some(code)) if code > 128 && code < 192 => {
                 write!(f, "was killed by signal {}", code - 128)
             }
             (false, Some(code)) => write!(f, "exited with code {code}"),
-            (false, None) => f.write_str("ended with an unknown exit code"),
+            (false, None) => f.write_str("exited with an unknown exit code"),
         }?;
         match &self.architectures {
             Some((image, machine)) => write!(
                 f,
-                " (its image is made for {image}, and this machine has {machine})"
+                " (the image is built for {image}, but this host is {machine})"
             ),
             None => Ok(()),
         }
@@ -414,7 +414,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, RuntimeError>> {
         let _ = image;
         let name = self.name();
-        let reason = format!("this node uses the runtime {name}, which has no images");
+        let reason = format!("this node uses the {name} runtime, which does not support images");
         Box::pin(async { Err(RuntimeError::new(Phase::Pull, reason)) })
     }
 
@@ -426,7 +426,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), RuntimeError>> {
         let _ = image;
         let reason = format!(
-            "the runtime {} of this node cannot query registries",
+            "this node's {} runtime cannot query image registries",
             self.name()
         );
         Box::pin(async { Err(RuntimeError::new(Phase::Pull, reason)) })

@@ -44,11 +44,13 @@ const SUPERVISOR_ERROR_CODE: u8 = 125;
 /// A fatal error of the supervisor itself.
 #[derive(Debug, thiserror::Error)]
 enum SupervisorError {
-    #[error("MAELSTROM_SUPERVISOR is not set: a Maelstrom node starts this program and sets it")]
+    #[error(
+        "the MAELSTROM_SUPERVISOR environment variable is not set: this binary must be started by maelstromd"
+    )]
     NoSettings,
-    #[error("MAELSTROM_SUPERVISOR has no valid settings")]
+    #[error("the MAELSTROM_SUPERVISOR environment variable is invalid")]
     Settings(#[source] serde_json::Error),
-    #[error("the arguments name no command")]
+    #[error("no command specified")]
     NoCommand,
     #[error("cannot listen on {0}")]
     Listen(SocketAddr, #[source] io::Error),
@@ -88,13 +90,14 @@ fn supervise(mut command: Vec<OsString>) -> Result<u8, SupervisorError> {
         let kept = socket_holder::run_process(command[0].as_ref(), command.len() > 1);
         return kept
             .map(|()| 0)
-            .map_err(|error| SupervisorError::System("start the keeper", error));
+            .map_err(|error| SupervisorError::System("start maelstrom-keeper", error));
     }
     if let Some(bytes) = settings.own_tmp {
         let parts = command.iter().map(PathBuf::from);
         let parts: Vec<PathBuf> = parts.chain(settings.exit_file.clone()).collect();
-        mounts::replace_tmp(bytes, &parts)
-            .map_err(|error| SupervisorError::System("make a /tmp for this instance", error))?;
+        mounts::replace_tmp(bytes, &parts).map_err(|error| {
+            SupervisorError::System("create a private /tmp for this instance", error)
+        })?;
     }
     if let Some(calls) = &settings.calls {
         prepare_mesh(calls, settings.kind)?;
@@ -130,15 +133,16 @@ fn supervise(mut command: Vec<OsString>) -> Result<u8, SupervisorError> {
 /// Sets up the service mesh, blocking until it is ready for calls.
 fn prepare_mesh(calls: &MeshSettings, kind: SupervisorMode) -> Result<(), SupervisorError> {
     if let Some(hosts) = &calls.hosts {
-        mounts::replace_hosts(hosts)
-            .map_err(|error| SupervisorError::System("give this instance a hosts file", error))?;
+        mounts::replace_hosts(hosts).map_err(|error| {
+            SupervisorError::System("mount a hosts file for this instance", error)
+        })?;
     }
     let started = match &calls.folder {
         Some(dir) if kind == SupervisorMode::Exec => socket_holder::start_process(dir),
         Some(dir) => socket_holder::start_thread(dir, calls),
         None => Ok(()),
     };
-    started.map_err(|error| SupervisorError::System("open the sockets for calls", error))
+    started.map_err(|error| SupervisorError::System("open the service mesh sockets", error))
 }
 
 /// Execs the command, making it PID 1 in a container. Returns only on failure.

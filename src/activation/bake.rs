@@ -150,7 +150,7 @@ impl Activation {
         {
             endpoint.open();
             (standby.state, standby.stop_reason) = (State::Ready, None);
-            let text = "serves again: its revision is back".to_owned();
+            let text = "back in service after a rollback to this instance's revision".to_owned();
             out.push(Effect::Log(
                 Some(standby.id.clone()),
                 Some(EventKind::Ready),
@@ -247,7 +247,7 @@ impl Activation {
                 format_duration(self.component.rollout.bake_time),
             );
             let text = format!(
-                "stays for {bake_time} as a standby, for GET requests that the new revision fails"
+                "kept as a standby for {bake_time} to retry GET requests that fail on the new revision"
             );
             out.push(Effect::Log(Some(id.clone()), Some(EventKind::Kept), text));
             (self.trial.standby, self.trial.may_keep_standby) = (Some((id, now)), false);

@@ -19,8 +19,8 @@ use crate::model::failure::Phase;
 use crate::model::instance::ResourceUsage;
 use crate::model::units::round_bytes;
 
-const EARLY_EXIT_HINT: &str = "; a service keeps running and listens on $PORT. If this command is meant \
-                            to end, put it with --kind job";
+const EARLY_EXIT_HINT: &str = "; a service must keep running and listen on $PORT. If this command \
+                            is meant to exit, use --kind job";
 
 const COMPOSE_EXIT_HINT: &str = "; if this service is meant to exit, set `restart: on-failure`";
 
@@ -128,7 +128,9 @@ impl Activation {
         }
         self.too_large_at = Some(now);
         let limit = self.component.max_body.map(round_bytes).unwrap_or_default();
-        let text = format!("a request body of more than {limit} was refused; max_body allows more");
+        let text = format!(
+            "rejected a request body larger than {limit}; increase max_body to accept larger requests"
+        );
         out.push(Effect::Log(None, Some(EventKind::Refused), text));
     }
 
@@ -244,7 +246,7 @@ impl Activation {
                 // Clean up the exited instance's container or directory.
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
                 if now.mono.since(instance.timings.ready) < MIN_UPTIME {
-                    let reason = format!("the instance {exit_status} soon after its start");
+                    let reason = format!("the instance {exit_status} shortly after starting");
                     self.start_backoff(
                         StartFailureDetails::new(Phase::Handler, reason, log, now),
                         now,
@@ -339,7 +341,7 @@ impl Activation {
                 out.push(Effect::Log(
                     Some(id.clone()),
                     None,
-                    format!("could not be frozen and keeps running: {reason}"),
+                    format!("failed to freeze; the instance keeps running: {reason}"),
                 ));
             }
         }
@@ -373,7 +375,7 @@ impl Activation {
                 out.push(Effect::Log(
                     Some(id.clone()),
                     None,
-                    format!("could not be thawed and will be replaced: {reason}"),
+                    format!("failed to thaw; the instance will be replaced: {reason}"),
                 ));
                 instance.stop_reason = Some(StopReason::ThawFailed(reason.0));
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
@@ -418,8 +420,8 @@ impl Activation {
         }
         let was_logged = instance.last_busy.since(instance.last_request()) >= idle_timeout;
         if unused >= idle_timeout && !was_logged {
-            let text = "no request for a while, but it uses the processor: it stops when that ends, \
-                        or after a day";
+            let text = "no recent requests, but still using CPU; the instance will stop when \
+                        idle, or after 24 hours";
             let kept = Some(EventKind::Kept);
             out.push(Effect::Log(Some(id.clone()), kept, text.to_owned()));
         }
@@ -447,7 +449,7 @@ impl Activation {
                     out.push(Effect::Log(
                         Some(id),
                         None,
-                        "health check passes again".to_owned(),
+                        "health check is passing again".to_owned(),
                     ));
                 }
                 instance.failures = 0;
@@ -457,7 +459,7 @@ impl Activation {
                 let (count, of) = (instance.failures, instance.component.health.failures);
                 // Log failures only up to the threshold, at which the instance is replaced.
                 if count <= of.get() {
-                    let text = format!("health check failed, {count} of {of}: {reason}");
+                    let text = format!("health check failed ({count} of {of}): {reason}");
                     let event = (count == of.get()).then_some(EventKind::Unhealthy);
                     out.push(Effect::Log(Some(id), event, text));
                 }
@@ -516,7 +518,7 @@ impl Activation {
                 address,
             ));
         }
-        let text = "adopted: it was running when this daemon started".to_owned();
+        let text = "adopted: already running when the daemon started".to_owned();
         out.push(Effect::Log(
             Some(id.clone()),
             Some(EventKind::Adopted),

@@ -51,11 +51,8 @@ impl MemoryAccounting {
     /// Describes the memory that the next start is waiting for.
     pub(super) fn waits_for(&self) -> Option<String> {
         let (bytes, which) = match self.missing_reserve {
-            Some(bytes) => (bytes, "busy instances use"),
-            None => (
-                self.missing_size?,
-                "another instance would use like the others",
-            ),
+            Some(bytes) => (bytes, "is in use by busy instances"),
+            None => (self.missing_size?, "a new instance is expected to use"),
         };
         Some(format!("{} of memory, which {which}", round_bytes(bytes)))
     }

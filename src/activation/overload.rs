@@ -200,7 +200,7 @@ impl Activation {
             self.queue.cancel(ticket);
             let failure = Failure::QueueFull {
                 component: self.component.name.clone(),
-                what: "requests arrive faster than its instances can serve them".to_owned(),
+                what: "requests are arriving faster than the instances can serve them".to_owned(),
                 retry_after: target,
                 is_shed: true,
             };

@@ -124,7 +124,7 @@ impl Queue {
         }
         if self.bytes.saturating_add(waiter.bytes) > MAX_BYTES {
             return Err(QueueFullError(format!(
-                "{} bytes are waiting, the limit is {MAX_BYTES}",
+                "{} bytes are queued; the limit is {MAX_BYTES}",
                 self.bytes
             )));
         }

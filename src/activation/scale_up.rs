@@ -22,8 +22,7 @@ pub const START_SLOT_DURATION: Duration = Duration::from_secs(1);
 const MIN_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Hint added to the event log when a second instance starts.
-const AFFINITY_HINT: &str = "; if clients must always come back to the same instance, set affinity: \
-                             cookie";
+const AFFINITY_HINT: &str = "; for sticky sessions, set affinity: cookie";
 
 /// Cooldown after an eviction, during which only queued events trigger starts. Otherwise an
 /// outdated placement plan would restart the instance and consume the freed memory.
@@ -139,10 +138,10 @@ impl Activation {
                 .values()
                 .any(|instance| self.needs_replacement(instance));
             let mut reason = match self.queue.len() {
-                0 if replaces => "starting: replaces an older instance".to_owned(),
-                0 => format!("starting: {want} needed on this node"),
-                1 => "starting: 1 request waits".to_owned(),
-                count => format!("starting: {count} requests wait"),
+                0 if replaces => "starting: replacing an older instance".to_owned(),
+                0 => format!("starting: scaling up to {want} on this node"),
+                1 => "starting: 1 request queued".to_owned(),
+                count => format!("starting: {count} requests queued"),
             };
             let is_second = !replaces && present + self.target.serving_elsewhere == 1;
             let is_service = self.component.kind == Kind::Service;

@@ -70,29 +70,26 @@ impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Removed => f.write_str("component removed"),
-            Self::OperatorRequest => f.write_str("an operator stopped it"),
-            Self::VolumeMoves => f.write_str("its volume is being moved or restored"),
+            Self::OperatorRequest => f.write_str("requested by an operator"),
+            Self::VolumeMoves => f.write_str("the instance's volume is being moved or restored"),
             Self::Replaced => f.write_str("replaced by the current revision"),
-            Self::Unhealthy => f.write_str("replaced, because its health checks fail"),
+            Self::Unhealthy => f.write_str("replaced after failed health checks"),
             Self::NoMemoryForReplacement => {
-                f.write_str("there is not enough memory to start its replacement first")
+                f.write_str("not enough memory to start the replacement instance first")
             }
             Self::Rescheduled => f.write_str("moved to another node"),
-            Self::NodeDrained => f.write_str("its node is being drained"),
-            Self::LowDemand => f.write_str("fewer instances are needed"),
+            Self::NodeDrained => f.write_str("the node is being drained"),
+            Self::LowDemand => f.write_str("scaled down"),
             Self::Unused(unused) => write!(f, "idle for {unused:.0?}"),
             Self::Evicted(unused, by) => {
-                write!(f, "idle for {unused:.0?}, and {by} needs its memory")
+                write!(f, "idle for {unused:.0?}; evicted to free memory for {by}")
             }
             Self::Unneeded(by) => {
-                write!(f, "not needed any more, and {by} needs its memory")
+                write!(f, "no longer needed; evicted to free memory for {by}")
             }
             Self::Preempted(by) => write!(f, "preempted to free memory for {by}"),
-            Self::ThawFailed(reason) => write!(f, "it could not be thawed: {reason}"),
-            Self::NoLease => f.write_str(
-                "a strict singleton needs the votes of more than half of the nodes, and too few \
-                 have answered",
-            ),
+            Self::ThawFailed(reason) => write!(f, "failed to thaw: {reason}"),
+            Self::NoLease => f.write_str("lost the quorum that a strict singleton requires"),
         }
     }
 }
@@ -102,7 +99,7 @@ impl Activation {
     pub(super) fn report_stopped(&self, instance: &Instance, out: &mut Vec<Effect>) {
         let reason = match &instance.stop_reason {
             Some(reason) => reason.to_string(),
-            None if self.draining => "its node is stopping".to_owned(),
+            None if self.draining => "the node is stopping".to_owned(),
             None => return,
         };
         out.push(Effect::Log(
@@ -168,7 +165,7 @@ pub(super) fn last_output(log: &[String]) -> String {
     };
     let denied = lines.find(|line| line.to_ascii_lowercase().contains("permission denied"));
     match denied.filter(|denied| *denied != last) {
-        Some(denied) => format!("; last output: {last}; before that: {denied}"),
+        Some(denied) => format!("; last output: {last}; earlier output: {denied}"),
         None => format!("; last output: {last}"),
     }
 }

@@ -83,9 +83,7 @@ impl Activation {
                 .values()
                 .any(|instance| !instance.is_terminating())
         {
-            let reason =
-                "it is a strict singleton, and this node sees no more than half of the nodes"
-                    .to_owned();
+            let reason = "this node has no quorum, which a strict singleton requires".to_owned();
             self.reject_all(
                 &Failure::Nowhere {
                     component: self.component.name.clone(),

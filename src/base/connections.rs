@@ -35,7 +35,7 @@ pub(crate) async fn accept_failed(server: &str, error: io::Error) {
     static LOGGED_MINUTE: AtomicU64 = AtomicU64::new(0);
     let minute = Clock::wall().0 / 60_000;
     if LOGGED_MINUTE.swap(minute, Ordering::Relaxed) != minute {
-        tracing::warn!(%error, server, "cannot accept a connection");
+        tracing::warn!(%error, server, "cannot accept an incoming connection");
     }
     tokio::time::sleep(ACCEPT_BACKOFF).await;
 }
@@ -172,7 +172,11 @@ impl Connections {
         let is_drained = tokio::time::timeout(self.limits.drain, ended).await.is_ok();
         if !is_drained {
             let (server, open) = (self.limits.name, self.early.len() + self.late.len());
-            tracing::info!(server, open, "closing connections that did not end in time");
+            tracing::info!(
+                server,
+                open,
+                "drain timeout exceeded; closing the remaining connections"
+            );
             self.kill.cancel();
             self.ended().await;
         }

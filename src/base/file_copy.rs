@@ -161,7 +161,7 @@ impl Destination<'_> {
                 let original = self.resolve(root, &link)?;
                 ensure(
                     original.symlink_metadata()?.is_file(),
-                    "is not a link to a regular file",
+                    "is a hard link whose target is not a regular file",
                 )?;
                 fs::hard_link(original, &staged)?;
             } else if kind == EntryType::Symlink {

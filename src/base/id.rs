@@ -16,20 +16,20 @@ pub const NAME_MAX: usize = 60;
 /// bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    #[error("is empty; a name matches [a-z0-9][a-z0-9_-]* and has 1 to {NAME_MAX} bytes")]
+    #[error("is empty; a name must match [a-z0-9][a-z0-9_-]* and be 1 to {NAME_MAX} bytes long")]
     Empty,
     /// The name is longer than [`NAME_MAX`] bytes.
     #[error("is {0} bytes long; the limit is {NAME_MAX}")]
     TooLong(usize),
     /// A character that is not allowed at its position.
-    #[error("has {found:?} at position {at}; a name matches [a-z0-9][a-z0-9_-]*")]
+    #[error("has {found:?} at position {at}; a name must match [a-z0-9][a-z0-9_-]*")]
     Character {
         found: char,
         /// Byte offset, from 0.
         at: usize,
     },
     /// An instance id lacks its suffix.
-    #[error("has no `-`; an instance ID is the name of its component, `-` and a suffix")]
+    #[error("has no `-`; expected an instance ID of the form COMPONENT-SUFFIX")]
     NoSuffix,
 }
 
@@ -138,7 +138,7 @@ pub struct ClusterId(pub u64);
 
 /// The text is not sixteen hexadecimal digits.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not an ID, which has 16 hexadecimal digits")]
+#[error("invalid ID {0:?}: expected 16 hexadecimal digits")]
 pub struct IdError(String);
 
 macro_rules! hex_id {

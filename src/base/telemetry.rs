@@ -29,13 +29,13 @@ pub enum Format {
 #[derive(Debug, thiserror::Error)]
 pub enum TracingError {
     /// The filter cannot be parsed.
-    #[error("{filter:?} is not a log filter; examples: `info`, `warn,maelstrom::proxy=debug`")]
+    #[error("invalid log filter {filter:?}; examples: `info`, `warn,maelstrom::proxy=debug`")]
     Filter {
         filter: String,
         source: tracing_subscriber::filter::ParseError,
     },
     /// Tracing is already initialized.
-    #[error("tracing is set up already")]
+    #[error("tracing is already initialized")]
     AlreadyInitialized,
 }
 
@@ -105,11 +105,13 @@ pub fn init_tracing(format: Format, filter: &str) -> Result<(), TracingError> {
     .map_err(|_| TracingError::AlreadyInitialized)?;
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string);
-        let message = panic.payload_as_str().unwrap_or("(not a text)");
+        let message = panic
+            .payload_as_str()
+            .unwrap_or("(non-string panic payload)");
         tracing::error!(
             place,
             message,
-            "panic: this is a bug of maelstrom, please report it"
+            "panic: this is a bug in Maelstrom; please report it"
         );
     }));
     Ok(())
@@ -138,7 +140,7 @@ struct PanicLogGuard(&'static str);
 impl Drop for PanicLogGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!(task = self.0, "a task ended by a panic");
+            tracing::error!(task = self.0, "a background task panicked");
         }
     }
 }

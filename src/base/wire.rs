@@ -20,19 +20,19 @@ pub enum WireError {
     #[error("the message is empty")]
     Empty,
     /// The wire version is unsupported.
-    #[error("the message has wire version {found}; this node knows {VERSION}")]
+    #[error("unsupported wire format version {found}; this node supports version {VERSION}")]
     Version { found: u8 },
     /// The message exceeds the size limit.
-    #[error("the message has {found} bytes; the limit is {limit}")]
+    #[error("message too large: {found} bytes; the limit is {limit}")]
     TooLong { found: usize, limit: usize },
     /// Trailing bytes follow the message.
-    #[error("{0} bytes are left over after the message")]
+    #[error("malformed message: {0} unexpected trailing bytes")]
     Trailing(usize),
     /// The message is truncated, has the wrong type, or contains a length prefix beyond the limit.
-    #[error("the message is malformed: {0}")]
+    #[error("malformed message: {0}")]
     Malformed(String),
     /// The codec does not support this value, which indicates a bug in a type definition.
-    #[error("the value cannot be encoded: {0}")]
+    #[error("cannot serialize the message: {0}")]
     Unencodable(String),
 }
 

@@ -70,16 +70,16 @@ pub enum PutError {
     #[error(transparent)]
     Key(#[from] KeyError),
     /// The precondition was [`WritePrecondition::Absent`], but the row exists.
-    #[error("{key} exists already, version {found}")]
+    #[error("{key} already exists (version {found})")]
     Exists { key: Key, found: Version },
     /// The precondition was [`WritePrecondition::Version`], but the row does not exist.
-    #[error("{key} does not exist; expected was version {expected}")]
+    #[error("{key} does not exist; expected version {expected}")]
     Absent { key: Key, expected: Version },
     /// The precondition was [`WritePrecondition::Version`], but the row has changed since it was
     /// read.
     #[error(
-        "{key} was changed in the meantime: it has version {found}, expected was {expected}; read \
-         it again"
+        "{key} was modified concurrently: found version {found}, expected {expected}; fetch the \
+         latest version and try again"
     )]
     Stale {
         key: Key,
@@ -87,21 +87,21 @@ pub enum PutError {
         expected: Version,
     },
     /// The row exceeds [`ROW_MAX`].
-    #[error("{key} would have {found} bytes; the limit is {ROW_MAX}")]
+    #[error("{key} is too large: {found} bytes; the limit is {ROW_MAX}")]
     TooLong {
         key: Key,
         /// The row's size in bytes.
         found: usize,
     },
     /// Two writes of a batch have the same key, so their order would matter.
-    #[error("{0} is written twice in one change")]
+    #[error("{0} is written twice in one transaction")]
     Repeated(Key),
     /// The register is too long to be encoded.
-    #[error("{key} cannot be written")]
+    #[error("cannot write {key} to the cluster state")]
     Encode { key: Key, source: RowError },
     /// The clock is beyond [`Hlc::LAST`].
     #[error(
-        "the clock of this machine is beyond the year 6429; set it (`timedatectl`) and try again"
+        "the system clock is past the year 6429; set the correct time with `timedatectl` and try again"
     )]
     Clock,
 }

@@ -121,12 +121,12 @@ impl fmt::Display for Kind {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    #[error("the key is empty")]
+    #[error("the cluster state key is empty")]
     Empty,
-    #[error("the key has {0} bytes; the limit is {KEY_MAX}")]
+    #[error("the cluster state key is too long: {0} bytes; the limit is {KEY_MAX}")]
     TooLong(usize),
     /// The bytes are not a kind followed by UTF-8 text.
-    #[error("the key is malformed")]
+    #[error("the cluster state key is malformed")]
     Malformed,
 }
 
@@ -269,10 +269,7 @@ impl fmt::Debug for Version {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{0:?} is not a version, which has 12 hexadecimal digits; use the version that the last read \
-     returned"
-)]
+#[error("invalid version {0:?}: expected 12 hexadecimal digits, as returned by the last read")]
 pub struct VersionError(String);
 
 impl FromStr for Version {

@@ -98,7 +98,7 @@ impl<R> Commit<R> {
 /// The reason an edit was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    #[error("cannot write to the disk of this node; free some space")]
+    #[error("cannot write to this node's disk; free up disk space")]
     Blocked,
     #[error(transparent)]
     Put(#[from] PutError),

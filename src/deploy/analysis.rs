@@ -152,13 +152,13 @@ impl BakeAnalysis {
             ..
         } = self.counted;
         let mut problem = format!(
-            "{failed} of {} requests got a 5xx or no answer",
+            "{failed} of {} requests failed (5xx or no response)",
             self.counted.responses()
         );
         if asked > 0 {
             let rescued = asked.saturating_sub(failed_too);
             problem.push_str(&format!(
-                ", and the old revision answered {rescued} of {asked} of them"
+                ", and {rescued} of {asked} retries on the previous revision succeeded"
             ));
         }
         // As the rollback target, prefer a revision whose responses mostly succeeded over one
@@ -169,7 +169,7 @@ impl BakeAnalysis {
             .or_else(|| all.good_before(number, &BTreeSet::new()))
             .filter(|_| rollout.rollback);
         if revision.why != ChangeReason::Put {
-            problem.push_str("; going back did not help");
+            problem.push_str("; the errors persist after the rollback");
             good = None;
         } else if good.is_some_and(|good| !is_other(good)) {
             problem.push_str(SETTINGS_ADVICE);
@@ -439,7 +439,9 @@ mod tests {
     fn rollback_is_never_rolled_back() {
         let undone =
             decision(ChangeReason::Undo { to: 1 }, BakeStage::Counting, 0, 9).expect("a decision");
-        let problem = "9 of 9 requests got a 5xx or no answer; going back did not help".to_owned();
+        let problem =
+            "9 of 9 requests failed (5xx or no response); the errors persist after the rollback"
+                .to_owned();
         assert_eq!(
             (undone.outcome, undone.back_to),
             (Outcome::Errors { problem }, None)

@@ -15,7 +15,8 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 const FAILED_STARTS_MAX: u32 = 3;
 
 /// Hint appended when a failed revision differs from a working one only in its settings.
-pub(super) const SETTINGS_ADVICE: &str = "; the definition is one that worked, so look at the settings that changed since: `maelctl cfg ls`";
+pub(super) const SETTINGS_ADVICE: &str =
+    "; this definition worked before, so check for changed settings with `maelctl cfg ls`";
 
 /// Observed startup state of the current revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -117,9 +118,9 @@ fn evaluate_revision(
     let reason = observed.problem.clone();
     let problem = if observed.failures >= FAILED_STARTS_MAX {
         format!(
-            "{} starts failed: {}",
+            "{} start attempts failed: {}",
             observed.failures,
-            reason.unwrap_or_else(|| "the reason is unknown".to_owned())
+            reason.unwrap_or_else(|| "unknown reason".to_owned())
         )
     } else if observed.tried >= deadline {
         let late = format!(
@@ -205,7 +206,7 @@ mod tests {
             verdict(&two(), 2, &observed(1, None, 2)),
             StartupVerdict::Pending
         );
-        let problem = "3 starts failed: exited with code 1".to_owned();
+        let problem = "3 start attempts failed: exited with code 1".to_owned();
         assert_eq!(
             verdict(&two(), 2, &observed(1, None, 3)),
             StartupVerdict::Failed {

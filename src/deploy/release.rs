@@ -107,11 +107,11 @@ pub struct Release {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum RollbackSkipReason {
-    #[strum(to_string = "the job has run, and its effects are not reverted")]
+    #[strum(to_string = "the job has already run, and its effects are not reverted")]
     Migration,
-    #[strum(to_string = "it keeps its new image, which may have upgraded the files in its volumes")]
+    #[strum(to_string = "the new image is kept because it may have migrated the volume data")]
     Data,
-    #[strum(to_string = "it was changed after the release")]
+    #[strum(to_string = "the component was changed after the release")]
     Modified,
 }
 

@@ -43,7 +43,7 @@ impl fmt::Display for ChangeReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Put => f.write_str("put"),
-            Self::Undo { to } => write!(f, "undo to revision {to}"),
+            Self::Undo { to } => write!(f, "manual rollback to revision {to}"),
             Self::Rollback { of, to, problem } => {
                 write!(f, "rollback of revision {of} to revision {to}: {problem}")
             }
@@ -558,7 +558,7 @@ mod tests {
     fn change_reason_displays_as_a_phrase() {
         assert_eq!(
             ChangeReason::Undo { to: 3 }.to_string(),
-            "undo to revision 3"
+            "manual rollback to revision 3"
         );
         let back = ChangeReason::Rollback {
             of: 5,

@@ -1062,7 +1062,10 @@ mod tests {
         let component = Component::parse(&name, &serde_json::json!({"command": "api"}));
         let refusal = needs(&component.expect("a component")).unschedulable_reason(node);
         let refusal = refusal.expect("it gets none").to_string();
-        assert!(refusal.contains("does not answer"), "{refusal}");
+        assert!(
+            refusal.contains("unresponsive container engine"),
+            "{refusal}"
+        );
     }
 
     #[test]

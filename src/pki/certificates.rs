@@ -296,7 +296,7 @@ impl CertificateRecord {
                 .after(own.life() - EXPIRY_WARNING_PERIOD.min(own.life() / 3));
             let text = || {
                 format!(
-                    "It ends at {}, and is not renewed because it was put by hand.",
+                    "The certificate expires at {} and will not be renewed because it was uploaded manually.",
                     own.not_after
                 )
             };
@@ -306,8 +306,8 @@ impl CertificateRecord {
         let end = self.certificate.as_ref().map(|one| one.not_after);
         let is_urgent = failures.refusals > 0 || end.is_some_and(|end| end <= now);
         let state = match end {
-            Some(end) => format!("It ends at {end}, and its renewal fails"),
-            None => "The order fails".to_owned(),
+            Some(end) => format!("The certificate expires at {end}, and renewal is failing"),
+            None => "Certificate issuance is failing".to_owned(),
         };
         let text = format!("{state}: {}.", failures.reason);
         (is_urgent || now.since(failures.since) >= FAILURE_ALERT_DELAY)

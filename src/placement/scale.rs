@@ -158,9 +158,11 @@ pub enum ScaleReason {
 impl fmt::Display for ScaleReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unused => f.write_str("no events for a while"),
+            Self::Unused => f.write_str("no recent events"),
             Self::Minimum => f.write_str("the configured minimum"),
-            Self::ColdStart => f.write_str("the initial count for a backlog from a cold start"),
+            Self::ColdStart => {
+                f.write_str("the initial count for the events queued during a cold start")
+            }
             Self::Maximum { need } => {
                 write!(f, "the configured maximum; the load would need {need}")
             }
@@ -171,20 +173,19 @@ impl fmt::Display for ScaleReason {
                 };
                 write!(
                     f,
-                    "{events} in progress or waiting, and each instance should handle {target}"
+                    "{events} in flight or queued, with a target of {target} per instance"
                 )
             }
             Self::Burst { events, target } => write!(
                 f,
-                "{events} events came at once, more than the instances could take, and each \
-                 instance should handle {target}"
+                "a burst of {events} events exceeded capacity, with a target of {target} per \
+                 instance"
             ),
             Self::Recent { events, target } => {
                 let s = if *events == 1 { "" } else { "s" };
                 write!(
                     f,
-                    "there were up to {events} event{s} a short time ago, and each instance should \
-                     handle {target}"
+                    "a recent peak of {events} event{s}, with a target of {target} per instance"
                 )
             }
         }

@@ -163,7 +163,7 @@ impl PlacementSnapshot {
         let more = reasons.len().saturating_sub(LISTED_NODES_MAX);
         reasons.truncate(LISTED_NODES_MAX);
         if more > 0 {
-            reasons.push(format!("and so on for {more} more"));
+            reasons.push(format!("and {more} more"));
         }
         reasons.join(", ")
     }

@@ -145,10 +145,10 @@ impl AssetWriter {
     /// Writes the completed asset to disk in the background.
     pub(super) fn save(self) {
         if tokio::runtime::Handle::try_current().is_ok() {
-            telemetry::spawn("kept file", async move {
+            telemetry::spawn("asset cache", async move {
                 let saved = tokio::task::spawn_blocking(move || self.write()).await;
                 if let Ok(Err(error)) = saved {
-                    tracing::debug!(%error, "a file of an instance could not be kept");
+                    tracing::debug!(%error, "cannot cache a static asset");
                 }
             });
         }

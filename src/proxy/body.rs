@@ -33,16 +33,16 @@ use crate::proxy::upstream::UpstreamHandle;
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
     /// The sender failed or disconnected.
-    #[error("the body is incomplete")]
+    #[error("the HTTP body is incomplete")]
     Broken(#[source] hyper::Error),
-    #[error("the client cancelled the upload")]
+    #[error("the client canceled the upload")]
     Cancelled,
-    #[error("the request body is larger than allowed")]
+    #[error("the request body is too large")]
     TooLarge,
     /// The peer aborted the body or could not send all of it.
-    #[error("the body was lost between nodes")]
+    #[error("the HTTP body transfer between nodes was interrupted")]
     Lost,
-    #[error("cannot compress the body")]
+    #[error("cannot compress the response body")]
     Compression(#[source] std::io::Error),
 }
 
@@ -250,7 +250,7 @@ impl Drop for Upload {
             return;
         };
         if tokio::runtime::Handle::try_current().is_ok() {
-            telemetry::spawn("rest of an upload", async move {
+            telemetry::spawn("upload drain", async move {
                 let read = async { while let Some(Ok(_)) = rest.frame().await {} };
                 // Anything left after the timeout is dropped.
                 let _ = tokio::time::timeout(LINGER, read).await;

@@ -26,15 +26,17 @@ pub trait Enqueue: fmt::Debug + Send + Sync + 'static {
 /// The reason that an event was not acknowledged. Anonymous clients see these messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EnqueueError {
-    #[error("an asynchronous event can have at most {REQUEST_MAX} bytes, including its headers")]
+    #[error("an asynchronous event must not exceed {REQUEST_MAX} bytes, including headers")]
     TooLarge,
-    #[error("the queue is full; try again later")]
+    #[error("the event queue is full; try again later")]
     Full,
-    #[error("events arrive faster than the queue accepts them; try again later")]
+    #[error("the event queue's rate limit was exceeded; try again later")]
     Throttled,
     #[error("this node cannot store the event; try again later")]
     Unavailable,
-    #[error("no second node confirmed the event, which may still be delivered; send it again")]
+    #[error(
+        "cannot confirm that the event was replicated to a second node; resend the event (duplicate delivery is possible)"
+    )]
     Unreplicated,
 }
 

@@ -348,7 +348,7 @@ impl Forwarder {
                 self.peer_response(head, rest, upgrade, request_id)
             }
             Ok(DeliveryOutcome::Redirect(_)) => {
-                unreachable!("no instance is outside of the cluster")
+                unreachable!("external requests are never redirected")
             }
             Err(failure) => Err(match (sender.progress.as_deref(), max_body) {
                 (Some(progress), Some(limit)) if progress.is_too_large() => too_large(limit),

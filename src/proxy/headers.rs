@@ -337,6 +337,7 @@ pub fn strip_response(headers: &mut HeaderMap) {
     strip(headers, |name| is_hop_by_hop(name) || is_reserved(name));
 }
 
+/// Removes `Connection`, the headers that it lists, and the `unwanted` ones.
 fn strip(headers: &mut HeaderMap, unwanted: impl Fn(&str) -> bool) {
     // Collect the headers to remove. The list is usually empty, in which case nothing is allocated.
     let mut names: Vec<HeaderName> = headers

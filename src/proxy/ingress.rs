@@ -299,7 +299,7 @@ impl Server {
             .slots
             .take(address.into(), is_proxy, usage);
         if let Some(client) = slot.displaced {
-            self.limited(client, "has the most connections, and the node is at its limit; its idlest ones are closed");
+            self.limited(client, "has the most open connections, and the node's connection limit was reached; closing the client's longest-idle connections");
         }
         Some(slot)
     }
@@ -314,7 +314,7 @@ impl Server {
     /// reveal paths, settings and nodes.
     #[cold]
     fn failed(&self, failure: &Failure, format: &ErrorFormat) -> Response<Body> {
-        tracing::debug!(%failure, "a request failed before a component answered it");
+        tracing::debug!(%failure, "a request failed before a component responded");
         let logs = self.options.logs.as_ref();
         error_response::failed(failure, format, |component, reason| {
             match (&self.edge, logs) {

@@ -102,9 +102,12 @@ impl FromStr for TrustedProxies {
                         .parse()
                         .or_else(|_| part.parse::<IpAddr>().map(IpNet::from));
                     let reject = |_| {
-                        let allowed = "networks and addresses such as 10.0.0.0/8,2001:db8::7, \
-                                       private or loopback; or only none";
-                        ValueError::new(format!("{part:?} is not a network"), allowed)
+                        let allowed = "a list of CIDR ranges or addresses (such as \
+                                       10.0.0.0/8,2001:db8::7), private or loopback; or none";
+                        ValueError::new(
+                            format!("{part:?} is not a valid IP address or CIDR range"),
+                            allowed,
+                        )
                     };
                     trusted.push(network.map_err(reject)?);
                 }

@@ -334,7 +334,7 @@ impl InstancePool {
             .map_err(|error| ConnectError::Handshake(address, error))?;
         telemetry::spawn("upstream http2", async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%address, %error, "HTTP/2 connection to an instance ended");
+                tracing::debug!(%address, %error, "HTTP/2 connection to an instance closed");
             }
         });
         *shared = Some(sender.clone());

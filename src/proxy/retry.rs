@@ -99,7 +99,11 @@ impl RetryBudget {
         let (request, sent, reason) = match error {
             AttemptError::Unsent(request, reason) => (Some(*request), false, reason),
             AttemptError::Lost(reason) => (self.repeated(), true, reason),
-            AttemptError::Unhealthy => (self.repeated(), true, "its health checks fail".to_owned()),
+            AttemptError::Unhealthy => (
+                self.repeated(),
+                true,
+                "the instance's health checks are failing".to_owned(),
+            ),
         };
         let request = request
             .filter(|_| self.left > 0)

@@ -77,11 +77,11 @@ impl Tunnels {
         };
         tokio::select! {
             copied = copied => match copied {
-                Ok((sent, received)) => tracing::debug!(sent, received, "tunnel closed"),
-                Err(error) => tracing::debug!(%error, "tunnel failed"),
+                Ok((sent, received)) => tracing::debug!(sent, received, "upgraded connection closed"),
+                Err(error) => tracing::debug!(%error, "upgraded connection failed"),
             },
-            () = poll_on_wake(self.closing.cancelled()) => tracing::debug!("tunnel closed: the node is stopping"),
-            () = poll_on_wake(stopping) => tracing::debug!("tunnel closed: its instance is stopping"),
+            () = poll_on_wake(self.closing.cancelled()) => tracing::debug!("upgraded connection closed: the node is stopping"),
+            () = poll_on_wake(stopping) => tracing::debug!("upgraded connection closed: the instance is stopping"),
         }
     }
 }
@@ -96,9 +96,9 @@ impl Drop for TunnelGuard<'_> {
 
 #[derive(Debug, thiserror::Error)]
 enum TunnelError {
-    #[error("one side did not change its protocol")]
+    #[error("the HTTP protocol upgrade failed")]
     Upgrade(#[source] hyper::Error),
-    #[error("copying failed")]
+    #[error("cannot relay data between the client and the instance")]
     Copy(#[source] std::io::Error),
 }
 

@@ -29,13 +29,13 @@ use crate::proxy::upstream_tls::{self, MaybeTlsStream};
 /// Failure to connect to an instance. No request data was sent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
-    #[error("connecting to {0} failed")]
+    #[error("cannot connect to {0}")]
     Connect(SocketAddr, #[source] std::io::Error),
-    #[error("connecting to {0} took longer than {1:?}")]
+    #[error("connection to {0} timed out after {1:?}")]
     Timeout(SocketAddr, Duration),
-    #[error("the handshake with {0} failed")]
+    #[error("the HTTP handshake with {0} failed")]
     Handshake(SocketAddr, #[source] hyper::Error),
-    #[error("the route sets upstream_tls, but the TLS handshake with {0} failed")]
+    #[error("the TLS handshake with {0} failed (upstream_tls is enabled on the route)")]
     Tls(SocketAddr, #[source] std::io::Error),
 }
 

@@ -32,7 +32,7 @@ impl BallastFile {
             && fs::remove_file(&self.0).is_ok()
         {
             tracing::warn!(
-                "the disk of the data directory is full; its reserve of {} KiB is used now",
+                "the data directory's disk is full; released {} KiB of reserved emergency space",
                 SIZE >> 10
             );
         }
@@ -47,7 +47,7 @@ impl BallastFile {
             .and_then(|file| Ok(fallocate(file, FallocateFlags::empty(), 0, SIZE)?));
         if let Err(error) = taken {
             // Not fatal: file systems without preallocation, such as ZFS, reserve space themselves.
-            tracing::debug!(%error, "no room is kept for a full disk");
+            tracing::debug!(%error, "cannot reserve emergency disk space");
         }
     }
 

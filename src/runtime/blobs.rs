@@ -34,11 +34,11 @@ const UNPACKED_EXTENSION: &str = "unpacked";
 /// Failure to store a blob. No partial data remains.
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
-    #[error("its disk has {} free, and {} are needed", round_bytes(*.free), round_bytes(*.needed))]
+    #[error("not enough disk space: {} free, {} needed", round_bytes(*.free), round_bytes(*.needed))]
     Full { free: u64, needed: u64 },
-    #[error("the bytes that arrived are not those of {0}")]
+    #[error("the received data does not match digest {0}")]
     Damaged(Digest),
-    #[error("its disk has failed: {0}")]
+    #[error("disk error: {0}")]
     Disk(#[from] io::Error),
 }
 
@@ -200,7 +200,7 @@ impl BlobStore {
         }
         let content = std::path::absolute(dir.join(CONTENT_ENTRY))?;
         if content.symlink_metadata()?.is_symlink() {
-            Err(io::Error::other("the archive is only a link").into())
+            Err(io::Error::other("the archive root is a symbolic link").into())
         } else {
             Ok(content)
         }

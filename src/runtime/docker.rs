@@ -286,7 +286,7 @@ impl Runtime for DockerRuntime {
         Box::pin(async {
             let found = image::list(&self.0.client).await;
             found
-                .inspect_err(|error| tracing::debug!(%error, "cannot list the images"))
+                .inspect_err(|error| tracing::debug!(%error, "cannot list Docker images"))
                 .ok()
         })
     }
@@ -295,7 +295,7 @@ impl Runtime for DockerRuntime {
         Box::pin(async {
             let found = volumes::list(&self.0.client).await;
             found
-                .inspect_err(|error| tracing::debug!(%error, "cannot list the volumes"))
+                .inspect_err(|error| tracing::debug!(%error, "cannot list Docker volumes"))
                 .ok()
         })
     }
@@ -595,7 +595,7 @@ impl Shared {
                 Err(error) => {
                     tracing::debug!(
                         %id, %error,
-                        "cannot freeze with the cgroup; pausing the container"
+                        "cannot use the cgroup freezer; falling back to `docker pause`"
                     )
                 }
             }
@@ -675,7 +675,6 @@ fn unknown(id: &InstanceId) -> RuntimeError {
 }
 
 fn panicked() -> RuntimeError {
-    let reason =
-        "a task of the Docker runtime failed; this is a bug, see the log of maelstromd".to_owned();
+    let reason = "a Docker runtime task failed; this is a bug, see the maelstromd log".to_owned();
     RuntimeError::new(Phase::Start, reason)
 }

@@ -11,19 +11,19 @@ use super::RuntimeError;
 /// The reason that an instance failed a readiness or health check.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
-    #[error("the runtime {0} runs no health checks")]
+    #[error("the {0} runtime does not support health checks")]
     Unsupported(&'static str),
-    #[error("its container is gone")]
+    #[error("the container no longer exists")]
     ContainerGone,
-    #[error("the program has ended")]
+    #[error("the process has exited")]
     ProcessGone,
-    #[error("nothing listens on {0} any more")]
+    #[error("the instance is no longer listening on {0}")]
     NotListening(SocketAddr),
-    #[error("a program of user {user} listens on {address}, and it is not this instance")]
+    #[error("{address} is in use by an unrelated process owned by user {user}")]
     ForeignListener { user: u32, address: SocketAddr },
-    #[error("PostgreSQL says that it is starting up")]
+    #[error("PostgreSQL is still starting up")]
     PostgresStarting,
-    #[error("the health check cannot run: {0}")]
+    #[error("cannot run the health check: {0}")]
     Exec(RuntimeError),
     #[error("the health check exited with code {code}: {command}; output: {output:?}")]
     ExecFailed {
@@ -31,15 +31,15 @@ pub enum CheckError {
         code: i64,
         output: String,
     },
-    #[error("the health check took longer than {limit:?}: {command}")]
+    #[error("the health check timed out after {limit:?}: {command}")]
     ExecTimedOut { command: String, limit: Duration },
-    #[error("{0} cannot run: {1}")]
+    #[error("cannot run {0}: {1}")]
     Spawn(PathBuf, io::Error),
-    #[error("{0} was lost: {1}")]
+    #[error("failed to wait for {0}: {1}")]
     Wait(PathBuf, io::Error),
-    #[error("{0} ended with {1}")]
+    #[error("{0} failed with {1}")]
     ProcessFailed(PathBuf, ExitStatus),
-    #[error("{0} took longer than {1:?}")]
+    #[error("{0} timed out after {1:?}")]
     ProcessTimedOut(PathBuf, Duration),
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
@@ -52,13 +52,13 @@ pub enum CheckError {
 pub enum ExecError {
     #[error("--user applies only to containers; a host process runs as the user in its definition")]
     UserOfProcess,
-    #[error("the runtime {0} runs no commands")]
+    #[error("the {0} runtime does not support exec")]
     Unsupported(&'static str),
-    #[error("its container is gone")]
+    #[error("the container no longer exists")]
     ContainerGone,
-    #[error("its process is gone")]
+    #[error("the process no longer exists")]
     ProcessGone,
-    #[error("the program maelstrom-supervisor is not installed beside maelstromd")]
+    #[error("maelstrom-supervisor is not installed in the same directory as maelstromd")]
     SupervisorMissing,
     #[error("cannot read {0}: {1}")]
     SupervisorUnreadable(PathBuf, io::Error),

@@ -131,8 +131,8 @@ impl InstanceFiles {
                 return Ok(SettingsFiles::default());
             }
             return Err(failed(format!(
-                "component {} needs settings as files or calls others, but this node has no file \
-                 system in memory for that (a tmpfs at {} that the daemon may write to)",
+                "cannot start component {}: no writable tmpfs at {} (required for settings \
+                 mounted as files and for the service mesh)",
                 spec.component.name,
                 TMPFS_MOUNTS.join(" or ")
             )));
@@ -156,7 +156,7 @@ impl InstanceFiles {
         }
         placed.map_err(|error| {
             failed(format!(
-                "cannot write the files of an instance to {}: {error}",
+                "cannot write the instance's configuration files to {}: {error}",
                 root.display()
             ))
         })
@@ -290,7 +290,7 @@ impl InstanceFiles {
         match remove().or_else(|_| remove()).or_else(|_| remove()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
             Err(error) => {
-                tracing::warn!(instance = %id, %error, "could not remove the settings of an instance")
+                tracing::warn!(instance = %id, %error, "cannot remove the instance's configuration files")
             }
             Ok(()) => {}
         }
@@ -343,7 +343,7 @@ fn check_root(root: &Path) -> io::Result<()> {
     is_ours.then_some(()).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::PermissionDenied,
-            "other users can access this directory; remove it",
+            "insecure permissions: other users can access the directory; remove the directory",
         )
     })
 }

@@ -130,7 +130,7 @@ impl Freezer {
                 self.thaw()?;
                 Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    "the processes did not stop",
+                    "timed out waiting for the cgroup to freeze",
                 ))
             }
         }

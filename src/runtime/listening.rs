@@ -235,8 +235,8 @@ pub fn advise(
     let first = ports.first().copied();
     let text = |port: u16| {
         format!(
-            "the program listens on 127.0.0.1:{port} inside its container, where requests cannot \
-             reach it: let it listen on 0.0.0.0"
+            "the process is listening on 127.0.0.1:{port} and is unreachable from outside the \
+             container; bind to 0.0.0.0 instead"
         )
     };
     let mut inside = listening.iter().map(SocketAddr::port);
@@ -267,7 +267,7 @@ pub fn advise(
                 "start it with --port $PORT, or "
             };
             PortDiagnosis::Warn(format!(
-                "the program listens on port {list}, not on {}: {hint}{}",
+                "the process is listening on port {list}, not on {}: {hint}{}",
                 expected.port(),
                 port_hint(first, is_compose)
             ))
@@ -387,8 +387,8 @@ mod tests {
         };
         assert_eq!(
             text,
-            "the program listens on port 8000, not on 4000: start it with --port $PORT, or set \
-             --port 8000 on the component"
+            "the process is listening on port 8000, not on 4000: start it with --port $PORT, or \
+             set --port 8000 on the component"
         );
         assert!(
             matches!(program(&["0.0.0.0:8000", "0.0.0.0:9000"], false), PortDiagnosis::Warn(text) if text.contains("8000, 9000"))

@@ -199,7 +199,7 @@ impl LogWriter {
         let count = ready.len() as u64;
         if self.lost > 0 {
             let text = format!(
-                "{} lines before this one could not be written to the log",
+                "{} preceding lines could not be written to the log",
                 self.lost
             );
             let gap = Line {
@@ -218,7 +218,7 @@ impl LogWriter {
                 if self.lost == 0 {
                     tracing::warn!(
                         log = %log.name, error = &error as &dyn std::error::Error,
-                        "cannot write a log"
+                        "cannot write to the instance log file"
                     );
                 }
                 self.lost += count;

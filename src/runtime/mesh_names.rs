@@ -237,7 +237,7 @@ impl MeshNames {
         let addresses = self.callees.iter().map(|callee| callee.address);
         for address in addresses.chain(self.invoke_api).filter(|_| self.is_on_host) {
             TcpListener::bind((address, CALL_PORT)).map_err(|error| {
-                let text = format!("calls need the address {address}:{CALL_PORT}: {error}");
+                let text = format!("the service mesh cannot bind {address}:{CALL_PORT}: {error}");
                 io::Error::new(error.kind(), text)
             })?;
         }

@@ -41,15 +41,15 @@ pub struct ProbeTarget {
 /// The error from a single probe attempt.
 #[derive(Debug, thiserror::Error)]
 pub enum AttemptError {
-    #[error("nothing listens there")]
+    #[error("connection refused")]
     Refused,
     #[error("cannot connect: {0}")]
     Connect(io::Error),
-    #[error("no answer within {0:.1?}")]
+    #[error("timed out after {0:.1?}")]
     TimedOut(Duration),
-    #[error("no answer: {0}")]
+    #[error("no response: {0}")]
     Http(#[from] hyper::Error),
-    #[error("returned {0}, expected 2xx or 3xx")]
+    #[error("returned HTTP {0}, expected 2xx or 3xx")]
     Status(u16),
     #[error(transparent)]
     Request(#[from] http::Error),

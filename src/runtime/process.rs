@@ -213,7 +213,7 @@ pub fn kill(id: &InstanceId, owner: &InstanceOwner) {
         cgroup: &Cgroup::default(),
     };
     for pid in tree.kill() {
-        tracing::warn!(instance = %id, ?pid, "a process was killed, but does not end");
+        tracing::warn!(instance = %id, ?pid, "a process did not exit after SIGKILL");
     }
 }
 
@@ -262,14 +262,20 @@ impl Inner {
             return Ok(None);
         };
         let blobs = self.blobs.get().and_then(Weak::upgrade);
-        let blobs = blobs.ok_or_else(|| failed("the blob store is not available".to_owned()))?;
+        let blobs = blobs
+            .ok_or_else(|| failed("the artifact store is not available on this node".to_owned()))?;
         blobs
             .fetch(Artifact::Archive(digest), Arc::clone(progress))
             .await?;
         let path = on_disk(move || blobs.store().unpacked(digest)).await;
-        let path = path.ok_or_else(|| failed("unpacking the files panicked".to_owned()))?;
-        path.map(Some)
-            .map_err(|error| failed(format!("this node cannot unpack the files: {error}")))
+        let path = path.ok_or_else(|| {
+            failed("internal error: panic while unpacking the uploaded files".to_owned())
+        })?;
+        path.map(Some).map_err(|error| {
+            failed(format!(
+                "cannot unpack the uploaded files on this node: {error}"
+            ))
+        })
     }
 
     fn start(
@@ -336,8 +342,8 @@ impl Inner {
                 self.note(
                     &spec.id,
                     format!(
-                        "the {resource} limit is not enforced, because maelstromd may not create \
-                         cgroups"
+                        "the {resource} limit is not enforced, because maelstromd lacks \
+                         permission to create cgroups"
                     ),
                 );
             }
@@ -347,7 +353,7 @@ impl Inner {
         {
             self.note(
                 &spec.id,
-                format!("it shares /tmp with all programs of this machine: {why}"),
+                format!("cannot create a private /tmp, so this instance shares /tmp with all other processes on the host: {why}"),
             );
         }
         if !component.uses.is_empty()
@@ -356,8 +362,9 @@ impl Inner {
             self.note(
                 &spec.id,
                 format!(
-                    "it gets no hosts file of its own, and finds other components only by \
-                     variables such as DB_HOST and DB_PORT: {why}"
+                    "cannot create a private hosts file, so this instance can find other \
+                     components only through environment variables such as DB_HOST and DB_PORT: \
+                     {why}"
                 ),
             );
         }
@@ -402,7 +409,9 @@ impl Inner {
         let raw = i32::try_from(child.id()).unwrap_or_default();
         drop(child);
         let Some(pid) = Pid::from_raw(raw) else {
-            return Err(failed("the system returned no process ID".to_owned()));
+            return Err(failed(
+                "cannot get the PID of the started process".to_owned(),
+            ));
         };
         tree::set_mark(pid, &spec.id);
         // The daemon may be protected from the OOM killer; its components must not be.
@@ -475,7 +484,7 @@ impl Inner {
         })?;
         let handle = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::NONBLOCK);
         let handle =
-            handle.map_err(|error| failed(format!("cannot watch process {raw}: {error}")))?;
+            handle.map_err(|error| failed(format!("cannot monitor process {raw}: {error}")))?;
         self.watch(
             record,
             pid,
@@ -502,7 +511,7 @@ impl Inner {
         adopted: Option<bool>,
     ) -> Result<(), RuntimeError> {
         let id = record.id.clone();
-        let io = |error: io::Error| failed(format!("cannot watch instance {id}: {error}"));
+        let io = |error: io::Error| failed(format!("cannot monitor instance {id}: {error}"));
         let capture =
             OutputCapture::open(&instance_dir, &id, Arc::clone(&self.logs)).map_err(io)?;
         #[expect(
@@ -542,7 +551,7 @@ impl Inner {
                 tokio::task::spawn_blocking(move || joining.group.add_tree(joining.record.pid))
                     .await;
             if let Ok(Err(error)) = joined {
-                tracing::debug!(instance = %running.record.id, %error, "not in its cgroup");
+                tracing::debug!(instance = %running.record.id, %error, "cannot add the process to the instance's cgroup");
             }
         }
         running.joined.cancel();
@@ -618,7 +627,7 @@ impl Inner {
         for pid in self.tree_of(running).kill() {
             tracing::error!(
                 instance = %id, pid = pid.as_raw_nonzero().get(),
-                "cannot kill a process of an instance that has ended"
+                "cannot kill a leftover process of an exited instance"
             );
         }
         let status = running.leader.wait(handle.get_ref().as_fd());
@@ -692,9 +701,8 @@ impl Inner {
             .get(id)
             .ok_or_else(|| ready(format!("instance {id} is not running")))?;
         match running.group.set_frozen(frozen) {
-            Some(done) => {
-                done.map_err(|error| ready(format!("cannot change the cgroup: {error}")))?
-            }
+            Some(done) => done
+                .map_err(|error| ready(format!("cannot set the cgroup freezer state: {error}")))?,
             None => {
                 let signal = if frozen { Signal::STOP } else { Signal::CONT };
                 for pid in self.tree_of(&running).members() {
@@ -702,7 +710,10 @@ impl Inner {
                     if let Err(error) = sent
                         && error != rustix::io::Errno::SRCH
                     {
-                        return Err(ready(format!("process {}: {error}", pid.as_raw_nonzero())));
+                        return Err(ready(format!(
+                            "cannot signal process {}: {error}",
+                            pid.as_raw_nonzero()
+                        )));
                     }
                 }
             }
@@ -724,7 +735,7 @@ impl Inner {
         if running.frozen.load(Ordering::Acquire)
             && let Err(error) = self.set_frozen(id, false)
         {
-            tracing::warn!(instance = %id, %error, "cannot thaw an instance before its stop");
+            tracing::warn!(instance = %id, %error, "cannot thaw an instance before stopping it");
         }
         let signal = tree::signal(signal).unwrap_or(Signal::TERM);
         if leader_only {
@@ -741,7 +752,7 @@ impl Inner {
         if signal != Signal::KILL {
             self.note(
                 id,
-                format!("killed, because it did not stop within {grace:?}"),
+                format!("killed: graceful shutdown timed out after {grace:?}"),
             );
         }
         running.leader.signal(Signal::KILL);
@@ -749,7 +760,7 @@ impl Inner {
             .await
             .map_err(|_| {
                 let pid = running.record.pid;
-                let reason = format!("process {pid} was killed, but does not end");
+                let reason = format!("process {pid} did not exit after SIGKILL");
                 RuntimeError::new(Phase::Ready, reason)
             })
     }
@@ -800,7 +811,7 @@ impl Inner {
             .as_ref()
             .is_some_and(|record| record.owner != self.owner)
         {
-            tracing::warn!(dir = %instance_dir.0.display(), "ignoring an instance of another node");
+            tracing::warn!(dir = %instance_dir.0.display(), "ignoring an instance that belongs to another node");
             return Ok(());
         }
         let group = self.cgroups.find(id);
@@ -835,7 +846,7 @@ impl Inner {
                 id,
                 match instance_dir.exit_code() {
                     Some(code) => format!("exited with code {code} while maelstromd was down"),
-                    None => "ended while maelstromd was down".to_owned(),
+                    None => "exited while maelstromd was down".to_owned(),
                 },
             );
         }
@@ -876,7 +887,7 @@ impl Runtime for ProcessRuntime {
     fn confine(&self, confinement: IsolationConfig) {
         if rustix::process::geteuid().is_root() && !crate::supervisor::user::can_switch_user() {
             tracing::warn!(
-                "programs run as root, because this node lacks the capability SYS_PTRACE, SETUID or SETGID"
+                "host processes run as root, because maelstromd lacks the Linux capability SYS_PTRACE, SETUID or SETGID"
             );
         }
         _ = self.0.confinement.set(confinement);
@@ -944,9 +955,11 @@ impl Runtime for ProcessRuntime {
             let started = tokio::time::timeout(START_TIMEOUT + copy_time, on_disk(start)).await;
             let started = started.map_err(|_| RuntimeError {
                 unavailable: true,
-                ..failed("the disk of this node does not answer".to_owned())
+                ..failed("this node's disk is not responding".to_owned())
             })?;
-            let started = started.ok_or_else(|| failed("the start panicked".to_owned()))??;
+            let started = started.ok_or_else(|| {
+                failed("internal error: panic while starting the instance".to_owned())
+            })??;
             let component = &spec.component;
             let is_limited = component.memory_limit.is_some() || component.cpu.is_some();
             // Wait for the supervisor to join the cgroup, so that the job inherits its limits.
@@ -1062,7 +1075,7 @@ impl Runtime for ProcessRuntime {
             let restrict =
                 move || listening::restrict_to_loopback(port, || inner.port_owners(&running));
             if let Ok(Err(error)) = tokio::task::spawn_blocking(restrict).await {
-                tracing::debug!(instance = %id, %error, "cannot restrict its port to loopback");
+                tracing::debug!(instance = %id, %error, "cannot restrict the instance's port to loopback");
             }
         })
     }

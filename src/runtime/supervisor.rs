@@ -76,7 +76,7 @@ pub(super) fn may_mount() -> Result<(), &'static io::Error> {
     let found = FOUND.get_or_init(|| {
         probe().inspect_err(|why| {
             tracing::warn!(%why,
-                "programs get no hosts file, and functions no /tmp, of their own"
+                "cannot create private hosts files for host processes or private /tmp directories for functions"
             );
         })
     });

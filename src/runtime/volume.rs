@@ -157,7 +157,7 @@ pub(super) fn check_canceled(cancel: &CancellationToken) -> io::Result<()> {
 }
 
 fn canceled() -> io::Error {
-    io::Error::other("the copy was canceled")
+    io::Error::other("the volume copy was canceled")
 }
 
 /// Streams the output of blocking `work`.

@@ -72,7 +72,7 @@ pub(super) async fn result(
             DeliveryStatus::Running => {
                 last_seen = now();
                 if !std::mem::replace(&mut has_logged, true) {
-                    tracing::info!(%component, id, "a job goes on, and its result is awaited here");
+                    tracing::info!(%component, id, "a job is still running; waiting for its result");
                 }
             }
         }

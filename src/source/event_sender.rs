@@ -142,7 +142,7 @@ impl EventResponse {
         }
         Some(match self.exit_code {
             Some(code) => format!("the job exited with code {code}"),
-            None => format!("the component returned {}", self.status),
+            None => format!("the component returned HTTP {}", self.status),
         })
     }
 }
@@ -397,7 +397,7 @@ impl EventSender {
             let (body, is_cut) = body.map_err(|reason| Failure::Upstream {
                 component: component.clone(),
                 sent: true,
-                reason: format!("its response is incomplete: {reason}"),
+                reason: format!("the component's response is incomplete: {reason}"),
             })?;
             Ok(EventResponse {
                 status: head.status,
@@ -466,7 +466,7 @@ impl EventSender {
             .map_err(|error| Failure::Upstream {
                 component,
                 sent: false,
-                reason: format!("the event is not a valid request: {error}"),
+                reason: format!("cannot convert the event to an HTTP request: {error}"),
             })?;
         *request.headers_mut() = headers;
         if let Some((component, _)) = &target.live

@@ -90,9 +90,9 @@ impl OneShotWorker {
             };
             let is_last = is_last || once.retries.is_some_and(|retries| failures >= retries);
             if is_last || once.at.after(once.give_up_after) <= (self.wall)() {
-                tracing::warn!(source = %source.name, component = %source.component, problem, "gave up on an event");
+                tracing::warn!(source = %source.name, component = %source.component, problem, "event delivery failed permanently");
                 partition.reporter.failed(&format!(
-                    "gave up on an event for {}: {problem}",
+                    "event delivery to {} failed permanently: {problem}",
                     source.component
                 ));
                 let delivered = self.send_dead_letter(&source, once, response, failures + 1);
@@ -110,12 +110,12 @@ impl OneShotWorker {
             let pause = backoff.pause(failures, self.event_sender.random());
             tracing::info!(
                 source = %source.name, component = %source.component, problem, again_in = ?pause,
-                "an event failed and will be retried"
+                "event delivery failed and will be retried"
             );
             if failures == 1 {
-                partition
-                    .reporter
-                    .failed(&format!("the event failed and will be retried: {problem}"));
+                partition.reporter.failed(&format!(
+                    "event delivery failed and will be retried: {problem}"
+                ));
             }
             tokio::select! {
                 () = partition.stop.cancelled() => return,
@@ -154,7 +154,7 @@ impl OneShotWorker {
             let Some(problem) = problem else {
                 return;
             };
-            tracing::warn!(source = %source.name, %component, problem, "a dead letter was not taken");
+            tracing::warn!(source = %source.name, %component, problem, "cannot deliver a failed event to the dead-letter target");
             failures += 1;
             tokio::time::sleep(RETRY.pause(failures, self.event_sender.random())).await;
         }

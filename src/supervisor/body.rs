@@ -16,7 +16,7 @@ const BUFFERED_CHUNKS_MAX: usize = 16;
 
 /// The body was truncated.
 #[derive(Debug, thiserror::Error)]
-#[error("the answer is incomplete")]
+#[error("the response is incomplete")]
 pub(super) struct IncompleteBody;
 
 /// Collects a body; `None` if it exceeds `max`. The excess is still drained, since a client blocked

@@ -228,11 +228,11 @@ async fn end_early(group: ProcessGroup, limits: TerminationPolicy, gate: Rc<Even
         signal
     };
     let (signal, why) = tokio::select! {
-        () = timed_out => (Signal::TERM, "its time limit is over"),
-        () = gate.end.notified() => (gate.end_signal.get(), "somebody asked for its end"),
-        signal = caller_is_gone => (signal, "nobody waits for its result any more"),
+        () = timed_out => (Signal::TERM, "timeout exceeded"),
+        () = gate.end.notified() => (gate.end_signal.get(), "cancellation requested"),
+        signal = caller_is_gone => (signal, "the caller disconnected"),
     };
-    log::note(&format!("the job is ended: {why}"));
+    log::note(&format!("terminating the job: {why}"));
     group.signal(signal);
     tokio::time::sleep(GRACE).await;
     group.signal(Signal::KILL);
@@ -401,7 +401,10 @@ impl EventGate {
 }
 
 fn taken(status: StatusCode, is_taken: &'static str) -> Response<ResponseBody> {
-    let mut response = rejection(status, format!("this job has its event: {is_taken}\n"));
+    let mut response = rejection(
+        status,
+        format!("event already received by this job: {is_taken}\n"),
+    );
     let value = HeaderValue::from_static(is_taken);
     response.headers_mut().insert(STATUS_QUERY_HEADER, value);
     response

@@ -149,7 +149,7 @@ impl Settings {
             std::fs::write(&new, code.to_string()).and_then(|()| std::fs::rename(&new, path));
         if let Err(error) = stored {
             log::note(&format!(
-                "cannot store the exit code {code} in {}: {error}",
+                "cannot write exit code {code} to {}: {error}",
                 path.display()
             ));
         }

@@ -68,7 +68,7 @@ impl Account {
             owner.to_string()
         };
         format!(
-            "user {} may not {verb} {} (mode {mode:04o}); open it, give it to another owner, or run the program with --user {owner}",
+            "user {} may not {verb} {} (mode {mode:04o}); change the permissions or owner, or use --user {owner}",
             self.name,
             path.display()
         )

@@ -62,9 +62,9 @@ pub enum CloseReason {
 impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Goodbye => "it left the cluster",
-            Self::TimedOut => "it does not respond",
-            Self::Reset => "its process has ended",
+            Self::Goodbye => "the peer left the cluster",
+            Self::TimedOut => "the peer is not responding",
+            Self::Reset => "the peer process exited",
             Self::Failed(why) => why,
         })
     }
@@ -94,58 +94,64 @@ impl CloseReason {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DialError {
     /// The host reports that the port is closed.
-    #[error("no process listens there")]
+    #[error("connection refused: no process is listening on the peer port")]
     PortClosed,
-    #[error("no answer: the host is down, or UDP does not reach it")]
+    #[error("no response: the host is down, or UDP is blocked")]
     TimedOut,
     /// The peer's certificate was issued by a different CA.
-    #[error("it belongs to another cluster: one of the two was started with the wrong join token")]
+    #[error(
+        "the peer belongs to another cluster: one of the two nodes was started with the wrong join token"
+    )]
     OtherCluster,
     /// The peer has the same cluster ID but a different secret.
     #[error(
-        "it has another secret of the same cluster: one of the two has missed a rotation, and needs `maelstromd join` with a new token"
+        "cluster key mismatch: one of the two nodes missed a key rotation and must run `maelstromd join` with a new token"
     )]
     OtherSecret,
     /// The peer proved that it once shared a cluster secret with this node, but all of this node's
     /// secrets have since been rotated out.
-    #[error("the secret of the cluster was rotated while this node was away")]
+    #[error("the cluster key was rotated while this node was offline")]
     SecretExpired,
     /// A certificate is expired or not valid yet.
-    #[error("the clocks of the two hosts differ by days: set the time (NTP) on the wrong one")]
+    #[error(
+        "clock skew: the clocks of the two hosts differ by days; synchronize the clocks with NTP"
+    )]
     ClockSkew,
     /// The peer has this node on its list of removed nodes.
     #[error(
-        "this node was removed from the cluster (`maelctl node rm`), and cannot join again with \
-         its old ID"
+        "this node was removed from the cluster (`maelctl node rm`), and cannot rejoin with its \
+         old ID"
     )]
     BannedLocally,
     /// This node has the peer on its list of removed nodes.
     #[error("node {0} was removed from the cluster")]
     BannedByPeer(NodeId),
-    #[error("the address is that of this node itself")]
+    #[error("the peer address is this node's own address")]
     SelfConnection,
     /// Another live process already uses this node ID, and keeps it.
-    #[error("another process with the same node ID is alive: the data directory was copied")]
+    #[error(
+        "duplicate node ID: another process with the same node ID is running from a copy of the data directory"
+    )]
     DuplicateNodeId,
-    #[error("node {found} answers there instead of node {expected}")]
+    #[error("found node {found} at this address instead of node {expected}")]
     OtherNode { expected: NodeId, found: NodeId },
     /// The peer's hello is malformed or contradicts its certificate.
-    #[error("its first message cannot be read: {0}")]
+    #[error("invalid handshake message: {0}")]
     Introduction(String),
-    #[error("it uses another version of the protocol: upgrade the older of the two nodes")]
+    #[error("incompatible protocol version: upgrade the older of the two nodes")]
     Protocol,
     /// The local socket cannot send to the address.
-    #[error("cannot connect to this address from {local}: {why}")]
+    #[error("cannot connect to the peer from {local}: {why}")]
     Address {
         /// The address that this node listens on.
         local: SocketAddr,
         why: String,
     },
     /// Backing off after earlier failures.
-    #[error("the last attempts failed; the next one follows within a minute")]
+    #[error("backing off after failed connection attempts; retrying within a minute")]
     Backoff,
     /// There is a connection, but the peer acknowledges nothing.
-    #[error("it does not respond: the host is down or busy, or UDP does not reach it")]
+    #[error("the peer is not responding: the host is down or overloaded, or UDP is blocked")]
     Silent,
     #[error("this node is stopping")]
     Stopping,
@@ -214,7 +220,7 @@ impl DialError {
                 Some(CloseCode::Banned) => Self::BannedLocally,
                 Some(CloseCode::SelfConnection) => Self::SelfConnection,
                 Some(CloseCode::Copied) => Self::DuplicateNodeId,
-                Some(CloseCode::Goodbye) => Self::Failed("it is stopping".to_owned()),
+                Some(CloseCode::Goodbye) => Self::Failed("the peer is stopping".to_owned()),
                 Some(
                     CloseCode::Duplicate
                     | CloseCode::ProtocolViolation
@@ -222,12 +228,12 @@ impl DialError {
                     | CloseCode::Unused,
                 )
                 | None => Self::Failed(format!(
-                    "it closed the connection: {}",
+                    "the peer closed the connection: {}",
                     printable(&close.reason)
                 )),
             },
             ConnectionError::TimedOut => Self::TimedOut,
-            ConnectionError::Reset => Self::Failed("its process was restarted".to_owned()),
+            ConnectionError::Reset => Self::Failed("the peer restarted".to_owned()),
             ConnectionError::LocallyClosed => {
                 Self::Failed("this node closed the connection".to_owned())
             }
@@ -245,7 +251,7 @@ impl DialError {
             0x12d => Some(Self::ClockSkew),   // certificate_expired, also sent for "not valid yet"
             0x178 => Some(Self::Protocol),    // no_application_protocol
             0x12a | 0x12b | 0x12e | 0x174 => Some(Self::Failed(
-                "its certificate is not that of a node".to_owned(),
+                "the peer did not present a valid node certificate".to_owned(),
             )),
             _ => None,
         }

@@ -223,7 +223,7 @@ async fn dial_unless_gone(
 ) -> Result<(PeerConnection, Arc<LinkActivity>), DialError> {
     tokio::select! {
         biased;
-        () = dials.gone.notified() => Err(DialError::Failed("the node is known to be gone".to_owned())),
+        () = dials.gone.notified() => Err(DialError::Failed("the node is down or has left the cluster".to_owned())),
         dialled = dial(inner, &dials.lock, node, kind, address) => dialled,
     }
 }

@@ -67,11 +67,11 @@ impl Inner {
             .map_err(|_| DialError::Stopping)?
             .clone();
         outcome.unwrap_or(Err(DialError::Stopping))?;
-        self.table
-            .lock()
-            .current(node)
-            .cloned()
-            .ok_or_else(|| DialError::Failed("the connection ended at once".to_owned()))
+        self.table.lock().current(node).cloned().ok_or_else(|| {
+            DialError::Failed(
+                "the connection was closed immediately after the handshake".to_owned(),
+            )
+        })
     }
 
     /// Dials in the background, unless a dial is in progress or backing off.
@@ -299,7 +299,7 @@ impl Inner {
         let mut table = self.table.lock();
         if table.remove(&link) {
             let how = link.ending();
-            tracing::debug!(node = %link.peer.node, "no connection any more: {how}");
+            tracing::debug!(node = %link.peer.node, "peer disconnected: {how}");
             if let Some(capacity) = capacity {
                 capacity.send(TransportEvent::Closed {
                     node: link.peer.node,

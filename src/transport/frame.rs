@@ -25,16 +25,16 @@ pub(super) const BUDGET_UNIT: usize = 1 << 10;
 /// Error reading or writing a framed message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FrameError {
-    #[error("a message of {0} bytes; the limit is {MESSAGE_MAX}")]
+    #[error("peer message too large: {0} bytes; the limit is {MESSAGE_MAX}")]
     TooLong(usize),
-    #[error("a message was cut short or has bytes after its end")]
+    #[error("a peer message is truncated or has trailing bytes")]
     Malformed,
-    #[error("a message was not complete within {} s", MESSAGE_TIMEOUT.as_secs())]
+    #[error("timed out after {} s reading a peer message", MESSAGE_TIMEOUT.as_secs())]
     TooSlow,
-    #[error("the other side took nothing for {} s", MESSAGE_TIMEOUT.as_secs())]
+    #[error("timed out after {} s writing to the peer", MESSAGE_TIMEOUT.as_secs())]
     Stalled,
     /// The stream or its connection was closed. The connection's close reason has the details.
-    #[error("the stream ended")]
+    #[error("the peer stream ended")]
     Ended,
 }
 

@@ -76,7 +76,7 @@ impl PeerConnection {
     /// Closes the connection unless it has a certificate, which TLS has verified, with a node ID.
     pub(super) fn authenticate(connection: Connection) -> Result<Self, DialError> {
         let Some(node) = chain(&connection).first().and_then(trust::node_of) else {
-            let reason = "its certificate has no node ID";
+            let reason = "the peer's certificate has no node ID";
             return Err(reject(&connection, CloseCode::ProtocolViolation, reason));
         };
         Ok(Self { connection, node })
@@ -118,7 +118,7 @@ pub(super) async fn greet(
     if let Some(expected) = expected.filter(|expected| *expected != found) {
         connection.close(
             CloseCode::Unused.number(),
-            format!("node {expected} was dialled").as_bytes(),
+            format!("expected node {expected}").as_bytes(),
         );
         return Err(DialError::OtherNode { expected, found });
     }
@@ -159,7 +159,7 @@ pub(super) async fn receive_hello(
     let hello = read(connection, &mut receive).await?;
     let received = clock();
     if is_checking_identity && hello.node == own.node && hello.start != own.start {
-        let reason = "it has just started with the ID of this node, and asks the others who has it";
+        let reason = "possible duplicate node ID: the peer has just started with this node's ID";
         connection.close(CloseCode::Unused.number(), reason.as_bytes());
         return Err(DialError::Failed(reason.to_owned()));
     }
@@ -200,7 +200,7 @@ fn check(
 ) -> Result<(), DialError> {
     if hello.node != found {
         let reason = format!(
-            "it calls itself node {}, but its certificate is that of node {found}",
+            "the peer claims to be node {}, but its certificate is for node {found}",
             hello.node
         );
         return Err(reject(connection, CloseCode::ProtocolViolation, &reason));
@@ -208,9 +208,8 @@ fn check(
     let is_version = (1..=VERSION_MAX).contains(&hello.version.len())
         && hello.version.bytes().all(|b| b.is_ascii_graphic());
     if !is_version {
-        let reason = format!(
-            "its version is invalid: it must have 1 to {VERSION_MAX} printable ASCII characters"
-        );
+        let reason =
+            format!("invalid peer version: expected 1 to {VERSION_MAX} printable ASCII characters");
         return Err(reject(connection, CloseCode::ProtocolViolation, &reason));
     }
     if hello.node != own.node {

@@ -112,7 +112,7 @@ fn key(secret: &Secret) -> Result<hmac::Key, TrustError> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum JoinError {
     /// The token was rejected; other nodes would reject it too.
-    #[error("{0}; print a new one with `maelstromd token` on a node of the cluster")]
+    #[error("{0}; create a new join token with `maelstromd token` on a node of the cluster")]
     Rejected(String),
     /// A transient failure; retrying may succeed.
     #[error("{0}")]
@@ -120,7 +120,7 @@ pub enum JoinError {
 }
 
 /// Rejection message for a token issued before the last rotation.
-pub const OUTDATED: &str = "the secret of the cluster was rotated since the join token was printed";
+pub const OUTDATED: &str = "the cluster key was rotated after the join token was issued";
 
 impl JoinToken {
     /// Signs a ticket with the secret of a node.

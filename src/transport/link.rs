@@ -88,7 +88,7 @@ impl Link {
         };
         ended
             .or_else(reason)
-            .unwrap_or_else(|| CloseReason::Failed("it was closed".to_owned()))
+            .unwrap_or_else(|| CloseReason::Failed("the connection was closed".to_owned()))
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -109,7 +109,7 @@ impl Link {
         self.retired.store(true, Ordering::Relaxed);
         self.end(
             CloseCode::Duplicate,
-            CloseReason::Failed("another connection is in use".to_owned()),
+            CloseReason::Failed("duplicate connection to the same peer".to_owned()),
         );
     }
 
@@ -173,7 +173,7 @@ impl Link {
             FrameError::Stalled => CloseCode::Stalled,
             FrameError::Ended => return,
         };
-        tracing::warn!(node = %self.peer.node, seen = %self.peer.seen, "connection to a peer ended: {error}");
+        tracing::warn!(node = %self.peer.node, seen = %self.peer.seen, "connection to a peer closed: {error}");
         self.end(code, CloseReason::Failed(error.to_string()));
     }
 
@@ -235,10 +235,12 @@ async fn datagrams(link: &Link, events: &Sender<TransportEvent>) {
             Err(TrySendError::Closed(_)) => return,
         }
         if dropped > FLOOD_LIMIT {
-            tracing::warn!(node = %link.peer.node, seen = %link.peer.seen, "connection to a peer ended: it floods");
+            tracing::warn!(node = %link.peer.node, seen = %link.peer.seen, "connection to a peer closed: too many incoming datagrams");
             link.end(
                 CloseCode::ProtocolViolation,
-                CloseReason::Failed("it sends datagrams faster than they are read".to_owned()),
+                CloseReason::Failed(
+                    "the peer is sending datagrams faster than they can be read".to_owned(),
+                ),
             );
         }
     }

@@ -170,8 +170,8 @@ async fn search(
     if relay_policy.handle_search(relay, inner.started_at.elapsed()) {
         tracing::warn!(
             %node, %address,
-            "requests do not reach a node that is alive, neither directly nor through another one; \
-             open its UDP port for this node, or start it with --advertise HOST:PORT"
+            "a running peer is unreachable both directly and through a relay; allow UDP traffic \
+             from this node to the peer, or start the peer with --advertise HOST:PORT"
         );
     }
     relay

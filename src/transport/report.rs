@@ -73,9 +73,9 @@ pub enum StartError {
 /// A message was not accepted. Nothing was sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
-    #[error("too many bytes are waiting for this peer")]
+    #[error("the send queue for this peer is full")]
     Full,
-    #[error("the message has {0} bytes; the limit is {MESSAGE_MAX}")]
+    #[error("peer message too large: {0} bytes; the limit is {MESSAGE_MAX}")]
     TooLong(usize),
     /// There is no connection, and none can be made now.
     #[error(transparent)]
@@ -85,14 +85,14 @@ pub enum PushError {
 /// A call received no response. The peer may have processed it, except for `TooLong` and `Dial`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    #[error("the request has {0} bytes; the limit is {MESSAGE_MAX}")]
+    #[error("peer request too large: {0} bytes; the limit is {MESSAGE_MAX}")]
     TooLong(usize),
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("no answer before the deadline")]
+    #[error("timed out waiting for a response from the peer")]
     Deadline,
     /// The peer dropped the call, or the connection closed.
-    #[error("there is no answer: {0}")]
+    #[error("no response from the peer: {0}")]
     NoResponse(String),
 }
 

@@ -75,13 +75,13 @@ async fn unreadable_version_string_is_rejected_on_both_sides() {
             .await
             .expect_err("refused")
             .to_string();
-        assert!(error.contains("its version is invalid"), "{error}");
+        assert!(error.contains("invalid peer version"), "{error}");
         let error = two
             .dial(one.local_addr(), TEST_TIMEOUT)
             .await
             .expect_err("refused")
             .to_string();
-        assert!(error.contains("its version is invalid"), "{error}");
+        assert!(error.contains("invalid peer version"), "{error}");
     }
     assert!(reports.try_recv().is_err(), "nobody was introduced");
 }
@@ -121,13 +121,10 @@ async fn wrong_length_prefix_closes_the_connection_with_a_reason() {
     let cases = [
         (head(MESSAGE_MAX + 1).to_vec(), "the limit is"),
         (head(u32::MAX as usize).to_vec(), "the limit is"),
-        ([head(100).as_slice(), &[0; 50]].concat(), "cut short"),
-        (
-            [head(100).as_slice(), &[0; 101]].concat(),
-            "bytes after its end",
-        ),
-        (vec![0, 0], "cut short"),
-        (Vec::new(), "cut short"),
+        ([head(100).as_slice(), &[0; 50]].concat(), "truncated"),
+        ([head(100).as_slice(), &[0; 101]].concat(), "trailing bytes"),
+        (vec![0, 0], "truncated"),
+        (Vec::new(), "truncated"),
     ];
     for (bytes, expected) in &cases {
         for is_call in [false, true] {
@@ -188,7 +185,7 @@ async fn unfinished_message_releases_its_slot() {
     let mut send = connection.open_uni().await.expect("a stream");
     send.write_all(&[0, 0, 1, 0, 7]).await.expect("written");
     let why = reason(&connection).await;
-    assert!(why.contains("was not complete within"), "{why}");
+    assert!(why.contains("s reading a peer message"), "{why}");
 }
 
 #[tokio::test]

@@ -37,7 +37,7 @@ pub struct Secret([u8; 32]);
 
 /// The system random number generator failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the system returned no random bytes for the secret of the cluster")]
+#[error("failed to generate a random cluster key")]
 pub struct RngError;
 
 impl Secret {
@@ -85,15 +85,17 @@ pub struct Token {
 pub enum TokenError {
     /// The prefix is missing.
     #[error(
-        "this is not a join token, which begins with `mael`; print one with `maelstromd token`"
+        "invalid join token: expected the prefix `mael`; create a token with `maelstromd token`"
     )]
     NotAToken,
     /// The prefix indicates a newer format version.
-    #[error("this join token is from a newer version of Maelstrom: upgrade this machine first")]
+    #[error(
+        "this join token is from a newer version of Maelstrom: upgrade Maelstrom on this host first"
+    )]
     Newer,
     /// The payload is truncated or corrupt.
     #[error(
-        "this join token is damaged or cut short: copy the whole line that `maelstromd token` prints"
+        "this join token is corrupt or truncated: copy the whole line that `maelstromd token` prints"
     )]
     Damaged,
 }

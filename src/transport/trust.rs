@@ -289,7 +289,7 @@ pub(crate) fn derive(
         .extract(secret.as_bytes())
         .expand(&[label, context], hkdf::HKDF_SHA256)
         .and_then(|bytes| bytes.fill(&mut key))
-        .map_err(|_| TrustError::Tls("cannot derive a key from the secret".to_owned()))?;
+        .map_err(|_| TrustError::Tls("cannot derive a key from the cluster key".to_owned()))?;
     Ok(key)
 }
 

@@ -246,7 +246,7 @@ impl Endpoint {
         fence(Ordering::SeqCst);
         debug_assert!(
             before & !(CLOSED | RETIRING) > 0,
-            "a permit was released that nobody held"
+            "released a permit that was not held"
         );
     }
 

@@ -184,7 +184,7 @@ fn cpu_activity_defers_idle_stop_for_up_to_a_day() {
     let kept = harness
         .notes
         .iter()
-        .filter(|note| note.contains("uses the processor"));
+        .filter(|note| note.contains("still using CPU"));
     assert_eq!(kept.count(), 1);
 }
 

@@ -54,7 +54,7 @@ fn event_alone_starts_no_strict_singleton_and_is_rejected_without_quorum() {
     }));
     let refused = harness.rejections();
     assert!(
-        matches!(&refused[..], [(1, Failure::Nowhere { reason, .. })] if reason.contains("half of the nodes"))
+        matches!(&refused[..], [(1, Failure::Nowhere { reason, .. })] if reason.contains("has no quorum"))
     );
     harness.wait(2);
     assert_eq!(harness.rejections().len(), 1, "and so does who comes later");
@@ -81,7 +81,7 @@ fn lease_expiry_stops_busy_singleton_and_lease_is_requested_until_exit() {
         harness
             .notes
             .iter()
-            .any(|note| note.contains("more than half of the nodes")),
+            .any(|note| note.contains("lost the quorum")),
         "{:?}",
         harness.notes
     );

@@ -97,7 +97,7 @@ fn stale_version_is_rejected_with_both_versions() {
     assert_eq!(
         error.to_string(),
         format!(
-            "component api was changed in the meantime: it has version {second}, expected was {first}; read it again"
+            "component api was modified concurrently: found version {second}, expected {first}; fetch the latest version and try again"
         )
     );
     assert_eq!(text(&registry, "api").as_deref(), Some("v2"));
@@ -123,7 +123,7 @@ fn a_row_that_must_be_absent_or_present_is_checked() {
     .expect_err("absent");
     assert_eq!(
         error.to_string(),
-        format!("component web does not exist; expected was version {version}")
+        format!("component web does not exist; expected version {version}")
     );
 }
 
@@ -394,7 +394,7 @@ fn oversized_row_or_key_is_rejected_with_its_size() {
     .expect_err("too long");
     assert_eq!(
         error.to_string(),
-        "component api would have 262145 bytes; the limit is 262144"
+        "component api is too large: 262145 bytes; the limit is 262144"
     );
     assert_eq!(
         put(&mut registry, "", "x", WritePrecondition::Any).expect_err("empty"),

@@ -34,7 +34,7 @@ pub enum FrameError {
     #[error(transparent)]
     Wire(#[from] WireError),
     /// The frame was decoded, but its contents are inconsistent.
-    #[error("the frame is invalid: {0}")]
+    #[error("invalid replication frame: {0}")]
     Invalid(&'static str),
 }
 
@@ -133,9 +133,7 @@ impl Frame {
         if is_valid {
             Ok(())
         } else {
-            Err(FrameError::Invalid(
-                "a list in it has a length or an order that it cannot have",
-            ))
+            Err(FrameError::Invalid("a list has an invalid length or order"))
         }
     }
 }
@@ -192,7 +190,7 @@ impl<'a> Iterator for RowIter<'a> {
         if row.is_none() {
             self.0 = &[];
         }
-        Some(row.ok_or(FrameError::Invalid("a row in it is cut short")))
+        Some(row.ok_or(FrameError::Invalid("a row is truncated")))
     }
 }
 

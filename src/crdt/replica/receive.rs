@@ -37,7 +37,7 @@ impl Replica {
         self.stats.bytes_in += frame.len() as u64;
         let done = Frame::decode(frame).and_then(|frame| self.receive(from, frame));
         if let Err(error) = &done {
-            self.reject(from, "a frame", error);
+            self.reject(from, "replication frame", error);
         }
         done
     }
@@ -85,7 +85,7 @@ impl Replica {
             } => {
                 let items = pairs(&items);
                 if !items.is_sorted() {
-                    return Err(FrameError::Invalid("its items are not in order"));
+                    return Err(FrameError::Invalid("items are not sorted"));
                 }
                 let chunk = self.options.chunk;
                 if self.out_bytes + chunk > self.options.queue {
@@ -285,7 +285,7 @@ impl Replica {
     /// Decodes a row, or counts it as rejected.
     fn decode_row(&mut self, from: NodeId, key: &[u8], register: &[u8]) -> Option<(Key, Register)> {
         let key = Key::from_bytes(key)
-            .map_err(|error| self.reject(from, "a key", &error))
+            .map_err(|error| self.reject(from, "cluster state key", &error))
             .ok()?;
         let decoded = Register::decode(register);
         decoded
@@ -326,7 +326,7 @@ impl Replica {
 
     fn reject(&mut self, from: NodeId, what: &str, reason: &dyn std::fmt::Display) {
         self.stats.refused += 1;
-        self.stats.last_refused = Some(format!("{what} of node {from}: {reason}"));
+        self.stats.last_refused = Some(format!("{what} from node {from}: {reason}"));
     }
 
     /// Registers an unknown sender as a peer.

@@ -23,7 +23,7 @@ pub enum RowError {
     #[error(transparent)]
     Wire(#[from] WireError),
     /// The register was decoded, but violates an invariant.
-    #[error("the register is invalid: {0}")]
+    #[error("invalid cluster state entry: {0}")]
     Invalid(&'static str),
 }
 
@@ -84,17 +84,17 @@ impl Register {
     pub fn decode(bytes: &[u8]) -> Result<Self, RowError> {
         let siblings: Vec<WireSibling> = wire::decode::<_, REGISTER_MAX>(bytes)?;
         if siblings.is_empty() || siblings.len() > SIBLINGS_MAX {
-            return Err(RowError::Invalid("it must have 1 to 8 values"));
+            return Err(RowError::Invalid("expected 1 to 8 concurrent values"));
         }
         let siblings = siblings
             .into_iter()
             .map(from_wire)
             .collect::<Result<Arc<[_]>, _>>()?;
         if !siblings.is_sorted_by(|a, b| a.dot > b.dot) {
-            return Err(RowError::Invalid("its values are not in order"));
+            return Err(RowError::Invalid("concurrent values are not sorted"));
         }
         if siblings.len() > 1 && !is_antichain(&siblings) {
-            return Err(RowError::Invalid("one of its values had replaced another"));
+            return Err(RowError::Invalid("a concurrent value supersedes another"));
         }
         Ok(Self(siblings))
     }
@@ -112,19 +112,21 @@ fn from_wire(wire: WireSibling) -> Result<Sibling, RowError> {
     let dot = Dot::from(wire.dot);
     let seen: Box<[Dot]> = wire.seen.into_iter().map(Dot::from).collect();
     if !seen.is_sorted_by(|a, b| a.by < b.by) || seen.iter().any(|seen| seen.by == dot.by) {
-        return Err(RowError::Invalid("a clock is not in order"));
+        return Err(RowError::Invalid("a vector clock is not sorted"));
     }
     if dot.at > Hlc::LAST {
-        return Err(RowError::Invalid("a write is from after the year 6429"));
+        return Err(RowError::Invalid(
+            "a timestamp is out of range (after the year 6429)",
+        ));
     }
     if dot.at.0 == 0 || seen.iter().any(|seen| seen.at.0 == 0 || seen.at >= dot.at) {
         return Err(RowError::Invalid(
-            "a write is not later than what its writer had seen",
+            "a timestamp is not newer than its vector clock",
         ));
     }
     let row = wire.row;
     if row.as_ref().is_some_and(|row| row.bytes.len() > ROW_MAX) {
-        return Err(RowError::Invalid("a row is longer than 256 KiB"));
+        return Err(RowError::Invalid("a value exceeds 256 KiB"));
     }
     Ok(Sibling { dot, seen, row })
 }
@@ -178,22 +180,22 @@ mod tests {
             Err(RowError::Invalid(why)) => why,
             other => panic!("{other:?}"),
         };
-        assert_eq!(refused(&[1, 0]), "it must have 1 to 8 values");
+        assert_eq!(refused(&[1, 0]), "expected 1 to 8 concurrent values");
         assert_eq!(
             refused(&[1, 2, 4, 2, 0, 0, 5, 1, 0, 0]),
-            "its values are not in order"
+            "concurrent values are not sorted"
         );
         assert_eq!(
             refused(&[1, 2, 5, 1, 1, 4, 2, 0, 4, 2, 0, 0]),
-            "one of its values had replaced another"
+            "a concurrent value supersedes another"
         );
         assert_eq!(
             refused(&[1, 1, 5, 1, 1, 4, 1, 0]),
-            "a clock is not in order"
+            "a vector clock is not sorted"
         );
         assert_eq!(
             refused(&[1, 1, 5, 1, 1, 6, 2, 0]),
-            "a write is not later than what its writer had seen"
+            "a timestamp is not newer than its vector clock"
         );
     }
 

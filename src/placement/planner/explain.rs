@@ -65,45 +65,43 @@ impl fmt::Display for UnschedulableReason {
             Self::Left => f.write_str("left the cluster"),
             Self::Draining => f.write_str("is draining"),
             Self::Cordoned => f.write_str("is cordoned"),
-            Self::EngineLost => f.write_str("has a container engine that does not answer"),
-            Self::Engine(Engine::Process) => {
-                f.write_str("runs only images: programs need a node with `--runtime process`")
-            }
-            Self::Engine(Engine::Docker) => {
-                f.write_str("runs only programs: images need a node with `--runtime docker`")
-            }
+            Self::EngineLost => f.write_str("has an unresponsive container engine"),
+            Self::Engine(Engine::Process) => f.write_str(
+                "runs only containers: host processes require a node with `--runtime process`",
+            ),
+            Self::Engine(Engine::Docker) => f.write_str(
+                "runs only host processes: images require a node with `--runtime docker`",
+            ),
             Self::Label(require) if require.names_node() => {
                 write!(
                     f,
-                    "is not node {}, to which a volume or a constraint binds the component",
+                    "is not node {}, to which the component is pinned by a volume or constraint",
                     require.value
                 )
             }
             Self::Label(require) => write!(f, "does not match the constraint {require}"),
             Self::TooSmall { reserve, capacity } => write!(
                 f,
-                "has only {} of memory for instances, and one needs {}",
+                "has only {} of allocatable memory, and an instance needs {}",
                 round_bytes(*capacity),
                 round_bytes(*reserve)
             ),
-            Self::NoMajority => f.write_str(
-                "does not see more than half of the nodes, as a strict singleton requires",
-            ),
-            Self::PerNode(most) => write!(f, "has {most} already, the maximum for one node"),
+            Self::NoMajority => f.write_str("has no quorum, which a strict singleton requires"),
+            Self::PerNode(most) => write!(f, "has reached the per-node instance limit of {most}"),
             Self::Memory {
                 reserve,
                 left,
                 capacity,
             } => write!(
                 f,
-                "has {} of {} memory left, and one instance needs {}",
+                "has insufficient memory: {} of {} available, and an instance needs {}",
                 round_bytes(*left),
                 round_bytes(*capacity),
                 round_bytes(*reserve)
             ),
             Self::Bound { load, limit } => write!(
                 f,
-                "has reached its load limit: {} are reserved, and 1.25 times its fair share is {}",
+                "has reached its load limit: {} reserved of {} (1.25 times its fair share)",
                 round_bytes(*load),
                 round_bytes(*limit)
             ),
@@ -123,7 +121,7 @@ impl UnschedulableReason {
             && let Ok(bound_node) = require.value.parse::<NodeId>()
         {
             require.value = match name(bound_node) {
-                Some(name) if name == by => format!("{name} with the ID {bound_node}"),
+                Some(name) if name == by => format!("{name} (ID {bound_node})"),
                 Some(name) => name.to_string(),
                 None => format!("{bound_node} (not in the cluster)"),
             };
@@ -207,15 +205,15 @@ impl fmt::Display for NodeVerdict {
         )?;
         match (self.instances, &self.refusal) {
             (0, None) => return f.write_str("not needed"),
-            (0, Some(rejection)) => return write!(f, "none, because it {rejection}"),
+            (0, Some(rejection)) => return write!(f, "no instances, because the node {rejection}"),
             (1, _) => f.write_str("1 instance")?,
             (some, _) => write!(f, "{some} instances")?,
         }
         if self.beyond_bound {
-            f.write_str(", above its load limit because no other node could take it")?;
+            f.write_str(", above the node's load limit because no other node has capacity")?;
         }
         match &self.refusal {
-            Some(rejection) => write!(f, "; no more, because it {rejection}"),
+            Some(rejection) => write!(f, "; no more, because the node {rejection}"),
             None => Ok(()),
         }
     }
@@ -239,13 +237,13 @@ impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "{}: {} wanted ({})",
+            "{}: {} desired ({})",
             self.component, self.wanted, self.because
         )?;
         if self.unplaced > 0 {
             writeln!(
                 f,
-                "{} of them are not placed: no node can run more",
+                "{} unschedulable: no node can run more instances",
                 self.unplaced
             )?;
         }

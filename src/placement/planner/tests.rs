@@ -495,18 +495,18 @@ fn every_unschedulable_reason_has_a_message() {
     assert_eq!((explanation.wanted, explanation.unplaced), (5, 2));
     let text = explanation.to_string();
     for sentence in [
-        "component-1: 5 wanted (the configured minimum)\n",
-        "2 of them are not placed",
-        "none, because it is down",
-        "none, because it left the cluster",
-        "none, because it is draining",
-        "none, because it is cordoned",
-        "none, because it runs only images: programs need a node with `--runtime process`",
-        "none, because it does not match the constraint zone!=c",
-        "none, because it has only 100MiB of memory for instances, and one needs 200MiB",
-        "1 instance; no more, because it has 100MiB of 300MiB memory left, and one instance needs \
-         200MiB",
-        "2 instances; no more, because it has 2 already, the maximum for one node",
+        "component-1: 5 desired (the configured minimum)\n",
+        "2 unschedulable",
+        "no instances, because the node is down",
+        "no instances, because the node left the cluster",
+        "no instances, because the node is draining",
+        "no instances, because the node is cordoned",
+        "no instances, because the node runs only containers: host processes require a node with `--runtime process`",
+        "no instances, because the node does not match the constraint zone!=c",
+        "no instances, because the node has only 100MiB of allocatable memory, and an instance needs 200MiB",
+        "1 instance; no more, because the node has insufficient memory: 100MiB of 300MiB \
+         available, and an instance needs 200MiB",
+        "2 instances; no more, because the node has reached the per-node instance limit of 2",
     ] {
         assert!(text.contains(sentence), "{sentence}\nis not in\n{text}");
     }
@@ -524,8 +524,7 @@ fn every_unschedulable_reason_has_a_message() {
         .expect("it is known")
         .to_string();
     assert!(
-        text.contains("component-1: 1 wanted")
-            && text.contains("does not see more than half of the nodes"),
+        text.contains("component-1: 1 desired") && text.contains("has no quorum"),
         "{text}"
     );
 }

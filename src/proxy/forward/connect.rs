@@ -43,7 +43,7 @@ const SECONDARY_PORT_GRACE: Duration = Duration::from_secs(10);
 /// Backoff after a refused connection.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
-const REPLICA_UNAVAILABLE: &str = "the addressed replica is unavailable";
+const REPLICA_UNAVAILABLE: &str = "the requested replica is unavailable";
 
 /// A connection that an instance has accepted.
 #[derive(Debug)]
@@ -118,7 +118,7 @@ impl Forwarder {
                 (instance, permit)
             }
             Ok(DeliveryOutcome::Responded(TcpUpstream::Remote(..))) => {
-                unreachable!("a connection that a peer forwarded is not forwarded again")
+                unreachable!("a connection cannot be forwarded between nodes more than once")
             }
             Ok(DeliveryOutcome::Redirect(guard)) => return self.reject(Ok(guard), send).await,
             Err(failure) => return self.reject(Err(failure), send).await,
@@ -280,7 +280,8 @@ impl ProtocolSender for TcpSender<'_> {
                 )));
             }
             call::HopOutcome::Response(_, ResponsePayload::Body(_)) => {
-                let reason = "its node has answered a connection with a response";
+                let reason =
+                    "the peer sent an unexpected HTTP response to a TCP connection request";
                 return Err(not_accepted(delivery.component, reason.to_owned()));
             }
             call::HopOutcome::Failed(full @ Failure::QueueFull { .. }) => {

@@ -118,7 +118,7 @@ impl Forwarder {
         let result = Box::pin(self.transfer(socket, route, permit, live)).await;
         match result {
             Some(Ok(())) => tcp::set_reset(socket, false),
-            Some(Err(error)) => tracing::debug!(%error, "a connection was reset"),
+            Some(Err(error)) => tracing::debug!(%error, "a proxied TCP connection was reset"),
             None => self.tcp.suspended.lock().push(connection),
         }
     }

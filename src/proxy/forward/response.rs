@@ -142,6 +142,6 @@ fn unsolicited_upgrade(component: ComponentName) -> Failure {
     Failure::Upstream {
         component,
         sent: true,
-        reason: "it changed the protocol without a request for it".to_owned(),
+        reason: "the instance switched protocols without an upgrade request".to_owned(),
     }
 }

@@ -325,7 +325,7 @@ impl ProtocolSender for HttpSender<'_> {
                 reason,
                 why: rejection,
             } => {
-                tracing::debug!(%node, %component, reason, "a peer does not take a request");
+                tracing::debug!(%node, %component, reason, "a peer rejected a forwarded request");
                 delivery.not_taken = Some(reason);
                 AttemptOutcome::NotAccepted(*request, rejection)
             }

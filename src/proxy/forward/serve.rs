@@ -61,7 +61,7 @@ impl Forwarder {
                 }));
             }
             Err(error) => {
-                tracing::debug!(%error, "cannot read the request of another node");
+                tracing::debug!(%error, "cannot read a request forwarded by a peer");
                 return None;
             }
         };
@@ -157,7 +157,7 @@ impl Forwarder {
                 hop::call::send_rest(&mut body, send, &mut buf).await
             }
             Ok(DeliveryOutcome::Responded(UpstreamResponse::Remote(..))) => {
-                unreachable!("a request that a peer forwarded is not forwarded again")
+                unreachable!("a request cannot be forwarded between nodes more than once")
             }
             Ok(DeliveryOutcome::Redirect(guard)) => return self.reject(Ok(guard), send).await,
             Err(failure) => return self.reject(Err(failure), send).await,
@@ -176,7 +176,7 @@ impl Forwarder {
             Ok(guard) => {
                 // Keep counting the request as forwarded until the peers' status reflects it.
                 let delay = self.options.backoff;
-                telemetry::spawn("sent back", async move {
+                telemetry::spawn("redirect backoff", async move {
                     tokio::time::sleep(delay).await;
                     drop(guard);
                 });

@@ -124,7 +124,7 @@ impl HopRequest<'_> {
         // Nothing follows: close the stream together with the head, to save a packet.
         let is_last = !head.has_body && !head.is_upgrade;
         if let Err(error) = write(&mut send, &mut buf, is_last).await {
-            let reason = format!("the stream to the other node broke: {error}");
+            let reason = format!("the stream to the peer failed: {error}");
             // Without a body the head is the whole request, and it may have arrived.
             return if head.has_body {
                 back(head, payload, reason, PeerRejection::Unreachable)
@@ -151,7 +151,7 @@ impl HopRequest<'_> {
                     }
                     _ => {
                         return HopOutcome::Lost(
-                            "the other node asked for a body twice".to_owned(),
+                            "protocol error: the peer requested the request body twice".to_owned(),
                         );
                     }
                 },
@@ -181,9 +181,11 @@ impl HopRequest<'_> {
                         }),
                     };
                 }
-                Some(Ok(_)) => "the other node sent a body without a head".to_owned(),
+                Some(Ok(_)) => {
+                    "protocol error: the peer sent the response body before the headers".to_owned()
+                }
                 Some(Err(error)) => error.to_string(),
-                None => "the other node ended the stream".to_owned(),
+                None => "the peer closed the stream".to_owned(),
             };
             return match payload {
                 // A request with a body reaches no instance until the peer requests that body, so
@@ -237,7 +239,7 @@ fn response_outcome(
             )
         }
         SendHalfGuard::Task(_) => {
-            HopOutcome::Lost("the protocol was changed in the middle of a body".to_owned())
+            HopOutcome::Lost("unexpected protocol upgrade while reading an HTTP body".to_owned())
         }
     }
 }

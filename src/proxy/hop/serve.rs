@@ -40,10 +40,10 @@ pub(crate) async fn read_first(
         }
         Ok(Some(Ok(Frame::RpcRequest(bytes)))) => Ok(FirstFrame::Rpc(bytes, frames)),
         Ok(Some(Err(error))) => Err(error),
-        Ok(Some(Ok(_)) | None) => Err(WireError::Malformed(
-            "something else than the head of a request",
+        Ok(Some(Ok(_)) | None) => Err(WireError::Malformed("expected request headers")),
+        Err(_) => Err(WireError::Malformed(
+            "timed out waiting for request headers",
         )),
-        Err(_) => Err(WireError::Malformed("no head in time")),
     }
 }
 

@@ -43,21 +43,20 @@ const FRAME_HEADER: usize = 5;
 /// A transport error, or a malformed or unsupported frame. The stream is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WireError {
-    #[error("the stream to the other node broke")]
+    #[error("the stream to the peer failed")]
     Broken(#[from] std::io::Error),
     #[error(
-        "the other node does not acknowledge the request: it is down or busy, or UDP does not \
-         reach it"
+        "the peer did not acknowledge the request: the peer is down or overloaded, or UDP is blocked"
     )]
     Silent,
-    #[error("the other node sent a frame of unknown kind {0}")]
+    #[error("the peer sent a frame of unknown type {0}")]
     Kind(u8),
-    #[error("the other node sent a frame of {found} bytes; the limit is {limit}")]
+    #[error("the peer sent a frame of {found} bytes; the limit is {limit}")]
     TooLong { found: usize, limit: usize },
-    #[error("the other node sent {0} that cannot be read")]
+    #[error("invalid frame from the peer: {0}")]
     Malformed(&'static str),
     #[error(
-        "the other node speaks version {0} of forwarding, this one knows {VERSION}; upgrade the older of the two"
+        "the peer uses forwarding protocol version {0}, but this node supports {VERSION}; upgrade the older node"
     )]
     Version(u8),
 }
@@ -269,7 +268,7 @@ impl RequestHead {
         let buf = &mut bytes;
         check_version(buf)?;
         let request_head = get_request_head(buf).filter(|_| buf.is_empty());
-        request_head.ok_or(WireError::Malformed("the head of a request"))
+        request_head.ok_or(WireError::Malformed("malformed request headers"))
     }
 }
 
@@ -325,15 +324,15 @@ impl ResponseHead {
                 let response_head = get_response_head(buf).filter(|_| buf.is_empty());
                 response_head
                     .map(Ok)
-                    .ok_or(WireError::Malformed("the head of an answer"))
+                    .ok_or(WireError::Malformed("malformed response headers"))
             }
             Some(1) => {
                 let failure = wire::decode::<Failure, FAILURE_MAX>(buf);
                 failure
                     .map(Err)
-                    .map_err(|_| WireError::Malformed("a failure"))
+                    .map_err(|_| WireError::Malformed("malformed error response"))
             }
-            Some(_) | None => Err(WireError::Malformed("an answer")),
+            Some(_) | None => Err(WireError::Malformed("malformed response")),
         }
     }
 }
@@ -370,7 +369,7 @@ fn check_version(buf: &mut Bytes) -> Result<(), WireError> {
     match get_u8(buf) {
         Some(VERSION) => Ok(()),
         Some(version) => Err(WireError::Version(version)),
-        None => Err(WireError::Malformed("a head")),
+        None => Err(WireError::Malformed("malformed headers")),
     }
 }
 
@@ -488,11 +487,11 @@ mod tests {
     #[test]
     fn heads_and_failures_round_trip() {
         assert_eq!(
-            RequestHead::get(head(|buf| request_head().put(buf))).expect("a head"),
+            RequestHead::get(head(|buf| request_head().put(buf))).expect("malformed headers"),
             request_head()
         );
         assert_eq!(
-            ResponseHead::get(head(|buf| response_head().put(buf))).expect("a head"),
+            ResponseHead::get(head(|buf| response_head().put(buf))).expect("malformed headers"),
             Ok(response_head())
         );
         let failures = [
@@ -511,7 +510,8 @@ mod tests {
         ];
         for failure in failures {
             assert_eq!(
-                ResponseHead::get(head(|buf| put_failure(buf, &failure))).expect("a failure"),
+                ResponseHead::get(head(|buf| put_failure(buf, &failure)))
+                    .expect("malformed error response"),
                 Err(failure)
             );
         }
@@ -550,7 +550,7 @@ mod tests {
     #[test]
     fn oversized_or_unknown_frame_is_rejected_before_it_is_read() {
         for (bytes, why) in [
-            (&[9, 0, 0, 0, 0][..], "unknown kind 9"),
+            (&[9, 0, 0, 0, 0][..], "unknown type 9"),
             (&[2, 0, 1, 0, 1][..], "65537 bytes; the limit is 65536"),
             (&[0, 255, 255, 255, 255][..], "the limit is 163840"),
             (&[4, 0, 0, 0, 1][..], "the limit is 0"),

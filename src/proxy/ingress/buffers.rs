@@ -97,7 +97,10 @@ impl BodyBuffers {
             return Ok(permit);
         }
         if let Some(logs) = &self.disk.logs {
-            logs.limited(client, "has its share of unfinished requests; more get 429");
+            logs.limited(
+                client,
+                "has too many pending requests; rejecting further requests with 429",
+            );
         }
         Err(RequestRejection::RateLimited(Duration::from_secs(1)))
     }

@@ -105,7 +105,7 @@ pub(super) async fn serve<S: Stream>(
     let (is_http2, stream) = match established {
         Some(Ok(established)) => established,
         Some(Err(error)) => {
-            return tracing::debug!(%peer, %error, "connection ended before its first request");
+            return tracing::debug!(%peer, %error, "client connection closed before the first request");
         }
         None => return,
     };
@@ -150,7 +150,7 @@ pub(super) async fn serve<S: Stream>(
             .await
     };
     if let Some(Err(error)) = result {
-        tracing::debug!(%peer, %error, "connection ended");
+        tracing::debug!(%peer, %error, "client connection closed");
     }
 }
 
@@ -178,8 +178,8 @@ async fn first_bytes(
         let header = timeout(options.head_timeout, stream::proxied(stream, &mut read))
             .await
             .ok()?;
-        let header =
-            header.inspect_err(|error| tracing::debug!(%peer, %error, "invalid PROXY header"));
+        let header = header
+            .inspect_err(|error| tracing::debug!(%peer, %error, "invalid PROXY protocol header"));
         if let Some(original) = header.ok()? {
             (info.client, info.local) = original;
         }

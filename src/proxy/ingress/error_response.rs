@@ -26,45 +26,45 @@ const NO_CAPACITY_RETRY_AFTER: Duration = Duration::from_secs(5);
 pub enum RequestRejection {
     /// Ambiguous message framing.
     #[error(
-        "the request has two lengths (Content-Length twice, or with Transfer-Encoding); send only \
-         one"
+        "the request has conflicting length headers (Content-Length twice, or with \
+         Transfer-Encoding); send only one"
     )]
     AmbiguousLength,
     /// Missing, duplicate or invalid `Host` header.
-    #[error("the request needs exactly one valid Host header")]
+    #[error("the request must have exactly one valid Host header")]
     Host,
     /// Path traversal could escape the source's prefix.
-    #[error("the path has a segment `..`; resolve it before you send the request")]
+    #[error("the path contains a `..` segment; normalize the path before sending the request")]
     Path,
     /// Unsupported transfer coding.
-    #[error("this Transfer-Encoding is not supported; use chunked")]
+    #[error("unsupported Transfer-Encoding; use chunked")]
     Coding,
     /// `CONNECT` is unsupported: this is not a forward proxy.
     #[error("CONNECT is not supported")]
     Connect,
-    #[error("no route for this path has this method; the Allow header lists the methods")]
+    #[error("method not allowed for this path; see the Allow header")]
     Method,
     /// The source does not allow the client's network.
-    #[error("this address is not allowed here")]
+    #[error("access denied for this IP address")]
     Forbidden,
     #[error(
-        "the caller may not run a privileged job or function; an admin must add it to the caller's `uses`"
+        "the caller may not run a privileged job or function; an admin must add the target component to the caller's `uses` list"
     )]
     PrivilegedCallee,
     /// Authentication required. Holds the `WWW-Authenticate` value.
-    #[error("a valid login is required")]
+    #[error("authentication required")]
     Unauthorized(&'static str),
     /// Rate limited. Holds the retry delay.
     #[error("too many requests; try again later")]
     RateLimited(Duration),
     /// The source was on hold for the whole request timeout.
-    #[error("the service is being changed; try again later")]
+    #[error("the service is being updated; try again later")]
     Held,
-    #[error("the request body did not arrive in time")]
+    #[error("timed out reading the request body")]
     BodyTimeout,
     #[error("the request body is incomplete or invalid")]
     BrokenBody,
-    #[error("the request body is larger than {0} bytes, the max_body of its component")]
+    #[error("the request body exceeds the limit of {0} bytes (max_body)")]
     BodyTooLarge(u64),
     #[error(transparent)]
     Enqueue(#[from] EnqueueError),
@@ -263,11 +263,11 @@ fn client_message(
         F::QueueFull { .. } | F::NoRoom { .. } | F::Nowhere { .. } => {
             "the service has no capacity; try again later"
         }
-        F::Deadline { .. } => "the service did not answer in time",
+        F::Deadline { .. } => "timed out waiting for the service to respond",
         F::NotStarted { .. } => "the service could not be started",
         F::Stopped(_) => "the service is stopped",
         F::Upstream { .. } | F::NodeLost { .. } | F::Ended(_) => {
-            "the service failed while it had the request"
+            "the service failed while handling the request"
         }
     };
     // Omit the instance's output from the error, because it may contain passwords that only
@@ -276,7 +276,7 @@ fn client_message(
     if let F::NotStarted { component, log, .. } = failure
         && !log.is_empty()
     {
-        reason.push_str(&format!("; `maelctl logs {component}` shows its output"));
+        reason.push_str(&format!("; check the logs with `maelctl logs {component}`"));
     }
     match component.map(|component| show(component, reason)) {
         Some(ErrorDisclosure::Reason(reason)) => (reason, None),

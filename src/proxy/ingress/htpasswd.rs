@@ -33,11 +33,11 @@ const HASH_PREFIXES: [&str; 9] = [
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum LoginError {
-    #[error("invalid user name or password")]
+    #[error("invalid username or password")]
     Invalid,
     #[error("unsupported password hash")]
     UnsupportedHash,
-    #[error("too many pending logins")]
+    #[error("too many concurrent login attempts")]
     Busy,
 }
 

@@ -85,7 +85,7 @@ pub(super) fn check_client(
         if let Err(wait) = rates.count((client, target.source.clone()), rate, now) {
             server.limited(
                 client,
-                "sends more requests than the rate of an event source allows, and gets 429",
+                "exceeded a route's rate limit; rejecting requests with 429",
             );
             return Err(RequestRejection::RateLimited(wait));
         }
@@ -126,8 +126,8 @@ pub(super) async fn check_credentials(
             Err(LoginError::Busy) => return Err(RequestRejection::RateLimited(htpasswd::WAIT_MAX)),
             Err(LoginError::UnsupportedHash) => server.limited(
                 address.into(),
-                "cannot log in, because the user's password hash is not bcrypt with a cost of at \
-                 most 14; create it with `htpasswd -nB USER`",
+                "cannot log in: unsupported password hash (expected bcrypt with a cost of at most \
+                 14); generate a new hash with `htpasswd -nB USER`",
             ),
         }
     }

@@ -287,8 +287,8 @@ fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Opti
         if connection.is_trusted {
             return None;
         }
-        let what = "says that its visitors use https, and is redirected there; if it is your proxy, name it in \
-                    --trusted-proxies";
+        let what = "was redirected to HTTPS, because X-Forwarded-Proto is ignored from untrusted \
+                    clients; if the client is your proxy, add its address to --trusted-proxies";
         server.limited(connection.info.client.ip().into(), what);
     }
     let target = request.uri().path_and_query().map(|target| target.as_str());

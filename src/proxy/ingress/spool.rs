@@ -126,7 +126,7 @@ impl Spool {
             if let Some(logs) = &self.disk.logs {
                 logs.limited(
                     self.client,
-                    "has its share of the disk for slow bodies; the rest is not buffered",
+                    "exceeded the per-client disk quota for buffering; streaming the remaining data unbuffered",
                 );
             }
             return false;
@@ -206,7 +206,7 @@ impl Spool {
                         has_sent = true;
                         place.send(BodyChunk::Frame(Frame::data(chunk)));
                     }
-                    Err(error) => return tracing::warn!(%error, "cannot read a buffered body"),
+                    Err(error) => return tracing::warn!(%error, "cannot read a buffered HTTP body from disk"),
                 },
                 frame = next => match frame {
                     Some(Ok(frame)) => self.push(frame),

@@ -31,7 +31,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
         let Some(id) = instance_of(&listed) else {
             tracing::info!(
                 container,
-                "ignoring a container with our labels but another name: it is a copy"
+                "ignoring a copied container that has this node's labels but a different name"
             );
             continue;
         };
@@ -51,7 +51,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             Err(error) if !error.unavailable => {
                 tracing::warn!(
                     container, %error,
-                    "ignoring a container for now, because Docker cannot inspect it"
+                    "cannot inspect a container; skipping the container"
                 );
                 continue;
             }
@@ -97,8 +97,8 @@ pub(super) async fn warn_about_foreign(shared: &Shared) {
     let names: Vec<String> = foreign.map(|id| create::container_name(&id)).collect();
     if !names.is_empty() {
         tracing::warn!(
-            "containers of another Maelstrom cluster run on this machine. If this node has lost its \
-             data directory, they are its own: remove them with `docker rm -f {}`",
+            "containers from another Maelstrom cluster are running on this host. If they were \
+             orphaned when this node lost its data directory, remove them with `docker rm -f {}`",
             names.join(" ")
         );
     }

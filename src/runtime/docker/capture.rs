@@ -204,8 +204,8 @@ pub(super) async fn copy_rest(shared: &Shared, id: &InstanceId, container: &str)
 
 fn unreadable_log_message(reason: &str) -> String {
     format!(
-        "the output of this instance cannot be shown here, because its log driver does not allow \
-         reading ({reason})"
+        "logs are unavailable for this instance because its log driver does not support reading \
+         ({reason})"
     )
 }
 

@@ -164,7 +164,7 @@ impl Client {
         loop {
             tokio::time::sleep(HEARTBEAT).await;
             if is_silent().await && is_silent().await {
-                return format!("it did not answer for {:?}", HEARTBEAT_TIMEOUT * 2);
+                return format!("no response for {:?}", HEARTBEAT_TIMEOUT * 2);
             }
         }
     }
@@ -254,7 +254,7 @@ fn timeout_error(operation: &str, deadline: Duration) -> CallError {
     CallError {
         status: None,
         message: format!(
-            "Docker did not answer `{operation}` within {deadline:?}; `journalctl -u docker` may say why"
+            "Docker operation `{operation}` timed out after {deadline:?}; see `journalctl -u docker`"
         ),
         unavailable: false,
     }
@@ -337,10 +337,10 @@ fn explain(host: &str, operation: &str, error: &Error) -> CallError {
     } = error
     {
         (status, unavailable) = (Some(*status_code), false);
-        format!("Docker refused `{operation}`: {}", message.trim())
+        format!("Docker rejected `{operation}`: {}", message.trim())
     } else if io_kind(error) == Some(io::ErrorKind::PermissionDenied) {
         format!(
-            "no permission to use Docker on {location}: add the user of maelstromd to the group docker"
+            "permission denied while connecting to Docker at {location}: add the daemon's user to the docker group"
         )
     } else if matches!(
         error,
@@ -350,10 +350,12 @@ fn explain(host: &str, operation: &str, error: &Error) -> CallError {
             | Error::IOError { .. }
             | Error::RequestTimeoutError
     ) {
-        format!("Docker does not answer on {location}: is it running? (systemctl status docker)")
+        format!(
+            "cannot connect to Docker at {location}: is the Docker daemon running? (systemctl status docker)"
+        )
     } else {
         unavailable = false;
-        format!("`{operation}` failed: {error}")
+        format!("Docker operation `{operation}` failed: {error}")
     };
     CallError {
         status,
@@ -437,7 +439,7 @@ mod tests {
         assert!(error.unavailable);
         assert_eq!(
             error.message,
-            "Docker does not answer on /nonexistent/docker.sock: is it running? (systemctl status docker)"
+            "cannot connect to Docker at /nonexistent/docker.sock: is the Docker daemon running? (systemctl status docker)"
         );
     }
 
@@ -450,7 +452,7 @@ mod tests {
             .await
             .expect_err("nobody listens");
         assert!(
-            error.unavailable && error.message.contains("does not answer on /"),
+            error.unavailable && error.message.contains("cannot connect to Docker at /"),
             "{error}"
         );
     }

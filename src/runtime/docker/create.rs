@@ -127,8 +127,8 @@ pub(super) fn body(
             || network.starts_with("container:"))
     {
         let reason = format!(
-            "with network {network:?}, an instance has no address of its own; use bridge, host or \
-             the name of a network"
+            "network {network:?} is not supported, because instances need an IP address; use \
+             bridge, host or a named network"
         );
         return Err(RuntimeError::new(Phase::Start, reason));
     }

@@ -43,13 +43,19 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
     let why = match response {
         Ok(found) => match found.descriptor.digest.filter(|digest| is_digest(digest)) {
             Some(digest) => return Ok(of_registry(digest)),
-            None => format!("registry {} has no digest for it", reference.registry),
+            None => format!(
+                "registry {} has no digest for the image",
+                reference.registry
+            ),
         },
         // An unresponsive registry shows up as a timeout of our Docker call.
         Err(error) if error.status.is_none() || is_unreachable(&error.message) => {
-            format!("registry {} cannot be reached", reference.registry)
+            format!("registry {} is unreachable", reference.registry)
         }
-        Err(error) => format!("registry {} gave no digest ({error})", reference.registry),
+        Err(error) => format!(
+            "registry {} returned no digest ({error})",
+            reference.registry
+        ),
     };
     let request = client.call("inspect", REGISTRY_TIMEOUT, async |docker| {
         docker.inspect_image(name).await
@@ -62,7 +68,9 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         return Ok(of_registry(digest));
     }
     let Some(digest) = local.id.filter(|id| is_digest(id)) else {
-        let reason = format!("{why}; this node uses its own image, and other nodes need it too");
+        let reason = format!(
+            "{why}; using this node's local image, which must also be loaded on the other nodes"
+        );
         return Err(RuntimeError::new(Phase::Pull, reason));
     };
     local_image::keep(client, image, &digest, &digest).await;
@@ -91,7 +99,7 @@ pub(super) async fn verify_pull_access(client: &Client, image: &Image) -> Result
     );
     call.await.map(drop).map_err(|error| {
         let reason = format!(
-            "registry {} did not confirm access {how} ({error})",
+            "cannot verify pull access to registry {} {how} ({error})",
             reference.registry
         );
         RuntimeError::new(Phase::Pull, reason)
@@ -190,7 +198,7 @@ mod tests {
             .await
             .expect_err("an image that was loaded has none");
         assert!(
-            reason.contains("cannot be reached") && reason.contains("other nodes need it too"),
+            reason.contains("is unreachable") && reason.contains("loaded on the other nodes"),
             "{reason}"
         );
         let built = (200, format!(r#"{{"Id":"{ONE}","RepoDigests":[]}}"#));
@@ -202,7 +210,7 @@ mod tests {
         .await
         .expect_err("it is not there");
         assert!(
-            reason.contains("registry docker.io cannot be reached")
+            reason.contains("registry docker.io is unreachable")
                 && reason.contains("does not have the image"),
             "{reason}"
         );

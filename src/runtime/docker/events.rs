@@ -111,7 +111,7 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut RetryBackoff)
             event = events.next() => match event {
                 Some(Ok(event)) => handle(shared, &event),
                 Some(Err(error)) => return error.to_string(),
-                None => return "the event stream ended".to_owned(),
+                None => return "the Docker event stream ended".to_owned(),
             },
             () = &mut reconciling => {
                 let (shared, done) = (Arc::clone(shared), done.clone());
@@ -127,7 +127,7 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut RetryBackoff)
             // Wait for channel capacity in its own `select!` branch, so that Docker events are
             // still read. Docker drops unread events.
             Ok(permit) = shared.events.reserve(), if *lost && is_reconnected => {
-                tracing::info!("connected to Docker again");
+                tracing::info!("reconnected to Docker");
                 permit.send(RuntimeEvent::Reconnected);
                 *lost = false;
             }
@@ -376,7 +376,7 @@ pub(super) fn remove_stray(shared: &Arc<Shared>, stray: &ContainerSummary) {
     if shared.table.contains(&id) || matches!(stray.state, Some(State::REMOVING)) {
         return;
     }
-    tracing::info!(instance = %id, "removing a container that nobody knows");
+    tracing::info!(instance = %id, "removing an orphaned container");
     let shared = Arc::clone(shared);
     crate::base::telemetry::spawn("docker-remove", async move {
         shared.thaw_unknown(&container).await;

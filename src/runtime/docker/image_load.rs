@@ -37,12 +37,12 @@ pub(super) async fn load(
     let pinned = image.pinned.as_deref().unwrap_or_default();
     let (Ok(digest), Some(tag)) = (pinned.parse::<Digest>(), local_image::kept(image, pinned))
     else {
-        return Err(failed("it is not pinned to a manifest".to_owned()));
+        return Err(failed("not pinned to a manifest digest".to_owned()));
     };
     blobs.fetch(Artifact::Image(digest), progress).await?;
     let store = blobs.store().clone();
     let manifest = on_disk(move || store.manifest(digest)).await.flatten();
-    let manifest = manifest.ok_or_else(|| failed(format!("{digest} is no manifest")))?;
+    let manifest = manifest.ok_or_else(|| failed(format!("{digest} is not an image manifest")))?;
     let index = json!([{
         "Config": manifest.config.hex(),
         "RepoTags": [tag.to_string()],

@@ -47,7 +47,7 @@ pub(super) async fn keep(client: &Client, image: &Image, digest: &str, found: &s
         docker.tag_image(found, Some(options)).await
     });
     if let Err(error) = call.await {
-        tracing::warn!(image = image.reference, %error, "`docker image prune` may remove an image, because it got no tag");
+        tracing::warn!(image = image.reference, %error, "failed to tag an image, so `docker image prune` may remove it");
     }
 }
 

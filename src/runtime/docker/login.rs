@@ -103,7 +103,7 @@ async fn of_node(dir: &Path, registry: &str) -> Option<DockerCredentials> {
     };
     let found = tokio::time::timeout(HELPER_TIMEOUT, lookup).await;
     found
-        .inspect_err(|_| tracing::warn!(registry, "the credential helper timed out"))
+        .inspect_err(|_| tracing::warn!(registry, "the Docker credential helper timed out"))
         .ok()?
 }
 
@@ -122,10 +122,10 @@ fn stored(config: &[u8], registry: &str) -> Option<DockerCredentials> {
         Ok(DockerCredential::IdentityToken(secret)) => return Some(token(&secret)),
         Ok(DockerCredential::UsernamePassword(user, secret)) => return Some(login(&user, &secret)),
         Err(CredentialRetrievalError::ConfigReadError) => {
-            tracing::warn!("cannot read config.json of Docker")
+            tracing::warn!("cannot read Docker's config.json")
         }
         // Do not log the error: it may contain a secret from the helper's output.
-        Err(_) => tracing::debug!(server, "no stored login"),
+        Err(_) => tracing::debug!(server, "no stored registry credentials"),
     }
     None
 }

@@ -94,7 +94,11 @@ impl PrivateNetwork {
                 }
                 return Ok(Some(name.to_owned()));
             }
-            Ok(_) => format!("somebody else has made a network {name}; remove it"),
+            Ok(_) => {
+                format!(
+                    "network {name} already exists and is not managed by Maelstrom; remove the network with `docker network rm`"
+                )
+            }
             Err(error) if error.unavailable => return Err(error),
             Err(error) => error.to_string(),
         };
@@ -108,7 +112,7 @@ impl PrivateNetwork {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 why,
-                "containers use Docker's default network, and can reach each other and the cloud metadata service"
+                "falling back to Docker's default network, where containers can reach each other and the cloud metadata service"
             );
         }
         Ok(None)
@@ -119,7 +123,7 @@ impl PrivateNetwork {
         if !firewall::can_filter(INTERFACE.1) {
             if !self.has_warned_of_metadata.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
-                    "containers can reach the cloud metadata service; to block it, run maelstromd as root on the Docker host"
+                    "containers can reach the cloud metadata service; to block access, run maelstromd as root on the Docker host"
                 );
             }
             return Ok(());

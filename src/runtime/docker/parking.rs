@@ -159,7 +159,7 @@ pub(super) async fn claim(
     spec: &InstanceSpec,
     is_canceled: impl Fn() -> bool,
 ) -> Result<Option<(Arc<Instance>, SocketAddr)>, RuntimeError> {
-    let unusable = || failed("the parked container is outdated or gone");
+    let unusable = || failed("the pre-started container is outdated or was removed");
     let parked = {
         let state = shared.pool.state.lock();
         match state.parked.get(&spec.id) {
@@ -258,7 +258,7 @@ async fn create_parked(
         && image_id(shared, image).await.is_none()
         && local_image::find(&shared.client, image).await.is_none()
     {
-        return Err(failed("the image is not on this node"));
+        return Err(failed("the image is not present on this node"));
     }
     let progress: ProgressCallback = Arc::new(drop);
     let (mut reply, _never_canceled) = oneshot::channel();
@@ -294,7 +294,7 @@ async fn create_parked(
     )
     .await;
     let Ok(Some(Ok((gate, _)))) = accepted else {
-        return Err(failed("the supervisor did not connect to the daemon"));
+        return Err(failed("maelstrom-supervisor did not connect to maelstromd"));
     };
     Ok(Parked {
         spec,

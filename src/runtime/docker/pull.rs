@@ -65,7 +65,7 @@ impl ImagePuller {
             progress(Progress::Pulling(now.done, now.total));
             if state.changed().await.is_err() {
                 // The pull task was canceled by daemon shutdown.
-                let reason = format!("the pull of image {} was cancelled", image.reference);
+                let reason = format!("the pull of image {} was canceled", image.reference);
                 return Err(RuntimeError::new(Phase::Pull, reason));
             }
         }
@@ -76,7 +76,12 @@ impl ImagePuller {
     /// # Errors
     /// No blob store was configured, or the daemon is shutting down.
     pub(super) fn blobs(&self) -> Result<Arc<dyn BlobFetcher>, RuntimeError> {
-        let missing = || RuntimeError::new(Phase::Pull, "this node has no blob store".to_owned());
+        let missing = || {
+            RuntimeError::new(
+                Phase::Pull,
+                "the artifact store is not available on this node".to_owned(),
+            )
+        };
         self.blobs.get().and_then(Weak::upgrade).ok_or_else(missing)
     }
 
@@ -201,8 +206,8 @@ fn failed(reason: String) -> RuntimeError {
 /// Builds the error for a missing image whose pull policy is `never`.
 pub(super) fn missing_image_error(image: &Image) -> RuntimeError {
     failed(format!(
-        "image {} is not on this node and its pull policy is `never`; load it with `docker load`, or use the policy \
-         `missing`",
+        "image {} is not present on this node and the pull policy is `never`; load the image with \
+         `docker load`, or use the pull policy `missing`",
         image.reference
     ))
 }
@@ -236,14 +241,14 @@ fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str)
     let has = |words: &[&str]| words.iter().any(|word| lowercase.contains(word));
     if is_unreachable(text) {
         return format!(
-            "image {image} is not on this node and registry {registry} cannot be reached; check the network, or load \
-             the image here with `docker load` (Docker: {text})"
+            "cannot pull image {image}: registry {registry} is unreachable; check the network, or \
+             load the image on this node with `docker load` (Docker: {text})"
         );
     }
     if has(&["toomanyrequests", "too many requests", "rate limit"]) {
         return format!(
-            "registry {registry} limits how often image {image} may be pulled; set credentials, or \
-             wait"
+            "registry {registry} is rate limiting pulls of image {image}; set credentials, or try \
+             again later"
         );
     }
     if has(&[
@@ -253,22 +258,24 @@ fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str)
         "not found: manifest",
     ]) {
         return format!(
-            "image {image} does not exist on registry {registry}; check its name and tag (Docker: {text})"
+            "image {image} not found in registry {registry}; check the image name and tag (Docker: {text})"
         );
     }
     if is_denied(text) {
         let hint = match login {
             Some(login) if login.is_from_node => {
-                "does not accept the login that `docker login` has stored on this node; repeat it, \
-                 or set credentials on the component"
+                "the registry rejected the credentials stored by `docker login` on this node; log \
+                 in again, or set credentials on the component"
             }
-            Some(_) => "does not accept the credentials of the component",
+            Some(_) => "the registry rejected the component's credentials",
             None => {
-                "has no such public image; check its name, set credentials on the component, or \
-                 use `docker login` on each node"
+                "image not found or pull access denied; check the image name. For a private \
+                 image, set credentials on the component or run `docker login` on each node"
             }
         };
-        return format!("cannot pull image {image}: registry {registry} {hint} (Docker: {text})");
+        return format!(
+            "cannot pull image {image} from registry {registry}: {hint} (Docker: {text})"
+        );
     }
     format!("cannot pull image {image} from registry {registry}: {text}")
 }
@@ -465,11 +472,11 @@ mod tests {
         for (text, expected) in [
             (
                 "Get \"https://r.example/v2/\": dial tcp: lookup r.example: no such host",
-                "cannot be reached",
+                "is unreachable",
             ),
             (
                 "manifest for r.example/x:9 not found: manifest unknown",
-                "does not exist on registry r.example",
+                "not found in registry r.example",
             ),
             (
                 "pull access denied for x, repository does not exist or may require 'docker login'",
@@ -477,7 +484,7 @@ mod tests {
             ),
             (
                 "toomanyrequests: You have reached your pull rate limit",
-                "limits how often",
+                "is rate limiting pulls",
             ),
             ("disk full", "from registry r.example: disk full"),
         ] {

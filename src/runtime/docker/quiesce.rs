@@ -205,7 +205,7 @@ impl Quiescence {
         let current = writers(shared, names).await?;
         match current.iter().find(|writer| !self.writers.contains(writer)) {
             Some(new) => Err(io::Error::other(format!(
-                "container {} started during the freeze",
+                "container {} started while the volume was frozen for a snapshot",
                 new.name
             ))),
             None => Ok(()),
@@ -216,7 +216,7 @@ impl Quiescence {
         for Writer { name, freezer, .. } in &self.writers {
             if !freezer.is_fully_frozen().unwrap_or(false) {
                 return Err(io::Error::other(format!(
-                    "container {name} did not stay frozen"
+                    "container {name} resumed before the snapshot finished"
                 )));
             }
         }
@@ -316,7 +316,9 @@ async fn spawn_watchdog(freezers: &[Freezer], budget: Duration, lock: File) -> i
         .ok_or(io::ErrorKind::BrokenPipe)?
         .read_u8()
         .await;
-    ready.map_err(|_| io::Error::other("the thaw watchdog did not start"))?;
+    ready.map_err(|_| {
+        io::Error::other("cannot start the watchdog process that resumes frozen containers")
+    })?;
     Ok(child)
 }
 

@@ -79,7 +79,7 @@ pub(super) async fn end(pids: &[i32], signal: &str) {
         if let Some(signal) = tree::signal(signal)
             && let Err(error) = kill_process(pid, signal)
         {
-            tracing::debug!(?pid, %error, "cannot send a signal to a process of a container");
+            tracing::debug!(?pid, %error, "cannot signal a container process");
         }
     }
     let is_running = |pid: &i32| tree::stat(*pid).is_some_and(|stat| stat.state != 'Z');

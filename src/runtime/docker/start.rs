@@ -42,7 +42,7 @@ pub(super) async fn start(
         }
         Ok(None) => {
             let Some(instance) = shared.table.insert(&spec.id) else {
-                let reason = format!("instance {} exists already", spec.id);
+                let reason = format!("instance {} already exists", spec.id);
                 // Nothing to clean up if the receiver was dropped.
                 return drop(reply.send(Err(RuntimeError::new(Phase::Start, reason))));
             };
@@ -57,7 +57,7 @@ pub(super) async fn start(
     let undelivered = match result {
         Ok(address) => {
             if let Some(Err(error)) = shared.memory.get().map(|bytes| shared.parent.limit(*bytes)) {
-                tracing::debug!(%error, "cannot limit the memory of all containers together");
+                tracing::debug!(%error, "cannot set the total memory limit for containers");
             }
             let handle = instance.container().unwrap_or_default().to_owned();
             if reply.send(Ok(RunningInstance { address, handle })).is_ok() {
@@ -107,8 +107,8 @@ fn write_instance_files(
     let has_files = settings_files.dir.is_some() || !settings_files.files.is_empty();
     if has_files && !shared.client.is_local() {
         let reason = format!(
-            "component {} needs settings as files, but Docker runs on another machine, which \
-             cannot get them; use variables instead",
+            "cannot mount settings as files for component {}: not supported with a remote Docker \
+             host; use environment variables instead",
             spec.component.name
         );
         return Err(RuntimeError::new(Phase::Start, reason));
@@ -122,11 +122,11 @@ pub(super) fn find_supervisor(
     spec: &InstanceSpec,
 ) -> Result<PathBuf, RuntimeError> {
     let reason = if !shared.client.is_local() {
-        "Docker runs on another machine"
+        "not supported with a remote Docker host"
     } else if let Some(binary) = supervisor::installed() {
         return Ok(binary);
     } else {
-        "the program maelstrom-supervisor is not installed beside maelstromd"
+        "maelstrom-supervisor is not installed in the same directory as maelstromd"
     };
     let reason = format!("component {} cannot start: {reason}", spec.component.name);
     Err(RuntimeError::new(Phase::Start, reason))
@@ -144,14 +144,14 @@ fn claim_port(shared: &Shared, instance: &Instance, port: u16) -> Result<(), Run
         return Ok(());
     }
     let reason = format!(
-        "port {port} of this machine is in use by another component or program; in the network \
-         `host`, each needs its own port: stop the other one, or let this one listen on another port"
+        "host port {port} is in use by another component or process; stop that process, or use a \
+         different port (host networking requires unique ports)"
     );
     Err(RuntimeError::new(Phase::Start, reason))
 }
 
 fn cancelled(spec: &InstanceSpec) -> RuntimeError {
-    let reason = format!("the start of instance {} was cancelled", spec.id);
+    let reason = format!("startup of instance {} was canceled", spec.id);
     RuntimeError::new(Phase::Start, reason)
 }
 
@@ -207,7 +207,7 @@ async fn add_files(
         let path = path.map_err(|error| {
             RuntimeError::new(
                 Phase::Start,
-                format!("cannot mount the file of volume {}: {error}", volume.source),
+                format!("cannot mount single-file volume {}: {error}", volume.source),
             )
         })?;
         let mut mount = create::read_only(&path, &volume.target);
@@ -220,11 +220,14 @@ async fn add_files(
         let failed = |reason: String| {
             RuntimeError::new(
                 Phase::Pull,
-                format!("the files for {}: {reason}", volume.target),
+                format!(
+                    "cannot mount the uploaded files at {}: {reason}",
+                    volume.target
+                ),
             )
         };
         if !shared.client.is_local() {
-            return Err(failed("Docker runs on another machine".to_owned()));
+            return Err(failed("not supported with a remote Docker host".to_owned()));
         }
         let digest = volume.source.parse::<Digest>();
         let digest = digest.map_err(|refusal| failed(refusal.problem))?;
@@ -233,8 +236,7 @@ async fn add_files(
         fetched.await.map_err(|error| failed(error.reason))?;
         let path = on_disk(move || blobs.store().unpacked(digest)).await;
         let path = path.ok_or_else(super::panicked)?;
-        let path =
-            path.map_err(|error| failed(format!("this node cannot unpack them: {error}")))?;
+        let path = path.map_err(|error| failed(format!("cannot unpack the archive: {error}")))?;
         let mounts = body
             .host_config
             .get_or_insert_default()
@@ -265,7 +267,7 @@ pub(super) async fn prepare(
 ) -> Result<ContainerPlan, RuntimeError> {
     let Workload::Image(image) = &spec.component.workload else {
         let reason = format!(
-            "component {} is a program, but this node only runs images (--runtime docker)",
+            "cannot run component {} as a host process: this node runs only containers (--runtime docker)",
             spec.component.name
         );
         return Err(RuntimeError::new(Phase::Start, reason));
@@ -291,7 +293,7 @@ pub(super) async fn prepare(
     let undeclared = volumes::undeclared(shared.owner.cluster, &spec.component, &metadata.volumes);
     if !undeclared.is_empty() {
         let reason = format!(
-            "the cluster does not know the volumes of image {}",
+            "the volumes declared by image {} are not yet recorded in the cluster state",
             image.reference
         );
         return Err(RuntimeError {
@@ -474,7 +476,7 @@ async fn create_container(
         match call.await {
             Ok(created) => {
                 for warning in created.warnings {
-                    tracing::debug!(instance = %spec.id, warning, "Docker printed a warning");
+                    tracing::debug!(instance = %spec.id, warning, "Docker returned a warning");
                 }
                 return Ok(created.id);
             }
@@ -482,8 +484,8 @@ async fn create_container(
                 cleared = true;
                 let Some(leftover) = find_own(shared, &name).await? else {
                     let message = format!(
-                        "another container has the name {name}, and is not ours; remove it with \
-                         `docker rm {name}` (Docker: {error})"
+                        "container name {name} is in use by an unmanaged container; remove that \
+                         container with `docker rm {name}` (Docker: {error})"
                     );
                     return Err(CallError { message, ..error });
                 };
@@ -503,7 +505,7 @@ fn to_runtime_error(image: &Image, error: CallError) -> RuntimeError {
     if is_no_image(&error) {
         // Someone removed the image right after it was pulled.
         let reason = format!(
-            "image {} was removed while an instance was created; try again",
+            "image {} was removed while an instance was being created; try again",
             image.reference
         );
         return RuntimeError::new(Phase::Pull, reason);

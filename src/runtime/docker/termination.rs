@@ -327,7 +327,7 @@ async fn remove_or_retry(shared: &Arc<Shared>, container: &str) -> Result<(), Ca
         Ok(()) => Ok(()),
         Err(error) if error.unavailable => Err(error),
         Err(error) => {
-            tracing::warn!(container, %error, "cannot remove the container now; trying again in the background");
+            tracing::warn!(container, %error, "cannot remove the container; retrying in the background");
             let (shared, container) = (Arc::clone(shared), container.to_owned());
             crate::base::telemetry::spawn("docker-remove", async move {
                 remove_with_retries(&shared, &container).await
@@ -343,7 +343,9 @@ pub(super) async fn remove_with_retries(shared: &Shared, container: &str) {
     for _ in 0..REMOVE_ATTEMPTS_MAX {
         match remove(shared, container).await {
             Ok(()) => return,
-            Err(error) => tracing::debug!(container, %error, "cannot remove the container yet"),
+            Err(error) => {
+                tracing::debug!(container, %error, "cannot remove the container; will retry")
+            }
         }
         tokio::select! {
             () = shared.closed.cancelled() => return,
@@ -352,6 +354,6 @@ pub(super) async fn remove_with_retries(shared: &Shared, container: &str) {
     }
     tracing::warn!(
         container,
-        "cannot remove a container; remove it with `docker rm -f`"
+        "cannot remove a container; remove it manually with `docker rm -f`"
     );
 }

@@ -396,7 +396,7 @@ fn system_messages_do_not_block_on_disk_stall_and_drops_are_counted() {
     assert_eq!(
         texts[1 + BUFFERED_LINES_MAX..],
         [
-            "3 lines before this one could not be written to the log",
+            "3 preceding lines could not be written to the log",
             "after 0"
         ]
     );

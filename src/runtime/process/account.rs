@@ -49,10 +49,10 @@ pub(super) enum AccountError {
     #[error("group {0} does not exist on this node")]
     NoGroup(String),
     #[error(
-        "component {0} needs a user of its own or another one, but this node is not root, or lacks the capability SYS_PTRACE"
+        "cannot run component {0} as a separate user: maelstromd is not running as root or lacks the Linux capability SYS_PTRACE"
     )]
     Unprivileged(ComponentName),
-    #[error("cannot make a user in {HOMES}: {0}")]
+    #[error("cannot create a user in {HOMES}: {0}")]
     Create(io::Error),
 }
 
@@ -217,7 +217,7 @@ fn own(component: &ComponentName, may_create: bool) -> io::Result<ProcessUser> {
         groups: Vec::new(),
     };
     if may_create && let Err(error) = publish(&account, &home) {
-        tracing::warn!(%error, user = account.name, "cannot give a user its name in {USER_RECORDS}");
+        tracing::warn!(%error, user = account.name, "cannot write a user record to {USER_RECORDS}");
     }
     Ok(ProcessUser { account, home })
 }
@@ -239,7 +239,9 @@ fn make_home(home: &Path, hash: u64) -> io::Result<u32> {
     let uid =
         ids.find(|id| !taken.contains(id) && !is_other("passwd", *id) && !is_other("group", *id));
     let uid = uid.ok_or_else(|| {
-        io::Error::other("all IDs are in use; remove the folders of former components")
+        io::Error::other(
+            "all user IDs are in use; remove the home directories of deleted components",
+        )
     })?;
     chown(ensure_dir(home, 0o700)?, Some(uid), Some(uid))?;
     Ok(uid)

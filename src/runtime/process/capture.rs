@@ -225,8 +225,8 @@ impl OutputFile {
             sink(
                 Stream::System,
                 vec![format!(
-                    "{skipped} bytes of {} were skipped, because the instance writes faster than \
-                     they can be stored",
+                    "dropped {skipped} bytes of {}: the instance is logging faster than the logs \
+                     can be stored",
                     self.stream
                 )],
             );
@@ -345,7 +345,10 @@ mod tests {
             .iter()
             .find(|line| line.stream == Stream::System)
             .expect("a gap is told");
-        assert!(gap.text.contains("were skipped"), "{gap:?}");
+        assert!(
+            gap.text.contains("the instance is logging faster"),
+            "{gap:?}"
+        );
     }
 
     #[test]

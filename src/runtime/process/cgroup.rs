@@ -101,7 +101,7 @@ impl Hierarchies {
             // such as a fencing watchdog, removed it.
             let created = make(&dir).or_else(|_| create_base(base).and_then(|_| make(&dir)));
             if let Err(error) = created.and_then(|()| limit(*kind, &dir, limits)) {
-                tracing::debug!(dir = %dir.display(), error = &error as &dyn std::error::Error, "no cgroup");
+                tracing::debug!(dir = %dir.display(), error = &error as &dyn std::error::Error, "cannot create a cgroup");
                 _ = fs::remove_dir(&dir);
                 continue;
             }

@@ -47,8 +47,8 @@ pub(super) fn command_of(component: &Component) -> Result<&CommandSpec, RuntimeE
     match &component.workload {
         Workload::Command(command) => Ok(command),
         Workload::Image(image) => Err(failed(format!(
-            "component {} is an image ({}), but this node only runs programs: start maelstromd \
-             with --runtime docker on a machine with Docker, or use a command",
+            "cannot run component {} from an image ({}): this node runs only host processes; \
+             start maelstromd with --runtime docker, or replace the image with a command",
             component.name, image.reference
         ))),
     }
@@ -66,8 +66,8 @@ pub(super) fn listen(
         return match TcpListener::bind(address) {
             Ok(listener) => Ok((listener, address)),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(failed(format!(
-                "port {port} of component {} is in use by another program or instance; without a \
-                 fixed port, each instance gets a free one in the variable PORT",
+                "port {port} of component {} is in use by another process or instance; omit the \
+                 port to assign each instance a free port through $PORT",
                 component.name
             ))),
             Err(error) => Err(failed(format!(
@@ -86,7 +86,8 @@ pub(super) fn listen(
         }
     }
     Err(failed(
-        "no free port on this node: running instances use all that the system offered".to_owned(),
+        "no free port on this node: all candidate ports are assigned to running instances"
+            .to_owned(),
     ))
 }
 
@@ -289,15 +290,15 @@ pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Accou
         .map(|part| account.permission_error(&part));
     let read_only = (wanted.cwd.is_some() && is_read_only(account, cwd)).then(|| {
         format!(
-            "that user may not write in {}; if the program writes there, give the folder to an ordinary user with chown -R",
+            "the user cannot write to {}; if write access is needed, make a non-root user the owner of the directory with `chown -R`",
             cwd.display()
         )
     });
     let hint = match wanted.user {
         Some(User::Named(..)) => "",
-        None | Some(User::Auto | User::Own) => "; --user names another one",
+        None | Some(User::Auto | User::Own) => "; override with --user",
     };
-    let user = format!("it runs as user {}{hint}", account.name);
+    let user = format!("running as user {}{hint}", account.name);
     [user]
         .into_iter()
         .chain(inaccessible.or(read_only))
@@ -356,7 +357,7 @@ fn program(
         return match file.try_exists() {
             Ok(true) if executable(&file) => Ok(file),
             Ok(true) => Err(failed(format!(
-                "command {} is not executable (chmod +x?)",
+                "command {} is not executable; add execute permission with `chmod +x`",
                 file.display()
             ))),
             Ok(false) => Err(failed(format!("command {} does not exist", file.display()))),
@@ -387,14 +388,15 @@ fn program(
     let mut local = PROGRAM_DIRS.iter().map(|dir| format!("{dir}/{name}"));
     let local = local.find(|file| executable(&cwd.join(file)));
     Err(failed(match (non_executable, local) {
-        (Some(file), _) => format!("command {} is not executable (chmod +x?)", file.display()),
+        (Some(file), _) => format!(
+            "command {} is not executable; add execute permission with `chmod +x`",
+            file.display()
+        ),
         (None, Some(local)) => {
-            format!(
-                "command {name:?} is not in PATH, but there is {local}: write it with its folder"
-            )
+            format!("command {name:?} not found in PATH; did you mean {local}?")
         }
         (None, None) => format!(
-            "command {name:?} is not in PATH ({})",
+            "command {name:?} not found in PATH ({})",
             path.to_string_lossy()
         ),
     }))
@@ -410,14 +412,14 @@ pub(super) fn explain(command: &Command, error: &io::Error) -> RuntimeError {
         {
             Some(rustix::io::Errno::NOENT) => {
                 format!(
-                    "command {program} exists, but not the interpreter in its #! line, or its \
-                     dynamic loader"
+                    "cannot run command {program}: the #! interpreter or dynamic loader is \
+                     missing"
                 )
             }
             Some(rustix::io::Errno::NOEXEC) => {
                 format!(
-                    "command {program} cannot run on this machine: it has no #! line, or is for \
-                     another processor"
+                    "cannot run command {program}: exec format error (no #! line, or built for \
+                     another architecture)"
                 )
             }
             _ => format!("cannot start command {program}: {error}"),
@@ -437,13 +439,13 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let refused = || program("flask", &"/nowhere".into(), dir.path(), None);
         let reason = refused().expect_err("not found").reason;
-        assert!(reason.ends_with("is not in PATH (/nowhere)"), "{reason}");
+        assert!(reason.ends_with("not found in PATH (/nowhere)"), "{reason}");
         let folder = dir.path().join(".venv/bin");
         fs::create_dir_all(&folder).expect("a folder");
         fs::write(folder.join("flask"), "").expect("a file");
         let mode = fs::Permissions::from_mode(0o755);
         fs::set_permissions(folder.join("flask"), mode).expect("a mode");
         let reason = refused().expect_err("not in PATH").reason;
-        assert!(reason.contains("there is .venv/bin/flask"), "{reason}");
+        assert!(reason.contains("did you mean .venv/bin/flask"), "{reason}");
     }
 }

@@ -40,7 +40,7 @@ pub(super) fn spawn(command: &mut Command, newest: u64) -> io::Result<Child> {
     if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw)
         && let Err(error) = prlimit(Some(pid), Resource::Nofile, soft(*old))
     {
-        tracing::debug!(%error, "a program keeps the daemon's limit of open files");
+        tracing::debug!(%error, "cannot reset the open file limit of a child process");
     }
     Ok(child)
 }
@@ -56,7 +56,7 @@ fn change(by: i32, old: Option<u64>) {
         _ => return,
     };
     if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::debug!(%error, "cannot change the limit of open files");
+        tracing::debug!(%error, "cannot change the open file limit");
     }
 }
 

@@ -148,7 +148,7 @@ impl InstanceDir {
     /// Removes the directory of an exited instance.
     pub(super) fn clear(&self) {
         if let Err(error) = self.remove() {
-            tracing::warn!(dir = %self.0.display(), %error, "cannot remove the files of an instance");
+            tracing::warn!(dir = %self.0.display(), %error, "cannot remove the instance's state files");
         }
     }
 

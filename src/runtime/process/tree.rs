@@ -141,7 +141,7 @@ pub(super) fn set_mark(pid: Pid, id: &InstanceId) {
         maximum: None,
     };
     if let Err(error) = rustix::process::prlimit(Some(pid), Resource::Rttime, limit) {
-        tracing::debug!(instance = %id, %error, "its processes cannot be marked");
+        tracing::debug!(instance = %id, %error, "cannot set up child process tracking for the instance");
     }
 }
 

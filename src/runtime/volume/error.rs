@@ -9,43 +9,43 @@ use crate::runtime::RuntimeError;
 /// An error copying a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    #[error("volume {0} has a driver or options of its own, which a copy would lose")]
+    #[error("cannot copy volume {0}: volumes with a custom driver or options are not supported")]
     CustomDriver(String),
     #[error("volume {0} does not exist on this node")]
     Missing(String),
     #[error("maelstromd must run as root to copy volumes")]
     NotRoot,
     #[error(
-        "maelstromd must run on the Docker host, with access to its data root, to copy volumes"
+        "cannot copy volumes: maelstromd must run on the Docker host, with access to Docker's data root"
     )]
     RemoteEngine,
     #[error(
-        "no space left for a copy of the volume, apart from the reserve for applications; free up \
-         disk space"
+        "no space left to copy the volume (some space is reserved for applications); free up disk \
+         space"
     )]
     NoSpace,
     #[error(
-        "no space left for the staging copy of volume {0}, apart from the reserve for applications; \
-         free up disk space, or run `maelctl volume set {0} --every off`"
+        "no space left to snapshot volume {0} (some space is reserved for applications); free up \
+         disk space, or disable snapshots with `maelctl volume set {0} --every off`"
     )]
     NoStagingSpace(String),
     #[error(
-        "copying the changes to volume {volume} exceeds the freeze budget of {budget:?}; raise it \
-         with `maelctl volume set {volume} --max-freeze {}s`, set a dump command with `--command`, \
-         or disable snapshots with `--every off`",
+        "cannot snapshot volume {volume} within the maximum freeze time of {budget:?}; raise the \
+         limit with `maelctl volume set {volume} --max-freeze {}s`. Alternatively, set a dump \
+         command (`--command`) or disable snapshots (`--every off`)",
         budget.as_secs().saturating_mul(2).max(10)
     )]
     FreezeBudget { volume: String, budget: Duration },
     #[error(
-        "cannot freeze the writers of volume {volume}: {cause}; try again, or set a dump command \
-         with `maelctl volume set {volume} --command`"
+        "cannot freeze the containers that write to volume {volume}: {cause}; try again, or set a \
+         dump command with `maelctl volume set {volume} --command`"
     )]
     Freeze { volume: String, cause: io::Error },
-    #[error("container {container} writes to volume {volume}; stop it and try again")]
+    #[error("volume {volume} is in use by container {container}; stop the container and try again")]
     InUse { volume: String, container: String },
-    #[error("another operation is using the staging copy; try again")]
+    #[error("another operation is using the volume's staging directory; try again")]
     Busy,
-    #[error("the files changed while they were being copied; try again")]
+    #[error("files changed while the volume was being copied; try again")]
     Changed,
     #[error("invalid tar archive: {0}")]
     Archive(String),

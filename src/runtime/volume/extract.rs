@@ -68,7 +68,7 @@ pub(crate) fn extract(
             root.mode |= readable | (readable >> 2);
         }
     }
-    let mut root = derived_root.ok_or_else(|| explain(None, invalid("it is empty")))?;
+    let mut root = derived_root.ok_or_else(|| explain(None, invalid("the archive is empty")))?;
     read_trailer(input, origin).map_err(|error| explain(None, error))?;
     if !has_root {
         if let Origin::Dump(live) = origin {
@@ -89,7 +89,7 @@ fn read_trailer(input: &mut dyn Read, origin: Origin<'_>) -> io::Result<()> {
         input.take(METADATA_MAX).read_to_end(&mut trailer)?;
     }
     if trailer.len() as u64 > METADATA_MAX || trailer.iter().any(|byte| *byte != 0) {
-        return Err(invalid("data follows its end marker"));
+        return Err(invalid("unexpected data after the end-of-archive marker"));
     }
     Ok(())
 }
@@ -183,7 +183,7 @@ impl Member {
                 .filter(|_| !xattrs.contains_key(name))
             {
                 let acl = acl::from_text(text).ok_or_else(|| {
-                    invalid("its ACL lacks numeric IDs; use `tar --xattrs` instead of `--acls`")
+                    invalid("the ACL lacks numeric IDs; use `tar --xattrs` instead of `--acls`")
                 })?;
                 xattrs.insert(name.to_vec(), acl);
             }
@@ -231,9 +231,9 @@ impl Member {
             EntryType::Block => device(FileType::BlockDevice)?,
             EntryType::Link => {
                 let linked = if_present(writer.link(path, &relative(&self.target(), origin)?))?;
-                return linked.ok_or_else(|| invalid("its hard link target is not in the archive"));
+                return linked.ok_or_else(|| invalid("the hard link target is not in the archive"));
             }
-            _ => return Err(invalid("its type is not supported")),
+            _ => return Err(invalid("the file type is not supported")),
         };
         let inode = match if_present(writer.tree.pin(path))? {
             Some(inode) if kind == Kind::Directory && inode.kind()? == kind => inode,
@@ -264,7 +264,9 @@ impl Member {
             stored = input.limit();
             (parse(size).ok_or_else(|| malformed(()))?, map)
         } else if self.record("GNU.sparse.size").is_some() {
-            return Err(invalid("sparse formats before 1.0 are not supported"));
+            return Err(invalid(
+                "GNU sparse file formats older than 1.0 are not supported",
+            ));
         } else {
             (stored, vec![(0, stored)])
         };
@@ -304,7 +306,7 @@ fn read_gnu_map(header: &Header, input: &mut dyn Read) -> io::Result<(u64, Spars
         input.read_exact(extension.as_mut_bytes())?;
         (slots, is_extended) = (&extension.sparse[..], extension.is_extended());
     }
-    Err(invalid("its sparse map is too large"))
+    Err(invalid("the sparse file map is too large"))
 }
 
 fn read_pax_map(input: &mut dyn Read) -> io::Result<SparseMap> {
@@ -321,7 +323,7 @@ fn read_pax_map(input: &mut dyn Read) -> io::Result<SparseMap> {
     let count = number()?;
     // The map ends with an empty extent.
     if count > EXTENTS_MAX as u64 + 1 {
-        return Err(invalid("its sparse map is too large"));
+        return Err(invalid("the sparse file map is too large"));
     }
     (0..count).map(|_| Ok((number()?, number()?))).collect()
 }
@@ -336,7 +338,11 @@ fn create_parents(path: &Path, child: &Attributes, writer: &mut Writer<'_>) -> i
         parent.push(name);
         match if_present(writer.tree.pin(&parent))? {
             Some(inode) if inode.stat.kind == FileType::Directory => {}
-            Some(_) => return Err(invalid("its path leads through a symbolic link or a file")),
+            Some(_) => {
+                return Err(invalid(
+                    "a parent path component is a symbolic link or a file",
+                ));
+            }
             None => {
                 let inode = writer.create(&parent, &Kind::Directory)?;
                 writer.set_attributes(&inode, &implied_directory(child, 0o755))?;
@@ -356,7 +362,7 @@ fn implied_directory(child: &Attributes, mode: u32) -> Attributes {
 
 /// Normalizes a name in the archive to a path beneath the volume's root.
 fn relative(mut name: &Path, origin: Origin<'_>) -> io::Result<PathBuf> {
-    let outside = || invalid("it refers to a path outside the volume");
+    let outside = || invalid("the path points outside the volume");
     if let Origin::Seed(prefix) = origin {
         name = name.strip_prefix(prefix).map_err(|_| outside())?;
     }
@@ -371,7 +377,7 @@ fn relative(mut name: &Path, origin: Origin<'_>) -> io::Result<PathBuf> {
         }
     }
     if path.as_os_str().len() > PATH_MAX {
-        return Err(invalid("its path is too long"));
+        return Err(invalid("the path is too long"));
     }
     Ok(path)
 }
@@ -413,8 +419,8 @@ fn malformed<E>(_cause: E) -> io::Error {
 /// Distinguishes faults of the archive from those of the disk or the connection.
 fn explain(entry: Option<&Path>, error: io::Error) -> CopyError {
     CopyError::Archive(match (error.kind(), entry) {
-        (ErrorKind::UnexpectedEof, None) => "it is empty or truncated".to_owned(),
-        (ErrorKind::UnexpectedEof, Some(path)) => format!("it is truncated in {}", quote(path)),
+        (ErrorKind::UnexpectedEof, None) => "the archive is empty or truncated".to_owned(),
+        (ErrorKind::UnexpectedEof, Some(path)) => format!("truncated at entry {}", quote(path)),
         (ErrorKind::AlreadyExists, Some(path)) => format!("duplicate entry {}", quote(path)),
         (ErrorKind::InvalidData, Some(path)) => format!("entry {}: {error}", quote(path)),
         (ErrorKind::InvalidData, None) => error.to_string(),

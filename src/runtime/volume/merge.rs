@@ -54,7 +54,7 @@ pub(crate) fn record(volume: &Path, attributes: &[&str], index: Digest) -> io::R
 pub(crate) fn link_file(volume: &Path, link: &Path) -> io::Result<()> {
     let inode = Tree::open(volume)?.pin(Path::new(CONTENT_ENTRY))?;
     if inode.stat.kind != FileType::RegularFile {
-        return Err(io::Error::other("it is not a regular file"));
+        return Err(io::Error::other("not a regular file"));
     }
     if link
         .symlink_metadata()
@@ -206,7 +206,7 @@ impl Comparison {
             && stat.kind != FileType::Directory
             && self.stats.get(path).map(state) != Some(state(stat))
         {
-            return Err(io::Error::other("a container is writing to it"));
+            return Err(io::Error::other("a container is writing to the file"));
         }
         Ok(inode)
     }
@@ -297,7 +297,7 @@ pub(crate) fn apply(
         && is_new
         && answer != Some(OnConflict::Keep)
     {
-        let cause = "a container changed it during the release; run `maelctl apply` again";
+        let cause = "a container changed the file during the release; run `maelctl apply` again";
         return Err(CopyError::at(Path::new(path), io::Error::other(cause)));
     }
     if merge.obstacle.is_some() {

@@ -243,7 +243,7 @@ async fn hostile_archives_are_rejected() {
         (tar_of(&[(Symlink, ".", "../outside")]), "duplicate"),
         (tar_of(&[(Char, "null", "")]), "device"),
         (tar_of(&[(GNULongName, "a", "")]), "too large"),
-        (tar_of(&[exit]).repeat(2), "end marker"),
+        (tar_of(&[exit]).repeat(2), "end-of-archive marker"),
         (tar_of(&[]), "empty"),
         (Vec::new(), "empty"),
         (vec![0x1f; 2048], "corrupt"),

@@ -86,7 +86,9 @@ impl Ballot {
         let Self {
             granted, needed, ..
         } = self;
-        format!("{granted} nodes gave permission, but at-most-once needs {needed}")
+        format!(
+            "no quorum: {granted} nodes granted the lock for this run, but at-most-once delivery requires {needed}"
+        )
     }
 }
 

@@ -108,7 +108,7 @@ impl CronDriver {
         if schedule.worker.is_done() {
             return;
         }
-        tracing::info!(source = %name, "runs continue after this node handed over the schedule");
+        tracing::info!(source = %name, "schedule moved to another node; waiting for active runs to finish on this node");
         let resume = CancellationToken::new();
         let resumed = resume.clone();
         let rest = partition.background.track_future(async move {
@@ -192,7 +192,7 @@ impl ScheduleTask {
             return Input::Define(None);
         };
         let policy = SchedulePolicy::new(name, cron).inspect_err(|refusal| {
-            tracing::warn!(source = %name, %refusal, "this version cannot run this schedule");
+            tracing::warn!(source = %name, %refusal, "the schedule is not supported by this version of maelstromd");
         });
         Input::Define(policy.ok())
     }
@@ -318,7 +318,8 @@ impl ScheduleTask {
             let outcome = match event_sender.result(&component, &id).await {
                 Ok(Some(response)) => outcome(&response),
                 Ok(None) => {
-                    let problem = "the node that sent its request is gone, and so is its job";
+                    let problem =
+                        "the node that triggered the run is unreachable, and the job instance was not found";
                     Outcome::with_problem(Status::Lost, problem)
                 }
                 Err(failure) => failure_outcome(&failure),

@@ -205,7 +205,7 @@ impl Outcome {
 
     /// Describes the outcome in a sentence.
     pub fn describe(&self, id: RunId, attempt: u32) -> String {
-        let problem = self.problem.as_deref().unwrap_or("the reason is unknown");
+        let problem = self.problem.as_deref().unwrap_or("unknown reason");
         format!("run {id}, attempt {attempt}, {}: {problem}", self.status())
     }
 

@@ -217,7 +217,8 @@ impl SchedulePolicy {
         let open = history.open().iter();
         let lost = open.filter(|run| run.held.is_some() && is_lost(run));
         let lost: Vec<Run> = lost.cloned().collect();
-        let outcome = Outcome::with_problem(Status::Lost, "the node that sent its request is down");
+        let outcome =
+            Outcome::with_problem(Status::Lost, "the node that triggered the run is down");
         for run in &lost {
             history.end(run, now, outcome.clone());
             if !self.is_at_most_once() {
@@ -228,7 +229,7 @@ impl SchedulePolicy {
         let text = outcome.describe(first.id(), first.attempt);
         Some(match lost.len() - 1 {
             0 => text,
-            more => format!("{text}; {more} more runs were lost with it"),
+            more => format!("{text}; {more} more runs were also lost"),
         })
     }
 
@@ -294,7 +295,7 @@ impl SchedulePolicy {
                 planned: skipped,
                 is_manual: false,
             };
-            let problem = format!("planned times from {skipped} to {until} were missed");
+            let problem = format!("scheduled runs from {skipped} to {until} were missed");
             let run = Run::new(id, RunTrigger::CatchUp, skipped);
             history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
         }
@@ -323,7 +324,7 @@ impl SchedulePolicy {
             if history.open().len() < OPEN_MAX {
                 history.set(run);
             } else {
-                let problem = format!("{OPEN_MAX} runs have not finished");
+                let problem = format!("too many unfinished runs (the limit is {OPEN_MAX})");
                 history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
             }
         }
@@ -360,14 +361,17 @@ impl SchedulePolicy {
                 history.end(
                     &run,
                     now,
-                    Outcome::with_problem(Status::Skipped, "no node started it in time"),
+                    Outcome::with_problem(
+                        Status::Skipped,
+                        "timed out waiting for a node to start the run",
+                    ),
                 );
                 continue;
             }
             // Skip a retry that missed its start deadline because the schedule was paused or all
             // nodes were down.
             if run.cause == RunTrigger::Retry && now > run.due.after(self.start_deadline) {
-                let problem = "no node retried it in time";
+                let problem = "the retry missed the start deadline";
                 history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
                 continue;
             }
@@ -381,7 +385,7 @@ impl SchedulePolicy {
                 match self.overlap {
                     OverlapPolicy::Allow => {}
                     OverlapPolicy::Forbid => {
-                        let problem = format!("the run of {} has not finished", other.id());
+                        let problem = format!("previous run {} has not finished", other.id());
                         history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));
                         continue;
                     }
@@ -398,7 +402,7 @@ impl SchedulePolicy {
                     OverlapPolicy::Replace => {
                         for other in &others {
                             fire.retain(|run: &Run| run.id() != other.id());
-                            let problem = format!("replaced by the run of {id}");
+                            let problem = format!("replaced by run {id}");
                             history.end(
                                 other,
                                 now,
@@ -408,7 +412,7 @@ impl SchedulePolicy {
                     }
                     OverlapPolicy::Queue if waits => {
                         let problem = format!(
-                            "the run of {} has not finished, and another one is waiting",
+                            "previous run {} has not finished, and another run is queued",
                             other.id()
                         );
                         history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));

@@ -55,7 +55,7 @@ impl FireTimes {
             ParsedSchedule::Fields(fields) => fields,
         };
         let zone = TimeZone::get(&cron.timezone)
-            .map_err(|error| ValueError::new(error.to_string(), "an IANA name"))?;
+            .map_err(|error| ValueError::new(error.to_string(), "an IANA time zone name"))?;
         // The DST policies do not apply to schedules that match every hour. Those keep their
         // interval: a skipped hour has no runs, and a repeated hour has its runs twice.
         let by_clock = !fields.is_every_hour();

@@ -22,16 +22,16 @@ pub fn advice(
             ));
             if dead_letter_rejected {
                 warnings.push(format!(
-                    "queue {queue} has no dead-letter queue, so sqs.refused: dead-letter has the \
-                     same effect as retry"
+                    "queue {queue} has no dead-letter queue, so `sqs.refused: dead-letter` has \
+                     the same effect as `retry`"
                 ));
             }
         }
         Some(redrive) => {
             if redrive.max_receives < RECEIVES_MIN {
                 warnings.push(format!(
-                    "queue {queue} has maxReceiveCount {}: when nodes restart or the component is \
-                     replaced, messages may end up in {} although they never failed; use at least \
+                    "queue {queue} has a low maxReceiveCount ({}), so node restarts or rollouts \
+                     may move messages that never failed to {}; set maxReceiveCount to at least \
                      {RECEIVES_MIN}",
                     redrive.max_receives,
                     redrive.name()
@@ -39,8 +39,8 @@ pub fn advice(
             }
             if queue.ends_with(".fifo") != redrive.name().ends_with(".fifo") {
                 warnings.push(format!(
-                    "queue {queue} and its dead-letter queue {} must both be FIFO, or neither; \
-                     otherwise failed messages cannot be moved there",
+                    "queue type mismatch: queue {queue} and its dead-letter queue {} must both be \
+                     FIFO or both be standard queues",
                     redrive.name()
                 ));
             }
@@ -87,14 +87,14 @@ mod tests {
             "jobs",
             None,
             true,
-            &["no redrive policy", "same effect as retry"],
+            &["no redrive policy", "same effect as `retry`"],
         );
-        check("jobs", Some(("dead", 1)), false, &["maxReceiveCount 1"]);
+        check("jobs", Some(("dead", 1)), false, &["maxReceiveCount (1)"]);
         check(
             "jobs.fifo",
             Some(("dead", 2)),
             false,
-            &["maxReceiveCount 2", "FIFO"],
+            &["maxReceiveCount (2)", "FIFO"],
         );
     }
 }

@@ -53,7 +53,7 @@ pub struct SqsError {
 impl SqsError {
     /// Creates a timeout error.
     pub fn late(action: &'static str, queue: &str) -> Self {
-        let reason = format!("the queue service did not answer {action} in time");
+        let reason = format!("SQS operation {action} timed out");
         Self {
             cause: SqsErrorKind::Timeout,
             action,
@@ -76,11 +76,11 @@ impl SqsError {
                 match code {
                     "" => (
                         SqsErrorKind::InvalidResponse,
-                        format!("{action} failed, and the queue service gave no reason"),
+                        format!("SQS operation {action} failed without an error message"),
                     ),
                     _ => (
                         by_code(code),
-                        format!("the queue service refused {action}: {message} ({code})"),
+                        format!("SQS rejected {action}: {message} ({code})"),
                     ),
                 }
             }
@@ -89,14 +89,14 @@ impl SqsError {
             }
             SdkError::ResponseError(_) => (
                 SqsErrorKind::InvalidResponse,
-                format!("the answer to {action} is not from SQS: {chain}"),
+                format!("the response to {action} is not a valid SQS response: {chain}"),
             ),
             _ if let Some(secret) = find_cause::<InvalidSecret>(error) => {
                 (SqsErrorKind::BadCredentials, secret.to_string())
             }
             _ if let Some(failure) = find_cause::<Failure>(error) => (
                 SqsErrorKind::Unreachable,
-                format!("the queue service cannot be reached: {failure}"),
+                format!("the SQS endpoint is unreachable: {failure}"),
             ),
             _ if chain.contains("redential") || chain.contains("dentity") => (
                 SqsErrorKind::NoCredentials,
@@ -108,7 +108,7 @@ impl SqsError {
             ),
             SdkError::ConstructionFailure(_) | SdkError::DispatchFailure(_) | _ => (
                 SqsErrorKind::Unreachable,
-                format!("the queue service cannot be reached: {chain}"),
+                format!("the SQS endpoint is unreachable: {chain}"),
             ),
         };
         Self {
@@ -129,19 +129,19 @@ impl SqsError {
         let action = self.action;
         match self.cause {
             SqsErrorKind::NoCredentials => {
-                "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE \
-                                     or a role in the environment of its maelstromd, or set \
-                                     --credentials on the event source"
+                "set --credentials on the event source, or configure AWS \
+                                     credentials for maelstromd (AWS_ACCESS_KEY_ID and \
+                                     AWS_SECRET_ACCESS_KEY, AWS_PROFILE, or an IAM role)"
                     .to_owned()
             }
             SqsErrorKind::BadCredentials => {
-                "renew the credentials in the event source's secret or, if it has none, in the \
-                 environment of maelstromd"
+                "renew the credentials in the event source's secret or, if no secret is set, in \
+                 the environment of maelstromd"
                     .to_owned()
             }
             SqsErrorKind::Denied => {
                 format!(
-                    "allow sqs:{action} on this queue to the user or role of the node or event source"
+                    "grant sqs:{action} on this queue to the IAM user or role of the node or event source"
                 )
             }
             SqsErrorKind::NoRegion => {
@@ -151,24 +151,24 @@ impl SqsError {
             }
             SqsErrorKind::NoQueue => {
                 format!(
-                    "create it with `maelctl queue create {}`, or check the name, region and endpoint \
-                 of the queue in the event source",
+                    "create the queue with `maelctl queue create {}`, or check the name, region \
+                 and endpoint of the queue in the event source",
                     self.what
                 )
             }
             SqsErrorKind::Unreachable => {
-                "check the endpoint and region of the event source, and the network of this \
-                 node"
+                "check the endpoint and region of the event source, and this node's network \
+                 connectivity"
                     .to_owned()
             }
-            SqsErrorKind::Timeout | SqsErrorKind::Busy => "try again in a moment".to_owned(),
+            SqsErrorKind::Timeout | SqsErrorKind::Busy => "try again later".to_owned(),
             SqsErrorKind::InvalidResponse => {
-                "try again in a moment; if this does not help, check that the \
-                               endpoint is SQS"
+                "try again later; if the error persists, check that the endpoint is \
+                               SQS-compatible"
                     .to_owned()
             }
             SqsErrorKind::Unsupported | SqsErrorKind::Refused => {
-                format!("see the documentation of {action} for the reasons")
+                format!("see the SQS documentation for {action}")
             }
         }
     }

@@ -148,7 +148,7 @@ impl PollerTask {
                     self.poller.read_backlogs(self.me.event_sender.now());
                 }
                 () = self.partition.stop.cancelled(), if !self.is_stopping => {
-                    self.begin_stop("another node takes over");
+                    self.begin_stop("another node is taking over the event source");
                 }
                 Ok(()) = self.partition.source.changed(), if !self.is_stopping => {
                     self.apply_change();
@@ -169,7 +169,7 @@ impl PollerTask {
         if !self.is_stopping {
             tracing::info!(
                 source = %self.name, partition = self.partition.index,
-                "receiving no more messages: {reason}"
+                "stopped polling: {reason}"
             );
             self.is_stopping = true;
             self.stopping.cancel();
@@ -182,7 +182,7 @@ impl PollerTask {
     fn apply_change(&mut self) {
         let source = Arc::clone(&self.partition.source.borrow_and_update());
         let Trigger::Sqs(new) = &source.trigger else {
-            return self.begin_stop("the event source is no longer a queue");
+            return self.begin_stop("the event source is no longer of type sqs");
         };
         // The name of a secret is resolved for the component.
         let is_other_secret = new.credentials.is_some() && source.component != self.component;
@@ -204,14 +204,14 @@ impl PollerTask {
             }
             Output::Effect(queue, effect) => self.execute(queue, effect),
             Output::Partitions(wanted) => {
-                tracing::info!(source = %self.name, wanted, "changed the number of pollers");
+                tracing::info!(source = %self.name, wanted, "changed the number of SQS pollers");
                 self.partition.wanted_partitions.send_replace(wanted);
             }
             Output::Added(queue) => {
-                tracing::info!(source = %self.name, queue, partition = self.partition.index, "reading a queue");
+                tracing::info!(source = %self.name, queue, partition = self.partition.index, "polling an SQS queue");
             }
             Output::Gone(queue) => {
-                tracing::info!(source = %self.name, queue, "a queue no longer exists");
+                tracing::info!(source = %self.name, queue, "an SQS queue no longer exists");
             }
         }
     }
@@ -309,8 +309,8 @@ impl PollerTask {
             }
             Effect::Lost(message) => tracing::warn!(
                 source = %self.name, queue = name, message = message.id,
-                "the visibility timeout of a message has expired before it was handled, so it may \
-                 be handled twice"
+                "the visibility timeout expired before a message was processed; the message may \
+                 be delivered twice"
             ),
         }
     }
@@ -334,7 +334,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
             };
             let (outcome, pause) = event::outcome(&result, &messages, is_batch);
             if let Err(failure) = &result {
-                tracing::debug!(queue = origin.queue, %failure, "the component did not handle messages");
+                tracing::debug!(queue = origin.queue, %failure, "the component failed to process messages");
             }
             TaskResult::Delivered(origin.queue, delivery, outcome, pause)
         });
@@ -349,7 +349,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
             // Ignore delivery tasks that were deliberately aborted.
             Err(error) if error.is_cancelled() => return true,
             Err(error) => {
-                tracing::error!(source = %self.name, %error, "a task of the queue poller failed");
+                tracing::error!(source = %self.name, %error, "a queue poller task failed");
                 return false;
             }
         };
@@ -363,7 +363,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
                     .as_ref()
                     .is_some_and(is_persistent)
                 {
-                    let text = format!("reading queue {name} again");
+                    let text = format!("resumed polling queue {name}");
                     self.partition.reporter.recovered(&text);
                 }
                 self.poller.handle_received(now, &name, call, Ok(messages));
@@ -390,7 +390,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
                     if self.problem.take().as_ref().is_some_and(is_persistent) {
                         self.partition
                             .reporter
-                            .recovered("its queues were found again");
+                            .recovered("queue discovery recovered");
                     }
                 } else {
                     self.problem = errors.into_values().find(|error| !is_persistent(error));
@@ -402,8 +402,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
                 if attributes.is_at_limit() {
                     tracing::warn!(
                         source = %self.name, queue = name, in_flight = attributes.in_flight,
-                        "the queue has almost reached its limit of messages in flight; \
-                         receiving none until there are fewer"
+                        "the queue is near its in-flight message limit; pausing polling"
                     );
                 }
                 self.poller.handle_attributes(&name, attributes);
@@ -415,12 +414,12 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
 
     fn list_failed(&mut self, now: Mono, error: SqsError) {
         if !self.poller.handle_list_failed(now) {
-            return tracing::debug!(source = %self.name, %error, "cannot list queues");
+            return tracing::debug!(source = %self.name, %error, "cannot list SQS queues");
         }
         if self.problem.as_ref() != Some(&error) {
             tracing::warn!(
                 source = %self.name, %error, hint = error.hint(),
-                "cannot find the queues of an event source"
+                "cannot find the SQS queues of an event source"
             );
             self.partition.reporter.failed(&error.with_hint());
         }
@@ -432,7 +431,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
     /// Stores the last error of a queue and reports it once.
     fn record_error(&mut self, name: String, error: SqsError) {
         if self.problems.get(&name) != Some(&error) && is_persistent(&error) {
-            tracing::warn!(source = %self.name, %error, hint = error.hint(), "cannot use a queue");
+            tracing::warn!(source = %self.name, %error, hint = error.hint(), "cannot access an SQS queue");
             self.partition.reporter.failed(&error.with_hint());
         }
         self.renew_credentials(&error, CREDENTIAL_RELOAD_DELAY);

@@ -81,8 +81,8 @@ impl SourceWorker for SqsSourceWorker {
                     if let Err(error) = ended {
                         tracing::error!(
                             %error,
-                            "a queue poller failed; its messages become visible again after their \
-                             visibility timeout"
+                            "an SQS poller failed; in-flight messages will be redelivered after \
+                             the visibility timeout"
                         );
                     }
                 }

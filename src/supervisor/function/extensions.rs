@@ -183,7 +183,7 @@ async fn monitor(instance: Rc<FunctionInstance>, name: String, process: Process)
     if !is_shutting_down {
         instance.fail(
             1,
-            format!("Extension.Crash: {name} ended with exit code {code}"),
+            format!("Extension.Crash: {name} exited with code {code}"),
         );
     }
 }

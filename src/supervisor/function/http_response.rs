@@ -31,15 +31,15 @@ const RESERVED_HEADERS: [HeaderName; 5] = [
 enum InvalidResponse {
     #[error(transparent)]
     Json(serde_json::Error),
-    #[error("its head: {0}")]
+    #[error("invalid response metadata: {0}")]
     Head(serde_json::Error),
-    #[error("body: {0}")]
+    #[error("invalid body: {0}")]
     Body(base64::DecodeError),
-    #[error("statusCode: {0} is no status")]
+    #[error("statusCode: {0} is not a valid HTTP status")]
     Status(Json),
-    #[error("the header {0}: {1} is not valid")]
+    #[error("invalid header {0}: {1}")]
     Header(String, Json),
-    #[error("it has more than {FIELDS_MAX} headers and cookies")]
+    #[error("too many headers and cookies (the limit is {FIELDS_MAX})")]
     TooManyHeaders,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn response(
     };
     response.unwrap_or_else(|fault| {
         log::note(&format!(
-            "RequestId: {id}: the result is no HTTP answer: {fault}"
+            "RequestId: {id}: the result is not a valid HTTP response: {fault}"
         ));
         failure()
     })

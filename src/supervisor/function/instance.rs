@@ -351,7 +351,7 @@ impl FunctionInstance {
             }
             let is_stuck = !has_run && state.generation == generation && state.pending_polls == 0;
             if is_stuck {
-                log::note("the function is ended: it did not ask for its next event in time");
+                log::note("terminating the function: timed out waiting for the runtime to request the next invocation");
             }
             // Kill the runtime only if it is stuck or timed-out invocations occupy every slot,
             // since that also aborts concurrent invocations.

@@ -97,7 +97,7 @@ async fn handle_request(
         _ => Ok(error_response(
             StatusCode::NOT_FOUND,
             "NotFound",
-            "this path does not exist",
+            "unknown Lambda Runtime API path",
         )),
     }
 }
@@ -192,7 +192,7 @@ async fn register(
     let json = collect(body, BODY_MAX).await?.unwrap_or_default();
     let registration: Registration = serde_json::from_slice(&json).unwrap_or_default();
     let Some(name) = text_of(headers, "lambda-extension-name") else {
-        let text = "Lambda-Extension-Name is missing";
+        let text = "the Lambda-Extension-Name header is missing";
         return Ok(error_response(
             StatusCode::FORBIDDEN,
             "Extension.InvalidExtensionName",
@@ -254,12 +254,12 @@ fn error_response(status: StatusCode, kind: &str, message: &str) -> Response<Res
 }
 
 fn unknown_request() -> Response<ResponseBody> {
-    let text = "no event with this request id is running";
+    let text = "no invocation with this request ID is in progress";
     error_response(StatusCode::BAD_REQUEST, "InvalidRequestID", text)
 }
 
 fn unknown_extension() -> Response<ResponseBody> {
-    let text = "no extension has this identifier";
+    let text = "unknown extension identifier";
     error_response(
         StatusCode::FORBIDDEN,
         "Extension.UnknownExtensionIdentifier",
@@ -268,6 +268,6 @@ fn unknown_extension() -> Response<ResponseBody> {
 }
 
 fn wrong_state() -> Response<ResponseBody> {
-    let text = "this call is not allowed now";
+    let text = "this API call is not allowed in the current lifecycle phase";
     error_response(StatusCode::FORBIDDEN, "InvalidStateTransition", text)
 }

@@ -109,14 +109,16 @@ async fn read_head(body: &mut Incoming) -> Result<(Bytes, Bytes), FunctionError>
             break;
         }
     }
-    let message = "the stream has no end of its head: eight zero bytes".to_owned();
+    let message =
+        "the response stream is missing the delimiter (eight null bytes) after the metadata"
+            .to_owned();
     Err(FunctionError::new("Function.InvalidResponse", message))
 }
 
 fn broken() -> FunctionError {
     FunctionError::new(
         "Runtime.TruncatedResponse",
-        "the stream broke off".to_owned(),
+        "the response stream was interrupted".to_owned(),
     )
 }
 

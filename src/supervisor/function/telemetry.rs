@@ -56,7 +56,7 @@ pub(super) enum SubscribeError {
     InvalidUri,
     #[error("only HTTP destinations are supported")]
     NotHttp,
-    #[error("too many subscriptions")]
+    #[error("too many telemetry subscriptions")]
     TooMany,
 }
 

@@ -30,7 +30,7 @@ pub(super) async fn feed(
             if pipe.as_ref().is_some_and(has_reader) {
                 group.signal(Signal::KILL);
                 incomplete.set(true);
-                log::note("the event broke off before its end: the job was killed");
+                log::note("the event body was truncated, so the job was killed");
             }
             return;
         };

@@ -88,7 +88,7 @@ impl Target {
         let tree = self.dir.join("data");
         if !self.sentinel().exists() || !tree.symlink_metadata().is_ok_and(|tree| tree.is_dir()) {
             return Err(io::Error::other(
-                "the imported files are missing; try again",
+                "the temporary files of the volume import are missing; try again",
             ));
         }
         Ok(rustix::fs::renameat_with(
@@ -241,13 +241,13 @@ impl VolumeCopier {
                 check_canceled(cancel)?;
                 let dir = private_dir(&volume?.path().join("_data")).join(&imports);
                 if let Err(error) = discard(&dir) {
-                    tracing::warn!(%error, ?dir, "cannot remove the files of an import");
+                    tracing::warn!(%error, ?dir, "cannot remove the temporary files of a volume import");
                 }
             }
             Ok(())
         });
         if let Err(error) = removed.await {
-            tracing::warn!(%error, "cannot list the files of imports");
+            tracing::warn!(%error, "cannot list the temporary files of volume imports");
         }
     }
 

@@ -135,7 +135,7 @@ impl VolumeCopier {
                 Err(error @ (CopyError::FreezeBudget { .. } | CopyError::Freeze { .. }))
                     if attempt < ATTEMPTS =>
                 {
-                    tracing::debug!(%error, attempt, predicted = ?pass.recurring, "retrying a staging copy");
+                    tracing::debug!(%error, attempt, predicted = ?pass.recurring, "retrying the copy of a volume to the snapshot staging directory");
                 }
                 result => return result,
             }
@@ -178,7 +178,7 @@ impl VolumeCopier {
         quiescence.finish(&self.0, names).await.map_err(failed)?;
         if !pass.is_consistent {
             return Err(failed(io::Error::other(
-                "files changed while all of its containers were frozen",
+                "files changed although all containers that use the volume were frozen",
             )));
         }
         Ok(freeze)

@@ -309,7 +309,9 @@ fn at_most_once_run_needs_own_vote_and_majority() {
             assert_eq!(outputs, ["send 60"]);
             continue;
         }
-        assert!(outputs[0].ends_with("1 nodes gave permission, but at-most-once needs 2"));
+        assert!(outputs[0].ends_with(
+            "1 nodes granted the lock for this run, but at-most-once delivery requires 2"
+        ));
         assert_eq!(outputs[1], "record");
         node.recorded(second * 1000);
     }
