@@ -323,7 +323,7 @@ impl Cluster for MaelstromCluster {
             &request,
         );
         assert_eq!(status, 201, "{response}");
-        vec!["in effect here".into(), name]
+        vec!["applied a component change".into(), name]
     }
 
     fn up(&self, index: usize) -> Vec<String> {

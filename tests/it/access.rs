@@ -134,12 +134,12 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         (
             put,
             json!({"command": ["id"], "user": "root"}),
-            "the user root",
+            "the root user",
         ),
         (
             put,
             json!({"command": ["id"], "user": "00"}),
-            "the user root",
+            "the root user",
         ),
         (
             put,
@@ -149,7 +149,7 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         (
             put,
             image("volumes", json!(["/etc:/etc"])),
-            "a path of its node",
+            "a host path mount",
         ),
         (
             put,
@@ -159,7 +159,7 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         (
             put,
             image("network", json!("host")),
-            "a network of its node",
+            "a host or custom Docker network",
         ),
         (put, image("privileged", json!(true)), "privileged"),
         (put, image("cap_add", json!(["SYS_ADMIN"])), "cap_add"),
@@ -183,7 +183,7 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         (
             put,
             image("uses", json!(["shop-backup"])),
-            "shop-backup with the user root",
+            "shop-backup with the root user",
         ),
         (
             "PUT projects/shop",
@@ -204,8 +204,8 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         ("GET components/bank/paths", Value::Null, "component bank"),
         ("GET logs?components=shop,bank", Value::Null, "logs of bank"),
         ("GET logs", Value::Null, "logs of"),
-        ("POST exec/shop-root", Value::Null, "the user root"),
-        ("DELETE cfg/SHARED", Value::Null, "for all components"),
+        ("POST exec/shop-root", Value::Null, "the root user"),
+        ("DELETE cfg/SHARED", Value::Null, "use a shared setting"),
         (
             "PUT sources/login",
             host("bank.test", "/login"),
@@ -308,12 +308,12 @@ fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
     assert!(!events.contains("hush"), "{events}");
     assert_has(
         &run(&format!("--node https://127.0.0.1:{other_port} comp ls")).1,
-        &["no admin API of the token's cluster"],
+        &["cannot verify that the server belongs to the token's cluster"],
     );
     let url = format!("https://127.0.0.1:{port}/v1/version");
     assert_has(
         &outcome(Command::new("curl").args(["-sk", "--noproxy", "*", &url])).1,
-        &["needs a token"],
+        &["requires an API token"],
     );
     assert!(!holds(&node.dir.join("registry.redb"), token.trim()));
 
@@ -333,7 +333,7 @@ fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
     node.until("it expires", || {
         outcome(&mut remote(short.trim(), "comp ls"))
             .1
-            .contains("has expired")
+            .contains("expired at")
     });
 }
 
@@ -445,7 +445,7 @@ fn a_scoped_token_gets_the_verdict_of_its_own_components() {
 
     let other = overview(&shop);
     assert!(
-        other.contains("All green") && !other.contains("bank"),
+        other.contains("Healthy") && !other.contains("bank"),
         "{other}"
     );
 }

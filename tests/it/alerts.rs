@@ -82,7 +82,7 @@ fn sender_failure_and_recovery_are_each_notified_once() {
     }
     assert_eq!(heard[..2], ["firing", "resolved"], "{}", cluster.logs());
     cluster.until("the list shows the receiver that hangs", || {
-        view(&cluster.nodes[0], "hangs")["error"] == "no answer within 10s"
+        view(&cluster.nodes[0], "hangs")["error"] == "request timed out after 10s"
     });
 }
 
@@ -107,7 +107,7 @@ fn mail_and_heartbeats_are_sent_and_urls_stay_secret() {
     assert!(alert(&node, "put mailto:hush@example.com", 0).contains("alert mail unchanged"));
     alert(&node, "put mailto:other@example.com", 6);
     alert(&node, &format!("put {gone} team"), 2);
-    assert!(alert(&node, &format!("put {gone} --quiet 2h"), 1).contains("from 1s to 1h"));
+    assert!(alert(&node, &format!("put {gone} --quiet 2h"), 1).contains("between 1s and 1h"));
     alert(&node, &format!("put {gone}"), 0);
 
     assert!(alert(&node, "test webhook", 1).contains("404 Not Found"));

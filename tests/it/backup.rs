@@ -84,7 +84,7 @@ fn cluster_restores_from_backup_without_repeating_at_most_once_runs() {
     let again = restore();
     let text = String::from_utf8_lossy(&again.stderr);
     assert!(
-        !again.status.success() && text.contains("already has"),
+        !again.status.success() && text.contains("already contains"),
         "{text}"
     );
 

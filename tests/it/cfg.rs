@@ -412,7 +412,7 @@ fn settings_are_put_listed_shown_and_removed_on_the_command_line() {
             && warning.contains("component api does not exist yet")
     );
     let (_, _, warning) = run(&["put", "TOKEN=hush-again", "--component", "api"], "");
-    assert!(warning.contains("stays a secret"), "{warning}");
+    assert!(warning.contains("remains a secret"), "{warning}");
     let (_, shown, _) = run(&["show", "TOKEN", "--component", "api", "-o", "json"], "");
     let shown: Value = serde_json::from_str(&shown).expect("JSON");
     assert_eq!(
@@ -428,19 +428,19 @@ fn settings_are_put_listed_shown_and_removed_on_the_command_line() {
     let large = "x".repeat(64 * 1024);
     for (code, args, stdin, part) in [
         (2, &["put", "LEVEL"][..], "", "--file"),
-        (2, &["put", "1=hush"], "", "not the name"),
+        (2, &["put", "1=hush"], "", "variable name"),
         (
             1,
             &["put", "BIG", "--file", "-"],
             large.as_str(),
             "64512 bytes",
         ),
-        (6, &["put", "LEVEL=x", "--if-absent"], "", "exists already"),
+        (6, &["put", "LEVEL=x", "--if-absent"], "", "already exists"),
         (
             6,
             &["put", "LEVEL=x", "--if-absent", "--dry-run"],
             "",
-            "exists already",
+            "already exists",
         ),
         (
             6,

@@ -357,7 +357,7 @@ fn node_joins_with_only_a_token_and_runs_no_schedule_without_peers() {
         lonely
             .api("GET", "/v1/events", "")
             .1
-            .contains("finds no other node")
+            .contains("no cluster member found")
     });
     assert_eq!(
         lonely.get_json("/v1/sources/tick/runs")["items"],

@@ -96,7 +96,7 @@ fn one_service(sample: &SampleProject<'_>) {
     assert_has(
         &sample.apply(0, ""),
         &[
-            "becomes the volume notes_data_notes",
+            "is converted to volume notes_data_notes",
             "http://notes.localhost",
         ],
     );
@@ -109,7 +109,11 @@ fn one_service(sample: &SampleProject<'_>) {
         .edit(sample.file, "APP_NAME=notes", "APP_NAME=notes2");
     assert_has(
         &sample.apply(0, ""),
-        &["env.APP_NAME", "notes is away", "moves no data"],
+        &[
+            "env.APP_NAME",
+            "notes will be unavailable",
+            "volumes are kept",
+        ],
     );
     assert_has(&sample.exec("notes", "cat /data/old"), &["changed later"]);
 }
@@ -192,7 +196,7 @@ fn migration(sample: &SampleProject<'_>) {
     assert_has(
         &sample.apply(1, ""),
         &[
-            "was taken back",
+            "was rolled back",
             "library-migrate: the job exited with code 1",
         ],
     );
@@ -220,12 +224,12 @@ fn proxy_with_config(sample: &SampleProject<'_>) {
 }
 
 fn built_here(sample: &SampleProject<'_>) {
-    assert_has(&sample.apply(0, ""), &["./07 becomes the volume"]);
+    assert_has(&sample.apply(0, ""), &["./07 is converted to volume"]);
     assert_has(&sample.page("/"), &["hello from built"]);
     assert_has(&sample.apply(0, ""), &["no changes"]);
     sample.laptop.write("07/hello", "a second build");
     // The manifest, the configuration, one layer, and the mount's index and archive are uploaded.
-    assert_has(&sample.apply(0, ""), &["another build", ": 5 of "]);
+    assert_has(&sample.apply(0, ""), &["new digest", ": 5 of "]);
     assert_has(&sample.exec("web", "cat /src/hello"), &["a second build"]);
 }
 
@@ -397,7 +401,7 @@ volumes:
     laptop.edit("compose.yaml", "size=3m", "size=4m");
     assert_has(
         &laptop.expect(3, node, "diff --allow all"),
-        &["opt_ram keeps its driver and options"],
+        &["cannot change the driver or options of existing volume opt_ram"],
     );
     laptop.edit("compose.yaml", "size=4m", "size=3m");
 

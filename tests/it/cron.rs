@@ -230,7 +230,7 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     let (status, response) = node.api("PUT", "/v1/sources/hand", &document.to_string());
     assert_eq!(status, 201, "{response}");
     assert!(
-        response.contains("runs next at ") && response.contains("T02:30:00+0"),
+        response.contains("next run at ") && response.contains("T02:30:00+0"),
         "{response}"
     );
     cluster.until("all have it", || {
@@ -277,9 +277,13 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
                 .into_iter()
                 .flatten()
                 .find(|source| source["name"] == "failing");
-            let is_shown =
-                source.is_some_and(|source| source["problem"].to_string().contains("returned 500"));
-            is_shown && node.api("GET", "/v1/events", "").1.contains("returned 500")
+            let is_shown = source
+                .is_some_and(|source| source["problem"].to_string().contains("returned HTTP 500"));
+            is_shown
+                && node
+                    .api("GET", "/v1/events", "")
+                    .1
+                    .contains("returned HTTP 500")
         })
     });
 

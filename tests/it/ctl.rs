@@ -189,7 +189,9 @@ fn set_changes_one_value_and_put_lists_the_values_that_it_removes() {
         &["comp", "set", "hello", "--env", "LEVEL=debug", "--dry-run"],
     );
     assert!(
-        code == 0 && notes.contains("env.LEVEL") && notes.contains("its instances are replaced"),
+        code == 0
+            && notes.contains("env.LEVEL")
+            && notes.contains("running instances will be replaced"),
         "{notes}"
     );
     assert_eq!(shown(&daemon), before);

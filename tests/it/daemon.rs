@@ -170,7 +170,7 @@ fn requests_for_a_component_that_cannot_start_fail_with_the_reason() {
         ("absent", &["no-such-program", "PATH"][..]),
         // The component's output may be confidential, so clients do not get it.
         ("dies", &["code 3", "maelctl logs dies"][..]),
-        ("silent", &["nothing listens there", "ready"][..]),
+        ("silent", &["connection refused", "ready"][..]),
     ] {
         let (status, body) = daemon.ask(&format!("{name}.localhost"), "/");
         assert_eq!(status, 503, "{name}: {body}");
@@ -211,7 +211,7 @@ fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() 
     assert!(
         daemon
             .log()
-            .contains(&format!("the program listens on 127.0.0.1:{port}")),
+            .contains(&format!("the process is listening on 127.0.0.1:{port}")),
         "{}",
         daemon.log()
     );
@@ -242,7 +242,7 @@ fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() 
     assert_eq!(status, 503);
     assert!(
         body.contains(&format!(
-            "the program listens on port {port}, not on {chosen}"
+            "the process is listening on port {port}, not on {chosen}"
         )) && body.contains("--port"),
         "{body}"
     );
@@ -518,7 +518,7 @@ fn clients_that_follow_events_do_not_lock_others_out_of_the_api() {
         followers.push(stream);
     };
     assert!(
-        status == "503" && text.contains("end some of them"),
+        status == "503" && text.contains("close unused sessions"),
         "{status} {text}"
     );
     assert_eq!(
@@ -550,6 +550,6 @@ fn a_body_that_is_too_large_is_refused_with_the_name_of_the_limit_and_is_in_the_
         daemon
             .api("GET", "/v1/events", "")
             .1
-            .contains("was refused")
+            .contains("rejected a request body")
     });
 }

@@ -99,7 +99,7 @@ fn top_prints_once_for_a_script() {
 
     assert_eq!(code, 0, "{errors}");
     assert!(text.contains("1 of 1 node up, 1 component"), "{text}");
-    let row = |line: &str| line.starts_with("shop ") && line.contains("asleep");
+    let row = |line: &str| line.starts_with("shop ") && line.contains("scaled to zero");
     assert!(text.lines().any(row) && !text.contains('\u{1b}'), "{text}");
     let overview: serde_json::Value = serde_json::from_str(&json).expect("JSON");
     assert_eq!(overview["components"]["shop"]["revision"], 1, "{json}");

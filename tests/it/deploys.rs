@@ -74,7 +74,7 @@ fn concurrent_deploys_serialize_their_jobs() {
     let document = json!({"command": [app], "before": "migrate", "env": {"MARK": "3"}});
     let (status, refusal) = two.api("PUT", "/v1/components/shop", &document.to_string());
     assert_eq!(status, 409, "{refusal}");
-    assert!(refusal.contains("runs job migrate since"), "{refusal}");
+    assert!(refusal.contains("running job migrate since"), "{refusal}");
     let mut second = put(two, "2");
     let mut progress = BufReader::new(second.stderr.as_mut().expect("piped")).lines();
     assert!(progress.any(|line| line.expect("text").contains("waiting: component shop")));
@@ -102,7 +102,7 @@ fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_j
     assert_eq!(daemon.api("PATCH", "/v1/components/shop", &restart).0, 200);
     daemon.signal("USR2");
     daemon.until("the upgrade waits", || {
-        daemon.log().contains("waits for a deploy")
+        daemon.log().contains("until a pre-deploy job finishes")
     });
     std::fs::write(dir.join("go"), "").expect("written");
     let ended = end(deploy);
@@ -175,7 +175,7 @@ fn ctrl_c_ends_the_job_of_a_run_and_of_a_deploy_and_waits_for_its_result() {
         "migrate",
     ];
     for (args, code, text) in [
-        (&["run", "migrate"][..], 7, "waiting for it"),
+        (&["run", "migrate"][..], 7, "stopping the job"),
         (&deploy[..], 1, "the job exited with code 7"),
     ] {
         std::fs::write(dir.join("said"), "").expect("written");

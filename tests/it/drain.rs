@@ -86,7 +86,7 @@ fn a_drained_node_loses_its_instances_gets_no_new_ones_and_stays_drained_after_a
     let asked = &cluster.nodes[(old + 1) % 3];
     let (code, text) = maelctl(asked, &["node", "drain", &name, "--wait"]);
     assert!(
-        code == 0 && text.contains("draining, without instances"),
+        code == 0 && text.contains("draining, with no instances"),
         "{code} {text}\n{}",
         cluster.logs()
     );
@@ -138,7 +138,7 @@ fn a_cordoned_node_keeps_its_instances_and_gets_no_new_ones() {
     cluster.nodes[old].until("it follows", || {
         cluster.nodes[old]
             .log()
-            .contains("mode of this node has changed")
+            .contains("node scheduling mode changed")
     });
     for index in 0..4 {
         let name = format!("c{index}");
@@ -166,7 +166,7 @@ fn drain_says_why_it_is_refused_and_what_it_waits_for() {
     assert_eq!(maelctl(node, &["node", "drain", "n1", "-o", "json"]).0, 0);
     let (code, text) = maelctl(node, &["node", "cordon", "n0"]);
     assert!(
-        code == 6 && text.contains("no other node is alive and active") && text.contains("--force"),
+        code == 6 && text.contains("no other node is schedulable") && text.contains("--force"),
         "{text}"
     );
     // An in-flight request keeps its instance running, so `drain --wait` times out.
@@ -200,7 +200,8 @@ fn drain_says_why_it_is_refused_and_what_it_waits_for() {
             ],
         );
         assert!(
-            code == 7 && text.contains("timed out after 300ms: node n0 still runs instances"),
+            code == 7
+                && text.contains("timed out after 300ms: node n0 still has running instances"),
             "{code} {text}"
         );
         assert!(text.contains("component data can only run on n0"), "{text}");
@@ -271,7 +272,7 @@ fn one_off_events_whose_node_is_drained_meanwhile_are_handled_once() {
         cluster
             .nodes
             .iter()
-            .all(|node| node.log().contains("handling a partition"))
+            .all(|node| node.log().contains("acquired an event source partition"))
     });
     for number in 0..40 {
         let once = json!({"at": "2020-01-01T00:00:00Z", "give_up_after": "14d"});

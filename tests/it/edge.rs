@@ -95,7 +95,7 @@ fn rate_limited_client_gets_429_and_is_reported_while_others_are_served() {
     );
     let events = maelctl(&node, "events -o wide");
     assert!(
-        events.contains("client 2001:db8::/64 sends more requests"),
+        events.contains("client 2001:db8::/64 exceeded a route's rate limit"),
         "{events}"
     );
 }
@@ -230,7 +230,7 @@ fn maelctl_sends_nothing_to_a_port_of_another_user() {
     });
     let (code, _, error) = maelctl_at(&format!("http://127.0.0.1:{port}"), &["node", "ls"]);
     assert!(
-        code != 0 && error.contains("a program of user 65534"),
+        code != 0 && error.contains("untrusted user 65534"),
         "{error}"
     );
 }
@@ -251,7 +251,7 @@ fn instance_is_not_ready_while_another_user_holds_its_port() {
         let _stranger = PortSquatter::at(port);
         let (status, body) = request.join().expect("a thread");
         assert!(
-            status == 503 && body.contains("a program of user 65534"),
+            status == 503 && body.contains("process owned by user 65534"),
             "{status} {body}"
         );
     });

@@ -167,14 +167,14 @@ fn every_node_shows_the_events_of_all_nodes_even_of_one_that_is_dead() {
                     &events,
                     "moved",
                     &survivor_name,
-                    &format!("takes over from node {dead_name}"),
+                    &format!("rescheduled from unavailable node {dead_name}"),
                 )
                 && has(&events, "ready", &dead_name, "ready after")
         })
     });
     let (_, shown, _) = maelctl(&cluster.nodes[0], &["comp", "show", "api"]);
     assert!(
-        shown.contains("events") && shown.contains("takes over from node"),
+        shown.contains("events") && shown.contains("rescheduled from unavailable node"),
         "{shown}"
     );
 
@@ -214,15 +214,15 @@ fn changes_by_operators_and_their_effects_are_shown_with_a_reason() {
     );
     cluster.until("the old one is replaced", || {
         let events = events(other, "component=api");
-        has(&events, "rollout", "n0", "revision 2 is in force")
+        has(&events, "rollout", "n0", "updating instances to revision 2")
             && has(&events, "stopped", &name, "replaced by the current")
     });
     assert_eq!(maelctl(other, &["node", "drain", &name, "--wait"]).0, 0);
     let asked = if node_index == 0 { "n1" } else { "n0" };
     cluster.until("it has moved", || {
         let all = events(other, "");
-        has(&all, "drain", asked, "move to other nodes")
-            && has(&all, "moved", &name, "its node is being drained")
+        has(&all, "drain", asked, "moving instances to other nodes")
+            && has(&all, "moved", &name, "the node is being drained")
     });
     assert_eq!(maelctl(other, &["node", "uncordon", &name]).0, 0);
     assert_eq!(maelctl(other, &["cfg", "put", "LEVEL=hush"]).0, 0);
@@ -231,8 +231,8 @@ fn changes_by_operators_and_their_effects_are_shown_with_a_reason() {
         node.until("all is told", || {
             let all = events(node, "");
             has(&all, "removed", asked, "removed")
-                && has(&all, "uncordon", asked, "new instances again")
-                && has(&all, "put", asked, "created, for all")
+                && has(&all, "uncordon", asked, "schedulable again")
+                && has(&all, "put", asked, "created (scope: all")
                 // Placement may have put the instance on either node.
                 && (has(&all, "stopped", "n0", "component removed") || has(&all, "stopped", "n1", "component removed"))
         });
@@ -288,7 +288,7 @@ fn a_node_without_instances_shows_the_logs_of_all_nodes_and_names_those_that_are
     assert!(
         code == 9
             && error.contains(&format!("node n{node_index} "))
-            && error.contains("lines are missing"),
+            && error.contains("logs are missing"),
         "{code} {error}"
     );
     cluster.start_again(node_index, data);

@@ -119,7 +119,7 @@ fn failed_events_are_retried_and_can_be_redriven_or_purged() {
         queue(&node)["dlq_messages"] == 2
     });
     assert_has(
-        &expect(0, &node, "queue peek app.async --dlq -o wide"),
+        &expect(0, &node, "queue peek app.async-dlq -o wide"),
         &["exited with code 1"],
     );
 

@@ -66,7 +66,7 @@ fn kill(mut client: Child) {
 fn assert_cut_off(client: Child) {
     let ended = client.wait_with_output().expect("it ends");
     let printed = String::from_utf8_lossy(&ended.stderr);
-    assert!(printed.contains("was cut off"), "{printed}");
+    assert!(printed.contains("was disconnected"), "{printed}");
     assert_eq!(ended.status.code(), Some(125));
 }
 
@@ -92,7 +92,7 @@ fn a_command_wakes_its_component_on_another_node_and_has_its_own_input_outputs_a
     let (status, text) = node.api("POST", "/v1/exec/web", "{}");
     assert!(status == 400 && text.contains("Upgrade"), "{text}");
     let (_, events) = code_and_text(&cluster.nodes[1], &["events"]);
-    assert!(events.contains("a user runs head in this"), "{events}");
+    assert!(events.contains("a user ran head in this"), "{events}");
 }
 
 #[test]

@@ -140,7 +140,11 @@ fn a_node_that_cannot_reach_the_instance_starts_a_single_one_for_all_its_request
         );
     }
     let log = cluster.nodes[ingress].log();
-    assert_eq!(log.matches("starting: 1 request waits").count(), 1, "{log}");
+    assert_eq!(
+        log.matches("starting: 1 request queued").count(),
+        1,
+        "{log}"
+    );
 }
 
 #[test]

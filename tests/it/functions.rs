@@ -83,7 +83,7 @@ fn each_instance_has_a_private_tmp_or_logs_a_warning() {
     let shared = std::path::Path::new("/tmp/maelstrom-test-note");
     if std::fs::remove_file(shared).is_ok() {
         let (_, log) = daemon.api("GET", "/v1/logs/one?tail=100", "");
-        assert!(log.contains("it shares /tmp"), "{log}");
+        assert!(log.contains("instance shares /tmp"), "{log}");
     } else {
         assert_eq!(noted, ["1", "1", "2"]);
     }
@@ -292,10 +292,7 @@ fn manual_event_with_undeliverable_path_or_header_is_rejected() {
     assert_eq!(invoke("?path=/").0, 200);
     let later = json!({"component": "orders", "cron": {"schedule": "@daily", "path": "/users/7"}});
     let (_, response) = daemon.api("PUT", "/v1/sources/later", &later.to_string());
-    assert!(
-        response.contains("does not get the path /users/7"),
-        "{response}"
-    );
+    assert!(response.contains("not the path /users/7"), "{response}");
 }
 
 #[test]
@@ -332,7 +329,10 @@ fn process_that_never_polls_for_events_gets_a_helpful_error() {
     put(&daemon, "server", &server);
     let (status, response) = daemon.ask("server.localhost", "/");
     assert_eq!(status, 503, "{response}");
-    assert!(response.contains("has asked for no event"), "{response}");
+    assert!(
+        response.contains("has not polled for an event"),
+        "{response}"
+    );
     put(&daemon, "broken", &json!({"env": {"FAIL_INIT": "1"}}));
     let (status, response) = daemon.ask("broken.localhost", "/");
     assert_eq!(status, 503, "{response}");
@@ -418,7 +418,7 @@ fn a_job_runs_before_a_change_and_if_it_fails_nothing_changes() {
     assert_eq!(again.0, 200, "{}", again.1);
     let (status, response) = daemon.api("DELETE", "/v1/components/migrate", "");
     assert!(
-        status == 409 && response.contains("before each change of component shop"),
+        status == 409 && response.contains("pre-deploy job of component shop"),
         "{status} {response}"
     );
 }

@@ -287,5 +287,5 @@ async fn waiting_for_a_connection_fails_at_once_when_the_node_is_known_to_be_gon
     };
     let (opened, _silent) = tokio::join!(asked, notify);
     let error = opened.expect_err("nobody is there").to_string();
-    assert!(error.contains("known to be gone"), "{error}");
+    assert!(error.contains("is down or has left"), "{error}");
 }

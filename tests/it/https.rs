@@ -293,11 +293,11 @@ impl AcmeTestbed {
 fn all_nodes_serve_one_certificate_despite_ca_outage_and_controller_crashes() {
     let mut testbed = AcmeTestbed::start("acme", 3);
     testbed.route("shop.test");
-    testbed.until_error("shop.test", "DNS has no address");
+    testbed.until_error("shop.test", "no DNS record found");
     let steps = ["POST /order-plz", "POST /chalZ/", "POST /finalize-order/"];
     let names = ["shop.test", "order.test", "check.test", "issue.test"];
     testbed.set_dns(&names);
-    testbed.until_error("shop.test", "cannot talk to the CA");
+    testbed.until_error("shop.test", "the request to the CA failed");
     let plain = format!("http://shop.test:{}/?a=1", testbed.ports[1]);
     let response = testbed.curl(&testbed.cluster.nodes[0], &plain, "ca.pem");
     assert!(
@@ -403,7 +403,7 @@ fn certificate_is_renewed_and_ca_errors_are_shown() {
     testbed.until_error("elsewhere.test", "127.0.0.99");
     let table = testbed.maelctl("cert ls -o wide", 0);
     assert!(
-        table.contains("failing") && table.contains("the CA says"),
+        table.contains("failing") && table.contains("the CA returned an error"),
         "{table}"
     );
     testbed.cluster.until("it is a problem", || {
@@ -423,13 +423,16 @@ fn custom_certificate_is_served_and_sessions_resume_on_another_node() {
     for (line, error) in [
         (
             format!("other.test --cert {cert} --key {key}"),
-            "is not for other.test",
+            "is not valid for other.test",
         ),
         (
             format!("a.own.test --cert {cert} --key {}", testbed.file("ca.key")),
-            "does not fit",
+            "does not match",
         ),
-        (format!("a.own.test --cert {cert}"), "no private key"),
+        (
+            format!("a.own.test --cert {cert}"),
+            "unencrypted private key",
+        ),
     ] {
         let text = testbed.maelctl(&format!("cert put {line}"), 1);
         assert!(text.contains(error), "{text}");
@@ -578,7 +581,7 @@ fn changing_the_ca_replaces_its_certificates() {
         *flag = flag.replace(&old, &format!(":{}/dir", testbed.ports[2]));
     }
     testbed.cluster.start_again(0, stopped);
-    testbed.until_error("shop.test", "cannot talk to the CA");
+    testbed.until_error("shop.test", "the request to the CA failed");
     testbed.until_served("shop.test", "root.pem");
     // This overwrites `root.pem` with a new root.
     testbed.start_ca(86_400);
@@ -642,7 +645,7 @@ fn certificates_are_issued_behind_a_cdn_or_home_router_and_after_a_dns_change() 
                 .contains("alert")
         });
 
-    testbed.until_error("moved.test", "leads to 127.0.0.11");
+    testbed.until_error("moved.test", "resolves to 127.0.0.11");
     let url = format!("http://127.0.0.1:{}/clear-a", testbed.ports[5]);
     output(Command::new("curl").args(["-d", r#"{"host": "moved.test"}"#, &url]));
     testbed

@@ -235,7 +235,7 @@ fn retry_waits_for_the_timed_out_job_to_exit() {
     daemon.until("the reason is in the history", || {
         let runs = runs(&daemon, "nightly");
         let problems = runs.iter().filter_map(|run| run["problem"].as_str());
-        problems.filter(|text| text.contains("within 1s")).count() == 2
+        problems.filter(|text| text.contains("after 1s")).count() == 2
     });
 }
 

@@ -161,7 +161,7 @@ services:
     );
     assert_has(
         &laptop.expect(1, node, "apply"),
-        &["nothing listens on port 8080"],
+        &["nothing is listening on port 8080"],
     );
 }
 

@@ -345,12 +345,12 @@ fn wildcard_listener_starts_beside_its_callers_and_is_reported() {
 
     let says = |args: &[&str], text| code_and_text(&node, args).1.contains(text);
     node.until("it is named", || {
-        says(&["comp", "ls"], "cache listens on every")
+        says(&["comp", "ls"], "cache listens on all interfaces")
     });
-    assert!(says(&["events"], "let it listen on 127.0.0.1"));
+    assert!(says(&["events"], "bind to 127.0.0.1"));
     echo(&node, "cache", json!({"port": port, "min": 1}));
     node.until("it is private", || {
-        !says(&["comp", "ls"], "listens on every")
+        !says(&["comp", "ls"], "listens on all interfaces")
     });
     ping(&connect(cache)).expect("an answer");
 }

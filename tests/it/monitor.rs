@@ -83,7 +83,8 @@ fn release_returning_500_is_rolled_back_while_the_standby_serves() {
     );
     let problem = rollout(node)["problem"].to_string();
     assert!(
-        problem.contains("got a 5xx") && problem.contains("the old revision answered"),
+        problem.contains("failed (5xx")
+            && problem.contains("retries on the previous revision succeeded"),
         "{problem}"
     );
     cluster.until("another node knows the problem", || {
@@ -196,7 +197,7 @@ fn a_rollout_pauses_while_its_first_instance_fails_requests() {
     node.until("the rollout is paused", || {
         node.api("GET", "/v1/components/api/plan", "")
             .1
-            .contains("its turn in the rollout")
+            .contains("this node's turn in the rollout")
     });
 
     std::fs::write(node.dir.join("go"), "").expect("written");

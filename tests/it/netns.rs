@@ -191,9 +191,7 @@ fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_eff
     });
     witness.assert_no_overlap();
     cluster.nodes[node_index].until("the node that was cut off says why", || {
-        cluster.nodes[node_index]
-            .log()
-            .contains("needs the votes of more than half")
+        cluster.nodes[node_index].log().contains("lost the quorum")
     });
     // Use a long timeout: the minority side treats the partition as a mass failure and suspends
     // rescheduling for a minute.
@@ -203,7 +201,7 @@ fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_eff
     });
     let (status, body) = cluster.nodes[node_index].api("POST", "/v1/invoke/strict", "");
     assert!(
-        status == 503 && body.contains("no more than half"),
+        status == 503 && body.contains("has no quorum"),
         "{status} {body}"
     );
     hosts.heal();

@@ -348,7 +348,7 @@ fn explain_shows_the_desired_count_its_reason_and_the_result_for_each_node() {
         "{text}"
     );
     assert!(
-        text.contains("none, because it does not match the constraint place!=n1"),
+        text.contains("no instances, because the node does not match the constraint place!=n1"),
         "{text}"
     );
     assert_eq!(

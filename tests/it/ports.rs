@@ -108,7 +108,7 @@ fn published_ports_keep_client_addresses_their_node_and_their_bind_address() {
         .expect("a host")
         .expect("a response");
 
-    assert_has(&apply(6, 8080), &["taken by a listener of node"]);
+    assert_has(&apply(6, 8080), &["used by a listener of node"]);
     for line in [
         format!("comp put other --image {IMAGE} --publish 25:25 --constraint node=n{index}"),
         "es put other -c p-mail --tcp 25".to_owned(),
@@ -170,7 +170,7 @@ fn own_proxy_gets_ports_80_and_443_or_the_unclaimed_hosts() {
     for (listener, code, expected) in [
         ("0.0.0.0:81", 3, &["publishes 80:80, 443:443"][..]),
         ("0.0.0.0:80", 3, &["publishes 443:443", "http://*/"]),
-        ("0.0.0.0:443", 6, &["443 is taken", "upstream_tls"]),
+        ("0.0.0.0:443", 6, &["443 is already used", "upstream_tls"]),
     ] {
         let cluster = machines.cluster_with(1, &["--metrics", listener]);
         assert_has(

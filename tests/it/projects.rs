@@ -224,7 +224,7 @@ fn one_failing_component_rolls_back_all_and_prints_its_log_tail() {
             "| no database",
             "shop-late",
             "exited with code 3",
-            "taken back",
+            "rolled back",
         ],
     );
     assert_eq!(
@@ -316,7 +316,7 @@ fn the_history_lists_releases_and_each_undo_goes_further_back() {
     }
     assert_has(
         &laptop.expect(0, node, "project history p"),
-        &["current, done (undo to 3)", "c0ffee1"],
+        &["current, done (rollback to 3)", "c0ffee1"],
     );
     let newest = &node.get_json("/v1/projects/p/releases")["items"][0];
     assert_eq!(newest["number"], 6);
@@ -336,7 +336,7 @@ fn a_waiting_release_names_its_job_and_an_unchanged_service_without_a_node() {
     node.until("both reasons are printed", || {
         let output = laptop.expect(7, node, "project show shop --wait --timeout 5s");
         output.contains("waiting: shop-migrate: the job is running")
-            && output.contains("waiting: shop-db: no node can run it")
+            && output.contains("waiting: shop-db: no node can run the component")
     });
     laptop.write("go", "");
 }
@@ -385,7 +385,7 @@ fn a_service_that_fails_after_apply_has_returned_rolls_back_the_whole_release() 
     assert_has(
         &laptop.expect(1, node, "project show shop --wait"),
         &[
-            "got a 5xx",
+            "failed (5xx",
             "not rolled back: shop-migrate",
             "not rolled back: shop-patched",
         ],
@@ -411,7 +411,7 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
             node.ask("api.localhost", "/release");
             std::thread::sleep(maelstrom::deploy::release::MIN_READY_TIME / 30);
         }
-        assert_has(&apply.join().expect("it fails"), &["got a 5xx"]);
+        assert_has(&apply.join().expect("it fails"), &["failed (5xx"]);
     });
     assert_eq!(
         [version(node, "shop-web"), version(node, "shop-worker")],
@@ -438,7 +438,7 @@ fn apply_fails_if_the_release_hangs_and_clients_give_up() {
             clients.truncate(30);
             std::thread::sleep(Duration::from_millis(100));
         }
-        assert_has(&apply.join().expect("it fails"), &["or no answer"]);
+        assert_has(&apply.join().expect("it fails"), &["or no response"]);
     });
     assert_eq!(version(node, "shop-web"), "200");
 }
@@ -456,7 +456,10 @@ fn a_project_release_and_a_component_change_with_a_migration_exclude_each_other(
     assert_has(&change().1, &["release 1 of project shop is under way"]);
     for (method, body) in [("PATCH", r#"{"env": {"HOTFIX": "1"}}"#), ("DELETE", "")] {
         let (_, response) = node.api(method, "/v1/components/shop-api", body);
-        assert_has(&response, &["release 1 of project shop is under way"]);
+        assert_has(
+            &response,
+            &["release 1 of project shop has been in progress"],
+        );
     }
     laptop.write("go", "");
     laptop.expect(0, node, "project show shop --wait");
@@ -467,7 +470,7 @@ fn a_project_release_and_a_component_change_with_a_migration_exclude_each_other(
         node.until("the job runs again", || runs(&laptop) == 2);
         assert_has(
             &laptop.expect(6, node, "apply"),
-            &["component shop-api is being changed"],
+            &["component shop-api is locked by another deploy"],
         );
         laptop.write("go", "");
         assert_eq!(change.join().expect("a response").0, 200);
@@ -480,7 +483,7 @@ fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
     laptop.expect(0, node, "comp put shop-api --command by-hand");
     assert_has(
         &laptop.expect(6, node, "apply"),
-        &["shop-api exists already"],
+        &["shop-api already exists"],
     );
     laptop.expect(0, node, "comp rm shop-api");
     laptop.expect(0, node, "comp put shop-other --command by-hand");
@@ -500,13 +503,13 @@ fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
     );
     assert_has(
         &laptop.expect(6, node, "apply -p second"),
-        &["http://shop.example/ is taken"],
+        &["http://shop.example/ is already used"],
     );
 
     laptop.edit("compose.yaml", "  old-x:\n    command: sleep 600\n", "");
     assert_has(
         &laptop.expect(0, node, "apply"),
-        &["--prune removes it", "no changes"],
+        &["remove it with --prune", "no changes"],
     );
     assert_has(
         &laptop.expect(0, node, "apply --prune"),
@@ -549,12 +552,12 @@ fn release_survives_loss_of_client_and_node_and_excludes_a_second_client() {
     cluster.nodes[0].until("the job runs", || runs(&laptop) == 1);
     assert_has(
         &laptop.expect(6, &cluster.nodes[1], "apply"),
-        &["release 1 of project shop is under way"],
+        &["release 1 of project shop has been in progress"],
     );
     let _data = cluster.nodes.remove(0).kill_9();
     cluster.until("another node waits for the job", || {
         let mut logs = cluster.nodes.iter().map(Daemon::log);
-        logs.any(|log| log.contains("its result is awaited here"))
+        logs.any(|log| log.contains("waiting for its result"))
     });
     laptop.write("go", "");
     laptop.expect(0, &cluster.nodes[0], "project show shop --wait");
@@ -569,7 +572,7 @@ fn release_survives_loss_of_client_and_node_and_excludes_a_second_client() {
     cluster.nodes[0].until("the job runs again", || runs(&laptop) == 2);
     assert_has(
         &laptop.expect(0, &cluster.nodes[1], "project undo shop"),
-        &["release 2 was taken back"],
+        &["release 2 was rolled back"],
     );
     assert_eq!(version(&cluster.nodes[1], "shop-api"), "1");
 }
@@ -588,7 +591,7 @@ fn a_release_fails_over_when_the_disk_of_its_node_is_full() {
     disks.fill(&cluster, 0);
 
     cluster.until("the other node waits for the job", || {
-        healthy.log().contains("its result is awaited here")
+        healthy.log().contains("waiting for its result")
     });
     laptop.write("go", "");
     laptop.expect(0, healthy, "project show shop --wait");
@@ -737,14 +740,14 @@ fn context_uses_first_reachable_node_with_one_ssh_session_per_release() {
     laptop.write("ssh/path", "/nowhere");
     let (code, text) = run(&format!("context add prod {url}"));
     assert!(
-        code == 8 && text.contains("maelctl is not installed there"),
+        code == 8 && text.contains("maelctl is not installed on the remote host"),
         "{code} {text}"
     );
     let programs = std::path::Path::new(env!("CARGO_BIN_EXE_maelctl")).with_file_name("");
     laptop.write("ssh/path", &programs.to_string_lossy());
     assert_has(
         &run("context add prod ssh://root@n1.example/no.sock").1,
-        &["maelstromd does not run there"],
+        &["maelstromd is not running on the remote host"],
     );
 
     assert_has(

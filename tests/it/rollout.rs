@@ -206,7 +206,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
         &["comp", "rollout", "undo", "api", "--wait"],
     );
     assert!(
-        code == 0 && text.contains("undo to revision 2"),
+        code == 0 && text.contains("manual rollback to revision 2"),
         "{code} {text}\n{}",
         cluster.logs()
     );
@@ -246,7 +246,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
         &["comp", "rollout", "undo", "api", "--to", "9"],
     );
     assert!(
-        code == 5 && text.contains("has no revision 9; available: 1, 2, 3, 4, 5"),
+        code == 5 && text.contains("has no revision 9; available revisions: 1, 2, 3, 4, 5"),
         "{code} {text}"
     );
     assert_eq!(maelctl(&cluster.nodes[2], &["comp", "rm", "api"]).0, 0);
@@ -263,7 +263,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
     );
     let (code, text) = maelctl(&cluster.nodes[2], &["comp", "rollout", "undo", "api"]);
     assert!(
-        code == 5 && text.contains("no other definition before revision 1"),
+        code == 5 && text.contains("different definition before revision 1"),
         "{code} {text}"
     );
 }
@@ -301,7 +301,7 @@ fn put_with_wait_ends_with_the_exit_code_that_scripts_expect() {
     );
     let (code, text) = put(&["--env", "EXIT_AT_ONCE=3", "--rollback", "false"]);
     assert!(
-        code == 1 && text.contains("revision 3 failed") && text.contains("3 starts failed"),
+        code == 1 && text.contains("revision 3 failed") && text.contains("3 start attempts failed"),
         "{code} {text}"
     );
     let (code, text) = put(&["--env", "EXIT_AT_ONCE=4"]);
@@ -379,7 +379,7 @@ fn a_definition_that_fails_at_its_first_event_is_rolled_back_even_if_no_old_inst
     assert!(
         history[0]
             .1
-            .starts_with("rollback of revision 2 to revision 1: 3 starts failed"),
+            .starts_with("rollback of revision 2 to revision 1: 3 start attempts failed"),
         "{history:?}"
     );
     assert_eq!(
@@ -410,7 +410,7 @@ fn undo_after_an_automatic_rollback_says_that_nothing_is_left_to_undo() {
     put(&daemon, json!({"env": {"EXIT_AT_ONCE": "7"}}));
     daemon.until("it is rolled back", || state(&daemon) == "rolled-back");
     let (code, text) = maelctl(&daemon, &["comp", "rollout", "undo", "api"]);
-    let expected = "has gone back to revision 1 already, because revision 2 failed";
+    let expected = "was already rolled back to revision 1 because revision 2 failed";
     assert!(code != 0 && text.contains(expected), "{code}: {text}");
 }
 
@@ -428,9 +428,13 @@ fn a_setting_with_which_instances_fail_is_not_reported_as_rolled_back() {
     set("MODE=bad");
     let events = || daemon.api("GET", "/v1/events", "").1;
     daemon.until("the likely reason is told", || {
-        events().contains("look at the settings")
+        events().contains("check for changed settings")
     });
-    assert!(!events().contains("is in force again"), "{}", events());
+    assert!(
+        !events().contains("was rolled back to revision"),
+        "{}",
+        events()
+    );
     assert_eq!(state(&daemon), "failed");
 }
 

@@ -66,7 +66,7 @@ fn until_rejected(node: &mut Daemon) {
     assert_eq!(node.wait(), Some(1), "{}", node.log());
     assert_has(
         &node.log(),
-        &["was rotated while this node was away", "maelstromd join"],
+        &["was rotated while this node was offline", "maelstromd join"],
     );
 }
 
@@ -120,7 +120,7 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
         let dir = std::mem::take(&mut refused.dir);
         assert_has(
             &join(&dir, &token(&cluster.nodes[0], &["--once"])),
-            &["joins the cluster"],
+            &["will join the cluster"],
         );
         cluster.start_again(3, (dir, late.1));
         cluster.all_alive();
@@ -183,7 +183,7 @@ fn minority_rotation_does_not_lock_out_the_majority() {
     let mut cluster = rotated_apart("rotation-alone", &[2]);
     let is_told = |node: &Daemon| {
         node.log()
-            .contains("a majority of the nodes accepts this one")
+            .contains("a majority still accepts this node's key")
     };
     cluster.until("both are refused", || {
         cluster.nodes[..2].iter().all(is_told)
@@ -269,12 +269,12 @@ fn join_token_is_invalidated_by_expiry_single_use_and_node_removal() {
     let mut cluster = Cluster::start("join-tokens", 2);
     let first = &cluster.nodes[0];
     let once = token(first, &["--once"]);
-    assert_has(&try_token(&once), &["joins the cluster"]);
-    assert_has(&try_token(&once), &["was used"]);
+    assert_has(&try_token(&once), &["will join the cluster"]);
+    assert_has(&try_token(&once), &["has already been used"]);
     let short = token(first, &["--for", "1s"]);
-    first.until("it expires", || try_token(&short).contains("has expired"));
+    first.until("it expires", || try_token(&short).contains("expired at"));
 
-    assert_has(&try_token(&cluster.token), &["joins the cluster"]);
+    assert_has(&try_token(&cluster.token), &["will join the cluster"]);
     cluster.kill_9(1);
     let first = &cluster.nodes[0];
     cluster.until("the node is removed", || {
@@ -308,7 +308,7 @@ fn a_rejoining_node_cannot_replace_the_cluster_key_with_its_own() {
     let forked_token = token(&cluster.nodes[2], &[]);
     let isolated = cluster.kill_9(2);
     let joined = join(&isolated.0, &token(&cluster.nodes[0], &[]));
-    assert_has(&joined, &["joins the cluster"]);
+    assert_has(&joined, &["will join the cluster"]);
     cluster.start_again(2, isolated);
     cluster.all_alive();
     cluster.everywhere("/v1/cfg/PASSWORD", 200);

@@ -236,7 +236,7 @@ async fn an_image_whose_registry_cannot_be_reached_is_a_pull_error_that_names_it
     assert_eq!((error.phase, error.unavailable), (Phase::Pull, false));
     for part in [
         "registry.invalid/no/such:1",
-        "cannot be reached",
+        "is unreachable",
         "docker load",
     ] {
         assert!(error.reason.contains(part), "{error}");
@@ -453,7 +453,7 @@ async fn host_network_instances_never_share_a_port() {
     assert!(
         error
             .reason
-            .contains(&format!("port {port} of this machine is in use")),
+            .contains(&format!("host port {port} is in use")),
         "{error}"
     );
     drop(listener);
@@ -464,7 +464,7 @@ async fn host_network_instances_never_share_a_port() {
     assert_eq!(node.runtime.listening(&first.id).await, None);
     let error = node.refused(&spec()).await;
     assert!(
-        error.reason.contains("another component or program"),
+        error.reason.contains("another component or process"),
         "{error}"
     );
     node.stop(&first).await;
@@ -633,7 +633,7 @@ async fn a_foreign_container_with_the_same_name_is_reported_and_left_alone() {
     );
     let error = node.refused(&spec).await;
     assert!(
-        error.reason.contains("is not ours") && error.phase == Phase::Start,
+        error.reason.contains("unmanaged container") && error.phase == Phase::Start,
         "{error}"
     );
     assert_eq!(image::containers(&label).len(), 1);
@@ -752,7 +752,7 @@ async fn a_log_driver_that_cannot_be_read_is_reported_in_the_log() {
         let lines = node.logs.tail(&spec.id.component(), 10, Some(&spec.id));
         lines
             .iter()
-            .any(|line| line.text.contains("log driver does not allow reading"))
+            .any(|line| line.text.contains("log driver does not support reading"))
     })
     .await;
     node.stop(&spec).await;
@@ -769,7 +769,7 @@ async fn without_docker_the_error_says_where_and_what_to_do() {
     assert!(error.unavailable);
     assert_eq!(
         error.reason,
-        "Docker does not answer on /nonexistent/docker.sock: is it running? (systemctl status docker)"
+        "cannot connect to Docker at /nonexistent/docker.sock: is the Docker daemon running? (systemctl status docker)"
     );
 }
 
@@ -801,7 +801,7 @@ async fn when_docker_stops_and_returns_both_are_reported_and_no_exit_is_missed()
         .expect("told")
         .expect("open");
     assert!(
-        matches!(&lost, RuntimeEvent::Disconnected(reason) if reason.contains("is it running?")),
+        matches!(&lost, RuntimeEvent::Disconnected(reason) if reason.contains("is the Docker daemon running?")),
         "{lost:?}"
     );
     let error = node.refused(&node.spec(|_| {})).await;

@@ -83,7 +83,7 @@ fn a_command_runs_in_its_uploaded_directory_without_secrets_or_ignored_files() {
     assert_has(&exec("env"), &["PRICE=$HOME", "API_TOKEN=secret"]);
     assert_has(
         &laptop.expect(1, node, "deploy site --command ./server"),
-        &["--env-file is missing"],
+        &["--env-file is required"],
     );
 
     // The printed file describes the same project.
@@ -160,11 +160,11 @@ fn bad_code_is_refused_and_the_running_version_stays() {
     laptop.write("image/.env", "TOKEN=1");
     for (code, arguments, message) in [
         (2, "site", "pack build"),
-        (2, "huge --handler main.handler", "has no main.py"),
+        (2, "huge --handler main.handler", "contains no main.py"),
         (2, "huge --handler app.py", "FILE.FUNCTION"),
-        (1, "huge --handler app.handler", "is exceeded at \"video\""),
+        (1, "huge --handler app.handler", "at file \"video\""),
         (1, "parent.zip --command x", "contains `..`"),
-        (1, "absolute.zip --command x", "is absolute"),
+        (1, "absolute.zip --command x", "is an absolute path"),
         (1, "link.zip --command x", "not a directory"),
         (1, "text.zip --command x", "invalid Zip archive"),
         (1, "image", "would copy .env"),
@@ -187,7 +187,7 @@ fn bad_code_is_refused_and_the_running_version_stays() {
             .env("MAEL_NODE", format!("http://{}", lossy_proxy(node.api))),
     );
     assert_ne!(code, 0, "{text}");
-    assert_has(&text, &["sending again", "nothing was changed"]);
+    assert_has(&text, &["retrying the upload", "nothing was changed"]);
     assert_eq!((version(), node.get("site.localhost")), (before, 200));
     laptop.expect(0, &node, deploy);
 }

@@ -43,7 +43,10 @@ fn stopped_component_stays_stopped_across_deploy_and_restart() {
         "{status} {answer}"
     );
     let (code, text) = maelctl(&daemon, &["comp", "set", "web", "--env", "A=1", "--wait"]);
-    assert!(code == 0 && text.contains("stays so"), "{code} {text}");
+    assert!(
+        code == 0 && text.contains("remains stopped"),
+        "{code} {text}"
+    );
     let (code, text) = maelctl(&daemon, &["comp", "rollout", "status", "web"]);
     assert!(code == 0 && text.contains("stopped"), "{code} {text}");
     let (code, text) = maelctl(&daemon, &["run", "tick"]);
@@ -117,7 +120,7 @@ fn job_stopped_after_daemon_restart_is_not_retried() {
 
     let daemon = Daemon::start_in(daemon.kill_9(), "process", &[]);
     daemon.until("the new process waits for its result", || {
-        daemon.log().contains("its result is awaited here")
+        daemon.log().contains("waiting for its result")
     });
     let (_, id) = maelctl(&daemon, &["ps", "-o", "name"]);
     let (code, text) = maelctl(&daemon, &["stop", id.trim()]);

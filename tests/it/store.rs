@@ -122,7 +122,7 @@ fn data_dir_of_another_user_is_rejected_with_a_hint() {
             .to_string()
     });
     let error = opened.join().expect("a thread");
-    assert!(error.contains("own the directory"), "{error}");
+    assert!(error.contains("owns the directory"), "{error}");
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_file_of_a_newer_release_is_refused_and_left_as_it_is() {
         let error = Store::open(dir.path(), 1, Wall(0))
             .expect_err("newer")
             .to_string();
-        let expected = "was written by a newer maelstromd (format 7, this one knows 4): \
+        let expected = "was written by a newer maelstromd (format 7; this version supports 4): \
                         use that version, or start with an empty --data-dir";
         assert!(error.ends_with(expected), "{error}");
     }
@@ -163,7 +163,7 @@ fn a_damaged_row_is_quarantined_the_others_load_and_it_does_not_count_as_deleted
     };
     assert_eq!(
         (quarantined.key.as_str(), quarantined.why.as_str()),
-        ("component c-00002", "its checksum is wrong")
+        ("component c-00002", "checksum mismatch")
     );
     assert_eq!(names(&loaded).len(), 4);
     drop(store);
@@ -189,7 +189,7 @@ fn a_row_under_the_key_of_another_is_quarantined() {
         (quarantined.key.as_str(), quarantined.why.as_str()),
         (
             "component c-00002",
-            "it is stored under the key of another row"
+            "the database row is stored under the wrong key"
         )
     );
     assert_eq!(names(&loaded).len(), 4);
@@ -200,7 +200,7 @@ fn a_row_under_the_key_of_another_is_quarantined() {
         rows.insert(row.0, row.1).expect("an insert");
     });
     let (mut store, loaded) = open(dir.path());
-    assert_eq!(loaded.quarantined[0].why, "its key is cut short");
+    assert_eq!(loaded.quarantined[0].why, "truncated database key");
     let mut registry = Registry::restore(loaded.node, loaded.hlc, loaded.registers);
     put(&mut store, &mut registry, "c-00002", b"again").expect("a put");
     drop(store);
@@ -234,7 +234,7 @@ fn an_emptied_file_does_not_count_as_a_first_start() {
     let error = Store::open(dir.path(), 1, Wall(0)).expect_err("empty");
     assert!(matches!(error, StoreError::Damaged { .. }), "{error}");
     assert!(
-        error.to_string().contains("registry.redb is damaged"),
+        error.to_string().contains("registry.redb is corrupt"),
         "{error}"
     );
 }
@@ -372,7 +372,7 @@ fn a_full_disk_refuses_a_put_keeps_earlier_ones_and_works_again_when_there_is_sp
     assert!(
         error
             .to_string()
-            .contains("no room is left on its disk; nothing was changed"),
+            .contains("no space left on device (nothing was changed)"),
         "{error}"
     );
     let again = put(&mut store, &mut registry, "again", &[1; 8000]).expect_err("still full");

@@ -377,11 +377,16 @@ async fn another_secret_is_refused_and_explained_on_both_sides() {
         ..plan(2)
     });
     assert_eq!(one.dial(&two).await, Err(DialError::OtherSecret));
-    until_logged(&["cannot connect to", &two.at.to_string(), "another secret"]).await;
+    until_logged(&[
+        "cannot connect to",
+        &two.at.to_string(),
+        "cluster key mismatch",
+    ])
+    .await;
     until_logged(&[
         "refused a connection from",
         &one.at.to_string(),
-        "another secret",
+        "cluster key mismatch",
     ])
     .await;
 }
@@ -413,11 +418,16 @@ async fn clocks_that_differ_by_months_are_named_as_the_cause_on_both_sides() {
             ..plan(2)
         });
         assert_eq!(one.dial(&two).await, Err(DialError::ClockSkew));
-        until_logged(&["cannot connect to", &two.at.to_string(), "set the time"]).await;
+        until_logged(&[
+            "cannot connect to",
+            &two.at.to_string(),
+            "synchronize the clocks",
+        ])
+        .await;
         until_logged(&[
             "refused a connection from",
             &one.at.to_string(),
-            "set the time",
+            "synchronize the clocks",
         ])
         .await;
     }
@@ -444,9 +454,7 @@ async fn a_node_whose_id_differs_from_its_certificate_is_refused() {
     });
     let error = forger.dial(&one).await.expect_err("refused");
     assert!(
-        error
-            .to_string()
-            .contains("its certificate is that of node"),
+        error.to_string().contains("its certificate is for node"),
         "{error}"
     );
     assert!(matches!(
@@ -456,7 +464,7 @@ async fn a_node_whose_id_differs_from_its_certificate_is_refused() {
     until_logged(&[
         "refused a connection from",
         &forger.at.to_string(),
-        "it calls itself node",
+        "claims to be node",
     ])
     .await;
     assert!(one.incoming.try_recv().is_err(), "nothing was reported");
@@ -520,7 +528,7 @@ async fn the_own_address_and_a_copied_data_directory_give_different_errors() {
     until_logged(&[
         "refused a connection from",
         &copy.at.to_string(),
-        "data directory was copied",
+        "a copy of the data directory",
     ])
     .await;
 }
@@ -723,13 +731,13 @@ async fn a_peer_that_reads_nothing_uses_bounded_memory_and_is_disconnected() {
         "{sent} bytes were taken from a peer whose messages nobody reads"
     );
     assert!(
-        matches!(&how, CloseReason::Failed(why) if why.contains("took nothing")),
+        matches!(&how, CloseReason::Failed(why) if why.contains("writing to the peer")),
         "{how}"
     );
     until_logged(&[
-        "connection to a peer ended",
+        "connection to a peer closed",
         &two.at.to_string(),
-        "took nothing",
+        "writing to the peer",
     ])
     .await;
 }
@@ -747,7 +755,7 @@ async fn a_peer_that_floods_with_datagrams_is_disconnected() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
-    until_logged(&["connection to a peer ended", "it floods"]).await;
+    until_logged(&["connection to a peer closed", "too many incoming datagrams"]).await;
     flood.abort();
     drop(two.incoming);
 }

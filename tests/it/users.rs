@@ -59,7 +59,7 @@ fn process_is_isolated_from_node_other_processes_and_api() {
             "writes",
             "token: Permission denied",
             "users-bank': Permission denied",
-            "answers only root",
+            "accepts only root",
             "curl: (7)",
         ],
     );
@@ -101,8 +101,8 @@ fn root_owned_directory_warns_on_put_and_failure_names_the_file() {
     assert_has(
         &text,
         &[
-            &format!("may not write in {cwd}"),
-            "before that: mkdir: cannot create",
+            &format!("cannot write to {cwd}"),
+            "earlier output: mkdir: cannot create",
         ],
     );
 }
@@ -127,7 +127,7 @@ fn user_defaults_to_directory_owner_and_put_reports_unreadable_paths() {
     );
     assert_has(
         &expect(0, &node, &put),
-        &["runs as user mael-users-closed", &refusal],
+        &["running as user mael-users-closed", &refusal],
     );
     let (code, text) = code_and_text(&node, &["run", "users-closed"]);
     assert!(code != 0 && text.contains(&refusal), "{text}");
@@ -145,7 +145,10 @@ fn user_defaults_to_directory_owner_and_put_reports_unreadable_paths() {
         "comp put users-link --kind job --command id --cwd {}",
         link.display()
     );
-    assert_has(&expect(0, &node, &put), &["runs as user mael-users-link"]);
+    assert_has(
+        &expect(0, &node, &put),
+        &["running as user mael-users-link"],
+    );
     for (name, more, user) in [
         ("owner", json!({"cwd": directory.path()}), "uid=1(daemon)"),
         (
@@ -227,7 +230,7 @@ fn a_program_cannot_make_the_node_connect_to_the_admin_api_for_it() {
             &script,
             &json!({"uses": ["deputy"]}),
         ),
-        &["and not user nobody"],
+        &["access denied for user nobody"],
     );
 
     let squatter = json!({"command": ["sleep", "1000"], "port": api, "start_timeout": "2s"});

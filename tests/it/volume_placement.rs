@@ -82,7 +82,7 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
     }
     laptop.write("compose.yaml", &project.to_string());
     node.until("n2 has reported the image", || {
-        laptop.run(node, "diff").1.contains("default to node n2")
+        laptop.run(node, "diff").1.contains("node n2 by default")
     });
     laptop.expect(0, node, "apply");
     await_instances(&cluster, 4, "n2");
@@ -124,7 +124,7 @@ fn a_writable_host_path_pins_its_writers_and_readers() {
     let drain = laptop.expect(9, node, &format!("node drain {owner} --wait"));
     assert_has(
         &drain,
-        &["cannot move: host path", "shop-proxy can only run on"],
+        &["shop_data: host path", "shop-proxy can only run on"],
     );
     await_instances(&cluster, 2, owner);
 }

@@ -122,7 +122,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
         &cluster.nodes[to],
         &move_it,
         1,
-        "has a volume files already",
+        "volume files already exists",
     );
     machines.engines[to].call("DELETE", "/volumes/files", None);
     let disk = SmallDisk::mount(&machines.engines[to].volumes(), "8m");
@@ -178,12 +178,12 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     let back = ["volume", "move", "files", &source];
     let bind = ["comp", "set", "db", "--constraint", &there];
     check(node, &bind, 1, "volume move data");
-    check(node, &back, 1, "has an old copy");
+    check(node, &back, 1, "a stale copy of volume");
     check(
         node,
         &["volume", "rm", "data", "--on", &target],
         6,
-        "keeps its data",
+        "is in use by component",
     );
     check(
         node,
@@ -265,7 +265,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
         &cluster.nodes[0],
         &remove_old_copy,
         6,
-        "the state of its copy is unknown",
+        "cannot verify the volume's copy",
     );
     assert!(volume_dir(&machines, bound_node, "data").exists());
 }

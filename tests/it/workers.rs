@@ -72,7 +72,7 @@ fn process_without_a_port_is_detected_as_a_worker() {
     assert_eq!(daemon.states(), ["ready"]);
     assert_eq!(begins(&file), 1, "it was never ended");
     let (_, events) = maelctl(&daemon, &["events"]);
-    assert!(events.contains("so it is a worker now"), "{events}");
+    assert!(events.contains("reclassified as a worker"), "{events}");
 }
 
 #[test]

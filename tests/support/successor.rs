@@ -20,7 +20,7 @@ impl SuccessorProcess {
             let log = daemon.log();
             let line = log
                 .lines()
-                .rfind(|line| line.contains("started the new program"));
+                .rfind(|line| line.contains("started the new binary"));
             pid = line.and_then(|line| {
                 line.split("pid=")
                     .nth(1)?

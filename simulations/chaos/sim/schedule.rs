@@ -137,7 +137,7 @@ impl Simulation {
                 // Ignore the cancellation: the simulated component keeps processing the run.
                 Output::Cancel(_) => {}
                 Output::Report { text, .. } => {
-                    if text.contains("gave permission") {
+                    if text.contains("granted the lock") {
                         self.coverage.note("skipped for votes");
                     }
                     self.note(host, || format!("{name}: {text}"));

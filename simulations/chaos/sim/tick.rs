@@ -348,13 +348,13 @@ impl Simulation {
             Effect::Reject(ticket, failure) => self.reject(host, ticket, failure),
             Effect::Forward(ticket) => self.redirect(host, ticket),
             Effect::Log(id, _, text) => {
-                if text.contains("needs its memory") {
+                if text.contains("evicted to free memory") {
                     self.coverage.note("evicted for its memory");
                     // Skip the cold start check: the eviction shows that memory is scarce, since
                     // jobs need one instance per probe.
                     self.cold.clear();
                 }
-                if text.contains("needs the votes") {
+                if text.contains("lost the quorum") {
                     self.coverage.note("a consent ran out");
                 }
                 self.note(host, || format!("{name} {id:?}: {text}"));

@@ -89,7 +89,7 @@ fn local_edits_and_writes_of_containers_are_both_kept() {
     assert_has(&m.apply(0, ""), &["no changes"]);
 
     laptop.edit(m.file, "./data:/data", "./renamed:/data");
-    assert_has(&m.apply(6, ""), &["no longer be mounted", "/data/upload"]);
+    assert_has(&m.apply(6, ""), &["unmounting volume", "/data/upload"]);
     laptop.write(m.file, FILE);
 
     // A planted link is replaced, not followed.

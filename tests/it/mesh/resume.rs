@@ -44,7 +44,7 @@ fn a_stream_survives_upgrades_and_outages() {
             }
             for &index in upgraded {
                 let node = &cluster.nodes[index];
-                for message in ["started the new program", "took over TCP"] {
+                for message in ["started the new binary", "took over TCP"] {
                     node.until(message, || {
                         node.log().matches(message).count() > upgrades[index]
                     });

@@ -28,7 +28,10 @@ fn privileged_component_gets_no_setting_that_a_token_wrote() {
         &format!("{ci} cfg put BASH_ENV=x --component panel"),
     );
     let put = "comp put panel --image app:1 --pull never --privileged";
-    assert_has(&expect(DENIED, &node, put), &["BASH_ENV", "token ci wrote"]);
+    assert_has(
+        &expect(DENIED, &node, put),
+        &["BASH_ENV", "written by token ci"],
+    );
     for line in [
         "cfg put BASH_ENV=x --component panel",
         put,
@@ -111,13 +114,10 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
         "port 53",
     );
     let ingress = node.http.port();
-    denied(
-        &format!("comp set shop --port {ingress}"),
-        "listener of a node",
-    );
+    denied(&format!("comp set shop --port {ingress}"), "node listener");
     denied(
         &format!("es put raw -c shop --tcp {ingress}"),
-        "listener of a node",
+        "node listener",
     );
     expect(0, &node, "es put bank -c bank --http-path /");
     denied(
@@ -174,7 +174,7 @@ fn admin_adopts_only_what_the_request_contains() {
         expect(0, &node, line);
         assert_has(
             &expect(DENIED, &node, escalate),
-            &["stored definition", "token ci wrote", "comp show shop"],
+            &["stored definition", "written by token ci", "comp show shop"],
         );
     }
     expect(DENIED, &node, &format!("{escalate} --dry-run"));
@@ -234,7 +234,7 @@ fn project_undo_and_kept_secrets_keep_their_authors() {
     let spec = json!({"components": {"bank": {"service": "bank", "definition": definition, "secrets": {"KEY": null}}}});
     assert_has(
         &node.api("PUT", "/v1/projects/bank", &spec.to_string()).1,
-        &["setting bank/KEY, which token ci wrote"],
+        &["setting bank/KEY, which was written by token ci"],
     );
 }
 

@@ -157,7 +157,7 @@ fn exec_and_invoke_are_authorized_after_the_body_arrives() {
 
     for mut stream in pending {
         stream.write_all(EXEC.as_bytes()).expect("it is sent");
-        assert_has(&read_rest(stream), &["may not", "the user root"]);
+        assert_has(&read_rest(stream), &["may not", "the root user"]);
     }
 }
 

@@ -200,7 +200,7 @@ fn private_image_needs_the_credentials_of_the_token_but_no_registry_to_start() {
         json!({"kind": "job", "image": name, "entrypoint": ["/bin/sh", "-c", "echo ran"]});
     assert_denied(put(&job), "without credentials");
     job["credentials"] = json!({"username": "bank", "password": "guess"});
-    assert_denied(put(&job), "did not confirm access");
+    assert_denied(put(&job), "cannot verify pull access");
     job["credentials"]["password"] = "secret".into();
     assert_allowed(put(&job));
 

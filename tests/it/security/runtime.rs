@@ -188,7 +188,7 @@ fn container_without_environment_still_has_its_port_checked() {
     let is_detected = || {
         node.api("GET", "/v1/events", "")
             .1
-            .contains("it is not this instance")
+            .contains("unrelated process")
     };
     node.until("the start ends", || {
         is_detected() || node.states() == ["ready"]

@@ -118,12 +118,12 @@ fn restore_in_a_pair_needs_force_and_fences_on_contact() {
     let mut status = String::new();
     fleet.until("status tells the two nodes apart", || {
         status = fleet.run(1, "status").1;
-        status.contains("2 of 3 nodes up") && status.contains("now has its name, n0")
+        status.contains("2 of 3 nodes up") && status.contains("now uses the name n0")
     });
     let id = &status.split_once("maelctl node rm ").expect(&status).1[..16];
     fleet.ok(1, &format!("node rm {id}"));
     fleet.until("the copy is listed as stale", || {
-        fleet.run(1, "volume ls").1.contains("old copy")
+        fleet.run(1, "volume ls").1.contains("stale copy")
     });
     fleet.ok(1, "volume rm data --on n0");
     assert!(fleet.snapshots(1, "data")[0]["expires"].is_null());

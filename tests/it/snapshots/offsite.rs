@@ -134,7 +134,7 @@ async fn a_drill_recovers_an_uploaded_image_and_a_volume_while_production_runs()
     assert!(code == 0 && text.contains("volume restore --all"), "{text}");
     fleet.boot(1);
     await_problem(fleet.node(1), "Backups are paused");
-    fleet.fails(1, "offsite run", "only reads the repository");
+    fleet.fails(1, "offsite run", "backup repository is read-only");
     assert!(!fleet.volume_dir(1, "p_data").exists());
     fleet.ok(1, "volume restore --all --yes");
     fleet.await_ready("p-db");
@@ -168,11 +168,11 @@ async fn bad_input_changes_nothing_and_an_outage_is_a_problem() {
     for (line, error) in [
         (put(url, "new"), "wrong key"),
         (put(url, "wrong"), "wrong key"),
-        (put(unreachable, "new"), "check its address"),
+        (put(unreachable, "new"), "check the URL"),
         (put("bucket", "new"), "must start with"),
         (
             put(url, "new") + " --cfg RESTIC_PASSWORD_COMMAND",
-            "only these names",
+            "only these variable names",
         ),
     ] {
         let (code, text) = laptop.run(&node, &line);
@@ -188,7 +188,7 @@ async fn bad_input_changes_nothing_and_an_outage_is_a_problem() {
     };
     assert_fails(&mut bucket.restore(url, "wrong", &dir), "wrong key");
     for url in [unreachable, &bucket.server.url("empty")] {
-        assert_fails(&mut bucket.restore(url, "key", &dir), "check its address");
+        assert_fails(&mut bucket.restore(url, "key", &dir), "check the URL");
     }
     if bucket.server.checks_credentials {
         let mut restore = bucket.restore(url, "key", &dir);

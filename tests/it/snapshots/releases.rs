@@ -54,7 +54,10 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
         "x-maelstrom": {"kind": "job", "pull": "never"},
     });
     let plan = fleet.ok(1, &format!("{} --detach", apply(&migrating)));
-    assert!(plan.contains("n0; a snapshot is taken first"), "{plan}");
+    assert!(
+        plan.contains("n0; a snapshot will be taken first"),
+        "{plan}"
+    );
     fleet.until("the migration has started", || {
         fleet.read(0, "shop") != "orders"
     });
@@ -108,7 +111,6 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
 
     fleet.power_off(0);
     fleet.await_membership();
-    let advice =
-        "n0, which is down; if the node will not return, run `maelctl volume restore shop_data`";
+    let advice = "n0, which is down; if the node is permanently lost, run `maelctl volume restore shop_data`";
     fleet.fails(2, &apply(&migrating), advice);
 }

@@ -101,7 +101,7 @@ fn a_restore_survives_bit_rot_and_the_damaged_repository_is_replaced() {
     // A node tries its own replica first.
     let clone = format!("volume restore data --as clone --on n{damaged} --yes");
     let output = fleet.ok(damaged, &clone);
-    assert!(output.contains("used another replica"), "{output}");
+    assert!(output.contains("used another snapshot replica"), "{output}");
     let row = std::fs::read(fleet.volume_dir(damaged, "clone").join("row"));
     assert_eq!(row.expect("a file"), b"first");
 
@@ -152,7 +152,11 @@ fn dead_nodes_and_full_disks_never_cost_the_last_good_snapshot() {
         disk.fill();
     }
     fleet.write(0, "data", "unsaved");
-    fleet.fails(0, "volume snapshot data", "the disk is too full");
+    fleet.fails(
+        0,
+        "volume snapshot data",
+        "not enough disk space for snapshots",
+    );
 
     // A second copy would fit on the disk, but not above the reserve for applications.
     let large = fleet.volume_dir(0, "data").join("large");
@@ -160,7 +164,7 @@ fn dead_nodes_and_full_disks_never_cost_the_last_good_snapshot() {
     fleet.fails(
         0,
         "volume snapshot data",
-        "no space left for the staging copy",
+        "no space left to snapshot volume",
     );
     assert_eq!(fleet.read(0, "db"), "unsaved");
     std::fs::remove_file(large).expect("removed");

@@ -71,7 +71,11 @@ fn in_place_restore_can_be_undone(fleet: &Fleet, owner: usize, via: usize) {
 fn clone_leaves_the_original_unchanged(fleet: &Fleet, owner: usize, via: usize) {
     fleet.ok(owner, &format!("volume restore data --as copy --on n{via}"));
     fleet.fails(via, "volume restore data --as copy", "already exists");
-    fleet.fails(via, "volume restore data --as ../x", "is not a name");
+    fleet.fails(
+        via,
+        "volume restore data --as ../x",
+        "is not a valid Docker name",
+    );
     assert_eq!(fleet.deploy("staging", "copy"), via);
     assert_eq!(fleet.read(via, "staging"), "first");
     assert_eq!(fleet.read(via, "db"), "second");
@@ -190,7 +194,7 @@ fn token_reaches_only_its_own_volumes(fleet: &Fleet, host: usize) {
         "comp put db-root --image {} --pull never --privileged --volume db_copy:/data",
         super::IMAGE
     );
-    fleet.fails(host, &put, "token own wrote");
+    fleet.fails(host, &put, "written by token own");
     fleet.ok(host, "volume accept db_copy");
     let privileged = json!({"image": super::IMAGE, "volumes": ["db_copy:/data", "/etc:/host:ro"]});
     fleet
@@ -261,7 +265,7 @@ fn concurrent_or_interrupted_restores_keep_the_last_good_copy() {
     await_stopping(&fleet, 0);
     fleet.power_off(0);
     fleet.boot_all();
-    expect_failure(restore, "repeat the command");
+    expect_failure(restore, "rerun the command");
     assert_eq!(fleet.read(fleet.await_ready("db"), "db"), "second");
     let restore = spawn(&fleet, 1, "volume restore data --no-snapshot --yes");
     await_stopping(&fleet, 0);
@@ -288,9 +292,9 @@ fn concurrent_or_interrupted_restores_keep_the_last_good_copy() {
     let (code, output) = fleet.run(2, "volume restore --from n0 --on n2 --yes");
     assert_eq!(code, 9, "{output}");
     for part in [
-        "scratch: no snapshot, starts empty",
+        "scratch: no snapshot available, will be recreated empty",
         "cache has no snapshot",
-        "keeps accepting writes",
+        "any new writes there will be lost",
     ] {
         assert!(output.contains(part), "{output}");
     }
@@ -327,7 +331,7 @@ fn a_slow_dump_or_upload_does_not_block_other_volumes() {
     let mut import = pending_import(&fleet, 0);
     fleet.until("the upload is aborted", || {
         let _ = import.stdin.as_mut().expect("a pipe").write_all(&[0; 512]);
-        fleet.ok(0, "events").contains("arrived in a minute")
+        fleet.ok(0, "events").contains("MiB per minute")
     });
     expect_failure(import, "");
 

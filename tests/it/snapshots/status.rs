@@ -53,7 +53,7 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
         "restic 0.14 or later is not installed",
     );
     fleet.fails(peer, "volume snapshot data", "restic");
-    let (_, status) = await_output(&fleet, peer, "status", "All green");
+    let (_, status) = await_output(&fleet, peer, "status", "Healthy");
     assert!(
         status.contains("not protected against disk loss: data"),
         "{status}"
@@ -64,7 +64,7 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
     fleet.ok(peer, "volume set data --every 10s");
     assert_eq!(await_output(&fleet, peer, "status", "are overdue").0, 10);
     fleet.ok(peer, "volume set data --every off");
-    await_output(&fleet, peer, "status", "All green");
+    await_output(&fleet, peer, "status", "Healthy");
 
     install_restic(peer);
     fleet.ok(peer, "volume set data --every 10s");
@@ -90,12 +90,12 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
     await_output(&fleet, peer, "volume ls", &format!("n{owner} (removed)"));
     fleet.fails(peer, "comp set db --image next:2", "which is removed");
     fleet.until("status is not green", || fleet.run(peer, "status").0 != 0);
-    fleet.fails(peer, "volume rm data", "component db keeps its data");
+    fleet.fails(peer, "volume rm data", "in use by component db");
     fleet.node(peer).api("DELETE", "/v1/components/db", "");
     assert!(
         fleet
             .ok(peer, "volume rm data")
-            .contains("kept for 7 days, and the latest is ")
+            .contains("kept for 7 days, and the latest snapshot is ")
     );
     assert!(fleet.ok(peer, "volume ls").contains("no volumes"));
 }

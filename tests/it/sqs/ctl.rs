@@ -144,7 +144,7 @@ async fn peek_leaves_messages_in_the_queue_and_warns_that_it_counts_as_a_receive
         &["queue", "peek", "jobs", "-n", "20", "-o", "json"],
     );
     assert!(
-        outcome.2.contains("received once more") && outcome.2.contains("after 5"),
+        outcome.2.contains("incremented the receive count") && outcome.2.contains("after 5"),
         "{}",
         outcome.2
     );
@@ -412,7 +412,7 @@ async fn a_put_warns_about_problems_of_its_queue_and_is_never_refused() {
         (
             "once",
             &server.endpoint(),
-            "warning: queue once has maxReceiveCount 1",
+            "warning: queue once has a low maxReceiveCount (1)",
         ),
         (
             "bare",
@@ -424,7 +424,7 @@ async fn a_put_warns_about_problems_of_its_queue_and_is_never_refused() {
             &server.endpoint(),
             "warning: queue gone does not exist",
         ),
-        ("far", &nowhere, "note: queue far was not looked at"),
+        ("far", &nowhere, "note: could not check queue far"),
     ] {
         let reported = put_source(&daemon, "tried", queue, endpoint);
         assert!(
@@ -450,7 +450,7 @@ async fn service_error_is_shown_with_a_hint() {
         (Fault::Expired, ["expired", "renew the credentials"]),
         (Fault::Throttled, ["throttling", "try again"]),
         (Fault::Unavailable, ["GetQueueUrl failed", "try again"]),
-        (Fault::Denied, ["not authorized", "allow sqs:GetQueueUrl"]),
+        (Fault::Denied, ["not authorized", "grant sqs:GetQueueUrl"]),
     ] {
         proxy.set(fault, &[], 1000);
         let (code, _, error) = maelctl(&daemon, &["queue", "peek", "jobs"]);
@@ -467,12 +467,15 @@ async fn service_error_is_shown_with_a_hint() {
     }
     put_source(&daemon, "jobs", "gone", &server.endpoint());
     let (code, _, error) = maelctl(&daemon, &["queue", "peek", "gone"]);
-    assert!(code == 5 && error.contains("create it"), "{error}");
+    assert!(
+        code == 5 && error.contains("maelctl queue create"),
+        "{error}"
+    );
     let nowhere = format!("http://127.0.0.1:{}", daemon::free_port());
     put_source(&daemon, "jobs", "jobs", &nowhere);
     let (code, _, error) = maelctl(&daemon, &["queue", "redrive", "jobs", "--yes"]);
     assert!(
-        code == 1 && error.contains("cannot be reached") && error.contains("endpoint"),
+        code == 1 && error.contains("is unreachable") && error.contains("endpoint"),
         "{error}"
     );
 }
@@ -486,7 +489,10 @@ async fn a_node_without_credentials_or_region_says_what_is_missing() {
         (
             "AWS_ACCESS_KEY_ID",
             &["--region", "eu-central-1"][..],
-            ["no AWS credentials", "set AWS_ACCESS_KEY_ID"],
+            [
+                "no AWS credentials",
+                "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+            ],
         ),
         ("AWS_REGION", &[], ["AWS region", "--region"]),
     ] {
@@ -513,7 +519,7 @@ async fn a_node_without_credentials_or_region_says_what_is_missing() {
             &[&words_of_put[..], &["--endpoint", &endpoint], more].concat(),
         );
         assert!(
-            code == 0 && printed.starts_with("note: queue jobs was not looked at"),
+            code == 0 && printed.starts_with("note: could not check queue jobs"),
             "{printed}"
         );
         assert!(

@@ -267,7 +267,7 @@ fn job_with_truncated_input_is_killed() {
     until("the job reads", || cat.log().contains("half").then_some(()));
     drop(stream);
     assert_eq!(cat.end(), (Some(125), "125".to_owned()));
-    assert!(cat.log().contains("broke off"), "{}", cat.log());
+    assert!(cat.log().contains("was truncated"), "{}", cat.log());
     assert!(!cat.path("done").exists());
 }
 
