@@ -16,7 +16,7 @@ case "$*" in
 *) sed -n '2,4s/^# //p' "$0" && exit 2 ;;
 esac
 if [ "$(id -u)" -ne 0 ]; then
-    echo "install.sh: run it as root: sudo ./install.sh" >&2
+    echo "install.sh: must be run as root: sudo ./install.sh" >&2
     exit 1
 fi
 
@@ -32,7 +32,7 @@ if [ "${1:-}" = --uninstall ]; then
     fi
     (cd prefix && find . -type f) | while read -r file; do rm -f "$prefix/$file"; done
     ! has_systemd || systemctl daemon-reload
-    echo "removed from $prefix; /var/lib/maelstrom and /etc/maelstrom are still there"
+    echo "uninstalled from $prefix; kept /var/lib/maelstrom and /etc/maelstrom"
     exit
 fi
 
@@ -49,8 +49,8 @@ if has_systemd; then
     # Reloading upgrades a running node without downtime.
     ! systemctl --quiet is-active maelstrom.service || systemctl reload maelstrom.service
     systemctl enable --now "$unit"
-    echo "the node runs; see: $prefix/bin/maelctl ps"
+    echo "the node is running; to list its instances, run: $prefix/bin/maelctl ps"
 else
-    echo "systemd does not run here; start the node by: $prefix/bin/maelstromd serve --config $config"
+    echo "systemd is not running; to start the node, run: $prefix/bin/maelstromd serve --config $config"
 fi
-command -v restic >/dev/null || echo "warning: volumes get no snapshots until you install restic 0.14 or later" >&2
+command -v restic >/dev/null || echo "warning: volume snapshots are disabled until you install restic 0.14 or later" >&2
