@@ -223,7 +223,7 @@ pub(crate) fn ids(random: u64) -> (HeaderValue, HeaderValue) {
         text[at..at + 16].copy_from_slice(&id);
     }
     text[53..].copy_from_slice(b"01");
-    let text = Bytes::copy_from_slice(&text);
+    let text = Bytes::from_owner(text);
     // Digits and hyphens are always a valid header value.
     let value = |bytes| {
         HeaderValue::from_maybe_shared(bytes).unwrap_or_else(|_| HeaderValue::from_static("0"))
@@ -342,13 +342,15 @@ fn strip(headers: &mut HeaderMap, unwanted: impl Fn(&str) -> bool) {
     // Collect the headers to remove. The list is usually empty, in which case nothing is allocated.
     let mut names: Vec<HeaderName> = headers
         .keys()
-        .filter(|name| unwanted(name.as_str()))
+        .filter(|name| **name != header::CONNECTION && unwanted(name.as_str()))
         .cloned()
         .collect();
     for value in headers.get_all(header::CONNECTION) {
         let tokens = value.to_str().unwrap_or_default().split(',').map(str::trim);
-        names.extend(tokens.filter_map(|token| HeaderName::from_bytes(token.as_bytes()).ok()));
+        let present = tokens.filter(|token| headers.contains_key(*token));
+        names.extend(present.filter_map(|token| HeaderName::from_bytes(token.as_bytes()).ok()));
     }
+    headers.remove(header::CONNECTION);
     for name in names {
         headers.remove(name);
     }
