@@ -171,6 +171,25 @@ fn a_successor_holds_requests_for_a_peer_whose_upgrade_began_earlier() {
 }
 
 #[test]
+fn nodes_that_reload_at_once_take_turns() {
+    let cluster = pinned("upgrade-together");
+    let mut successors = Vec::new();
+    let responses = under_load(&[cluster.nodes[1].http; 4], "/", || {
+        for node in &cluster.nodes {
+            node.signal("USR2");
+        }
+        for node in &cluster.nodes {
+            successors.push(SuccessorProcess::of(node));
+            node.until("it answers", || node.is_responsive());
+        }
+        cluster.all_alive();
+    });
+    all_served(&cluster, &responses);
+    let has_waited = |node: &Daemon| node.log().contains("until another node has restarted");
+    assert!(cluster.nodes.iter().any(has_waited));
+}
+
+#[test]
 fn requests_at_other_nodes_wait_for_the_upgrade_of_the_only_eligible_node() {
     let cluster = pinned("upgrade-pinned");
     let (owner, other) = (&cluster.nodes[0], &cluster.nodes[1]);

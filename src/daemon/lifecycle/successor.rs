@@ -29,6 +29,10 @@ const FINAL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Time for the draining state to propagate to peers, which normally takes milliseconds.
 const DRAIN_PROPAGATION_DELAY: Duration = Duration::from_millis(200);
 
+/// Maximum wait for peers to finish their restarts: half of systemd's default reload timeout.
+const TURN_TIMEOUT: Duration = Duration::from_secs(45);
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// A daemon that has released its resources and only drains in-flight requests.
 #[derive(Debug)]
 pub struct DrainingDaemon {
@@ -69,8 +73,14 @@ impl Daemon {
             tracing::info!("delaying the upgrade until a pre-deploy job finishes");
         }
         let _no_deploys = deploys.write().await;
+        if tokio::time::timeout(TURN_TIMEOUT, self.wait_for_turn())
+            .await
+            .is_err()
+        {
+            tracing::warn!("another node is still restarting; upgrading anyway");
+        }
         tracing::info!(
-            "preparing the handover to the new program: closing idle connections; instances keep \
+            "preparing the handover to the new binary: closing idle connections; instances keep \
              running"
         );
         let limit = self.config.drain_timeout;
@@ -139,6 +149,35 @@ impl Daemon {
             servers: self.servers,
             calls: self.calls,
             forwarder: Arc::clone(&self.node.services.forwarder),
+        }
+    }
+
+    /// Waits until no peer is restarting, because a draining node cannot hold requests for one.
+    ///
+    /// This is Lamport's one-bit mutual exclusion: a node proceeds only if it sees no announcement
+    /// after making its own, and withdraws its own in favor of a lower node ID.
+    async fn wait_for_turn(&self) {
+        let services = &self.node.services;
+        let (mut is_announced, mut is_logged) = (false, false);
+        loop {
+            let restarting = services.cluster.restarting(services.clock.mono());
+            match restarting
+                .into_keys()
+                .find(|node| *node != services.me.node)
+            {
+                None if is_announced => return,
+                Some(peer) if !is_announced || peer > services.me.node => {
+                    if !std::mem::replace(&mut is_logged, true) {
+                        let node = services.cluster.name(peer);
+                        tracing::info!(%node, "delaying the upgrade until another node has restarted");
+                    }
+                    tokio::time::sleep(TURN_POLL_INTERVAL).await;
+                }
+                None | Some(_) => {
+                    is_announced = !is_announced;
+                    self.announce_restart(is_announced).await;
+                }
+            }
         }
     }
 
