@@ -211,6 +211,7 @@ impl Monitor {
                 let gauges = &mut samples.entry(key(&instance.fingerprint)).or_default().peak;
                 gauges.instances += 1;
                 gauges.in_flight += u64::from(instance.in_flight);
+                gauges.connections += u64::from(instance.connections);
                 gauges.memory += instance.memory;
             }
             if status.waiting > 0 {

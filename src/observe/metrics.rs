@@ -49,6 +49,9 @@ pub struct Gauges {
     pub waiting: u64,
     /// Memory usage in bytes.
     pub memory: u64,
+    /// Open TCP connections. The stored history counts them in `in_flight`.
+    #[serde(skip)]
+    pub connections: u64,
 }
 
 impl MetricCounters {
@@ -76,6 +79,7 @@ impl MetricCounters {
             in_flight: level(self.peak.in_flight, other.peak.in_flight),
             waiting: level(self.peak.waiting, other.peak.waiting),
             memory: level(self.peak.memory, other.peak.memory),
+            connections: level(self.peak.connections, other.peak.connections),
         };
     }
 

@@ -211,6 +211,11 @@ fn upgrade_keeps_open_connections_and_refuses_no_new_one() {
     ping(&external).expect("an answer");
     ping(&silent).expect("an answer");
     asking.write_all(b"a slow ").expect("room");
+    node.until("the history counts the connections", || {
+        let history = node.get_json("/v1/history?component=db");
+        let mut points = history["points"].as_array().into_iter().flatten();
+        points.any(|point| point["in_flight"].as_u64() >= Some(3))
+    });
 
     node.signal("USR2");
     node.until("the successor serves", || {

@@ -42,7 +42,17 @@ const share = (span, at) => Math.max(0, Math.min(1, (at - span.from) / (span.to 
 /** Where a time is, for CSS. */
 export const place = (span, at) => `${(share(span, at) * 100).toFixed(2)}%`;
 
-const QUIET = { requests: 0, errors: 0, p50_ms: 0, p95_ms: 0, cold_starts: 0, instances: 0, cpu: 0, memory: 0 };
+const QUIET = {
+  requests: 0,
+  errors: 0,
+  p50_ms: 0,
+  p95_ms: 0,
+  cold_starts: 0,
+  in_flight: 0,
+  instances: 0,
+  cpu: 0,
+  memory: 0,
+};
 
 /** Every step of the span up to the last one that was loaded; a history leaves out those in which nothing ran. */
 export function filledSteps(history, span) {
@@ -142,6 +152,7 @@ function strips(steps, span) {
     ['Error rate', 'low', scaled(bars, errorShare, percent, 0.05, 'bad'), (step) => percent(errorShare(step))],
     ['Latency p50 / p95', 'tall', latencyChart(steps, span), latency],
     ['Cold starts', 'low', scaled(bars, (step) => step.cold_starts, whole, 2), coldStarts],
+    ['Connections', 'low', scaled(area, (step) => step.in_flight, whole, 2, 'quiet'), (step) => whole(step.in_flight)],
     ['Instances', 'low', scaled(area, (step) => step.instances, whole, 2, 'quiet'), (step) => whole(step.instances)],
     ['CPU', 'low', scaled(area, (step) => step.cpu, cores, 0.01, 'quiet'), (step) => cores(step.cpu)],
     ['Memory', 'low', scaled(area, (step) => step.memory, bytes, 1, 'quiet'), (step) => bytes(step.memory)],

@@ -126,7 +126,7 @@ impl Monitor {
                 );
             }
         }
-        let plain: [(&str, &str, Value); 6] = [
+        let plain: [(&str, &str, Value); 7] = [
             (
                 "maelstrom_cold_starts_total",
                 "Number of cold starts (instances started while requests were waiting), by `component`.",
@@ -151,6 +151,11 @@ impl Monitor {
                 "maelstrom_http_requests_in_flight",
                 "Requests currently being processed, by `component`.",
                 |_, now| now.in_flight as f64,
+            ),
+            (
+                "maelstrom_connections",
+                "Open TCP connections and sessions to instances, by `component`.",
+                |_, now| now.connections as f64,
             ),
             (
                 "maelstrom_requests_waiting",

@@ -66,9 +66,10 @@ impl Recorder {
         let ended = (minute != self.minute).then(|| self.take_minute());
         self.minute = minute;
         let mut by_component: BTreeMap<ComponentName, MetricCounters> = BTreeMap::new();
-        for (key, sums) in samples {
+        for (key, mut sums) in samples {
             by_component.entry(key.0.clone()).or_default().add(&sums);
             self.components.entry(key.0.clone()).or_default();
+            sums.peak.in_flight += std::mem::take(&mut sums.peak.connections);
             self.open.entry(key).or_default().append(&sums);
         }
         for (name, series) in &mut self.components {
