@@ -135,7 +135,9 @@ pub(crate) enum EditError {
         key: CfgKey,
         users: Vec<ComponentName>,
     },
-    #[error("this job runs before each change of {}", names(.users))]
+    #[error("{key} is in use as the credentials of event source {user}")]
+    CredentialsInUse { key: CfgKey, user: SourceName },
+    #[error("the component is in use as the pre-deploy job of {}", names(.users))]
     RunsBefore { users: Vec<ComponentName> },
     #[error("{0}")]
     Stale(PutError),

@@ -77,7 +77,10 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
             "{client} {path} {login}"
         );
     }
-    maelctl(&node, "cfg rm USERS");
+    assert!(maelctl(&node, "es ls").contains("allowlist,basic-auth,bearer-auth"));
+    assert!(maelctl(&node, "cfg ls").contains("event source "));
+    assert_eq!(node.api("DELETE", "/v1/cfg/USERS", "").0, 409);
+    maelctl(&node, "cfg rm USERS --force");
     assert_eq!(send_request(&node, "10.0.0.1", "/count", ann).0, 401);
 }
 

@@ -100,6 +100,9 @@ pub struct SettingView {
     pub size: Option<u64>,
     /// The names of the components that use the setting.
     pub users: Vec<String>,
+    /// The names of the event sources that take their credentials from the setting.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<String>,
     /// The setting's version, which changes on every write.
     pub version: String,
     pub updated_at: String,

@@ -58,9 +58,11 @@ pub(super) fn to_api_error(error: EditError) -> ApiError {
         ),
         EditError::RouteInUse { .. } => ApiError::new(ErrorCode::Conflict, text),
         EditError::InUse { .. } => ApiError::new(ErrorCode::Conflict, text)
-            .hint("remove it from these components first, or use --force"),
+            .hint("remove the references from these components first, or use --force"),
+        EditError::CredentialsInUse { .. } => ApiError::new(ErrorCode::Conflict, text)
+            .hint("update or remove the event source first, or use --force"),
         EditError::RunsBefore { .. } => ApiError::new(ErrorCode::Conflict, text)
-            .hint("remove `before` from these definitions first"),
+            .hint("remove the job from the `before` field of these components first"),
         EditError::Stale(put) => {
             let current = match put {
                 PutError::Exists { found, .. } | PutError::Stale { found, .. } => {

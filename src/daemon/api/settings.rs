@@ -214,6 +214,10 @@ fn setting_view(
             .filter(|value| value.len() <= longest)
             .and_then(|value| String::from_utf8(value).ok()),
         users: users.map(ToString::to_string).collect(),
+        sources: settings::sources_using(definitions, key)
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         version: setting.version().to_string(),
         updated_at: rfc3339(setting.updated()),
         conflict: (!others.is_empty()).then(|| ConflictView {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Definitions, Rows};
-use crate::base::id::ComponentName;
+use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Wall;
 use crate::crdt::{Dot, Kind, Register, Row, Sibling, Version, WritePrecondition};
 use crate::model::Component;
@@ -152,9 +152,32 @@ pub(crate) fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edi
         if !force && !users.is_empty() {
             return Err(EditError::InUse { key, users });
         }
+        let has_fallback = key.component.is_some() && settings.global.contains_key(&key.name);
+        if !force
+            && !has_fallback
+            && let Some(user) = sources_using(definitions, &key).pop()
+        {
+            return Err(EditError::CredentialsInUse { key, user });
+        }
         let write = SettingRows::write_if(&key.row_name(), None, expect)?;
         Ok(EditOutcome::of([write]).logged(audit(EventKind::Removed, &key, "removed".to_owned())))
     })
+}
+
+/// The event sources that take their credentials from a setting.
+pub(crate) fn sources_using(definitions: &Definitions, key: &CfgKey) -> Vec<SourceName> {
+    let applies_to = |component: &ComponentName| match &key.component {
+        Some(scope) => scope == component,
+        None => definitions
+            .settings
+            .own(component)
+            .all(|name| *name != key.name),
+    };
+    let sources = definitions.sources.values().map(|entry| &entry.value);
+    sources
+        .filter(|source| source.credentials().contains(&&key.name) && applies_to(&source.component))
+        .map(|source| source.name.clone())
+        .collect()
 }
 
 fn audit(kind: EventKind, key: &CfgKey, text: String) -> AuditEntry {

@@ -40,7 +40,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .column("NAME", |setting| &setting.name)
         .column("COMPONENT", |setting| optional(setting.component.as_ref()))
         .long("VALUE", VALUE_WIDTH, value)
-        .column("USERS", |setting| setting.users.join(", "))
+        .column("USERS", users)
         .column("STATE", state)
         .wide("VERSION", |setting| &setting.version)
         .column("AGE", |setting| context.ago(&setting.updated_at));
@@ -54,4 +54,13 @@ pub(super) fn value(setting: &SettingView) -> String {
         (None, Some(size)) => format!("({})", bytes(size)),
         (None, None) => "(secret)".to_owned(),
     }
+}
+
+/// Lists the components and event sources that use a setting.
+pub(super) fn users(setting: &SettingView) -> String {
+    let sources = setting
+        .sources
+        .iter()
+        .map(|name| format!("event source {name}"));
+    Vec::from_iter(setting.users.iter().cloned().chain(sources)).join(", ")
 }

@@ -30,7 +30,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         .field("component", component)
         .field("version", &setting.version)
         .field("updated", format!("{updated} ago"))
-        .field("users", setting.users.join(", "));
+        .field("users", ls::users(&setting));
     if let Some(conflict) = &setting.conflict {
         let others = conflict.others.join("\n");
         details.conflict("value", &format!("Conflicting versions:\n{others}"));

@@ -20,6 +20,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .long("TRIGGER", TRIGGER_MAX, trigger)
         .column("COMPONENT", |source| &source.component)
         .column("STATE", state)
+        .column("ACCESS", access)
         .wide("NEXT", next)
         .wide("VERSION", |source| &source.version)
         .column("AGE", |source| context.ago(&source.updated_at))
@@ -45,6 +46,25 @@ pub(in crate::commands) fn state(source: &SourceView) -> &'static str {
         "failing"
     } else {
         "enabled"
+    }
+}
+
+/// Lists the access restrictions of a route or TCP port.
+fn access(source: &SourceView) -> String {
+    let trigger = &source.definition[&source.kind];
+    let restrictions = [
+        ("allow", "allowlist"),
+        ("basic_auth", "basic-auth"),
+        ("bearer_auth", "bearer-auth"),
+        ("forward_auth", "forward-auth"),
+    ];
+    let active = restrictions
+        .into_iter()
+        .filter(|(field, _)| trigger[field].is_string() || trigger[field][0].is_string());
+    let labels = Vec::from_iter(active.map(|(_, label)| label));
+    match source.kind.as_str() {
+        "http" | "tcp" if labels.is_empty() => "public".to_owned(),
+        _ => labels.join(","),
     }
 }
 
