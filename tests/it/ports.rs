@@ -120,6 +120,9 @@ fn published_ports_keep_client_addresses_their_node_and_their_bind_address() {
     assert_has(&apply(1, 27), &["address already in use"]);
     node.until("the release is rolled back", || ping(host, 25).is_ok());
 
+    let drain = laptop.expect(0, node, &format!("node drain n{index}"));
+    assert_has(&drain, &["maelctl comp set p-mail --constraint node=OTHER"]);
+
     let _data = cluster.nodes.remove(index).kill_9();
     let node = &cluster.nodes[0];
     node.until("the node is removed", || {

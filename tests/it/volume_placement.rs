@@ -89,16 +89,33 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
     assert_eq!(volume_counts(), [0, 0, 4]);
 
     assert_has(
-        &laptop.expect(0, node, "node drain n2"),
-        &["--move-volumes"],
+        &laptop.expect(9, node, "node drain n2 --wait"),
+        &["were drained; move the volumes with `maelctl node drain n2 --move-volumes`"],
     );
     assert_eq!(volume_counts(), [0, 0, 4]);
     laptop.expect(0, node, "node drain n2 --move-volumes --wait");
-    match volume_counts()[..] {
-        [4, 0, _] => await_instances(&cluster, 4, "n0"),
-        [0, 4, _] => await_instances(&cluster, 4, "n1"),
+    let (owner, other) = match volume_counts()[..] {
+        [4, 0, _] => ("n0", "n1"),
+        [0, 4, _] => ("n1", "n0"),
         ref split => panic!("{split:?}"),
-    }
+    };
+    await_instances(&cluster, 4, owner);
+
+    // The only destination left has stale copies, which are never deleted without consent.
+    laptop.expect(0, node, "node uncordon n2");
+    laptop.expect(0, node, &format!("node cordon {other}"));
+    let (drain, mut refusal) = (format!("node drain {owner} --move-volumes"), String::new());
+    node.until("n2 is proposed", || {
+        refusal = laptop.expect(9, node, &drain);
+        refusal.contains("node n2 has a stale copy")
+    });
+    assert_eq!(volume_counts()[2], 4);
+    let remedy = refusal
+        .split('`')
+        .find_map(|part| part.strip_prefix("maelctl "));
+    laptop.expect(0, node, remedy.expect("a command"));
+    laptop.expect(0, node, &drain);
+    await_instances(&cluster, 4, "n2");
 }
 
 #[test]

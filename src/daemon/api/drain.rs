@@ -108,11 +108,21 @@ fn destination(
     let mut avoid = Vec::from_iter(context.cluster.live_nodes());
     avoid.retain(|node| *node == from || context.catalog.node_mode(*node) != NodeMode::Active);
     choose(&avoid).ok_or(NoDestination::NoFit)?;
+    let mut with_copy = avoid.clone();
+    let status = context.view.status();
+    for (node, info) in &status.nodes {
+        for volume in info.volumes.intersection(&group.volumes) {
+            with_copy.push(*node);
+            let last = context.catalog.read().volume_moves.get(volume).cloned();
+            if !last.is_some_and(|last| last.stale.contains(node) && !last.diverged.contains(node))
+            {
+                avoid.push(*node);
+            }
+        }
+    }
+    let node = choose(&with_copy).or_else(|| choose(&avoid));
+    let node = node.ok_or(NoDestination::Copies)?;
     context.node_bindings.with(|directory| {
-        let nodes = directory.status.nodes.iter();
-        let with_copy = nodes.filter(|(_, info)| !info.volumes.is_disjoint(&group.volumes));
-        avoid.extend(with_copy.map(|(node, _)| *node));
-        let node = choose(&avoid).ok_or(NoDestination::Copies)?;
         let name = directory
             .name(node)
             .filter(|name| directory.named(name).len() == 1);

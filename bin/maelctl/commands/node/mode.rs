@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maelstrom::admin::api::NodeView;
+use maelstrom::admin::api::{ComponentView, NodeView};
 use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::terminal::sanitized;
 
@@ -75,10 +75,10 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
             let (mode, force) = (NodeMode::Draining, args.which.force);
             let mut node = context.client.set_mode(name, mode, force).await?;
             offer_moves(&mut node, args, context).await?;
-            warn_bound_components(&node, force, context);
+            warn_bound_components(&node, force, context).await;
             if args.wait {
-                let problem = format!("node {} still runs instances", node.name);
-                let hint = "the drain continues; `maelctl ps` lists the instances";
+                let problem = format!("node {} still has running instances", node.name);
+                let hint = "the drain continues in the background; list the remaining instances with `maelctl ps`";
                 node = args
                     .time
                     .until(&problem, hint, async || {
@@ -119,6 +119,9 @@ async fn offer_moves(
             ));
             continue;
         }
+        if !remove_stale_copies(&proposal.volumes, to, context).await? {
+            continue;
+        }
         let mut remaining = BTreeSet::from_iter(&proposal.volumes);
         while let Some(volume) = remaining.pop_first() {
             let moved = move_to::move_volume(volume, to, context).await?;
@@ -136,9 +139,42 @@ async fn offer_moves(
     Ok(())
 }
 
+/// Offers to delete the stale copies that block a move to `node`. Returns whether none remain.
+async fn remove_stale_copies(
+    volumes: &[String],
+    node: &str,
+    context: &Context,
+) -> Result<bool, Failure> {
+    let mut copies = context.client.volumes().await?.items;
+    copies.retain(|one| {
+        one.stale && volumes.contains(&one.name) && (one.node == node || one.node_id == node)
+    });
+    if copies.is_empty() {
+        return Ok(true);
+    }
+    let names = Vec::from_iter(copies.iter().map(|one| one.name.as_str()));
+    let problem = format!(
+        "node {node} has a stale copy of volume {}",
+        names.join(", ")
+    );
+    let prompt =
+        format!("The move is blocked: {problem}. Permanently delete the stale copy? [y/N] ");
+    if !(context.is_interactive() && context.confirm(&sanitized(&prompt))?) {
+        context.print_status(&format!(
+            "{problem}; delete the stale copy with `maelctl volume rm {} --on {node}`, then retry the drain",
+            names.join(" ")
+        ));
+        return Ok(false);
+    }
+    for name in names {
+        context.client.remove_volume(name, Some(node)).await?;
+    }
+    Ok(true)
+}
+
 /// Lists the components that only this node can run, due to a volume, a constraint or no other node
 /// fitting.
-fn warn_bound_components(node: &NodeView, force: bool, context: &Context) {
+async fn warn_bound_components(node: &NodeView, force: bool, context: &Context) {
     let name = &node.name;
     for component in &node.bound {
         let what = if force {
@@ -153,7 +189,23 @@ fn warn_bound_components(node: &NodeView, force: bool, context: &Context) {
         context.print_status(&format!(
             "component {component} can only run on {name}: {what}"
         ));
+        let view = context.client.component(component).await;
+        if view.is_ok_and(|view| is_pinned_by_ports(&view)) {
+            context.print_status(&format!(
+                "clients connect to the published ports of {component} on {name}; to move the \
+                 component, run `maelctl comp set {component} --constraint node=OTHER` and point \
+                 the clients to the new node"
+            ));
+        }
     }
+}
+
+/// Whether neither data nor a constraint explains the component's node binding.
+fn is_pinned_by_ports(view: &ComponentView) -> bool {
+    let constraints = view.definition["constraints"].as_array();
+    let binding = view.home.as_ref();
+    constraints.is_none_or(Vec::is_empty)
+        && binding.is_some_and(|one| one.volumes.is_empty() && one.paths.is_empty())
 }
 
 /// Returns the node once it is drained. A node that is down or has left counts as drained.
@@ -172,10 +224,16 @@ async fn poll_drained(
 /// Error for a drain that leaves pinned components behind.
 fn partial_drain_error(node: &NodeView) -> Failure {
     let (name, bound) = (&node.name, node.bound.join(", "));
-    let text = format!("node {name} still runs {bound}: no other node can run it now");
+    let text =
+        format!("drain incomplete: node {name} still runs {bound}: no other node is eligible");
+    let remedy = if node.proposed_moves.iter().any(|one| one.to.is_some()) {
+        format!("move the volumes with `maelctl node drain {name} --move-volumes`, or ")
+    } else {
+        String::new()
+    };
     Failure::new(Exit::Partial, text).hint(format!(
-        "all else has left; `maelctl node drain {name} --force` stops it too, and it does not run until \
-         `maelctl node uncordon {name}`"
+        "all other instances were drained; {remedy}use `maelctl node drain {name} --force` to \
+         stop the remaining instances until you run `maelctl node uncordon {name}`"
     ))
 }
 
