@@ -153,6 +153,11 @@ impl Cluster {
         &self.members.load().known.others - &self.live_nodes()
     }
 
+    /// The nodes that shut down gracefully and were not removed.
+    pub(crate) fn stopped_nodes(&self) -> BTreeSet<NodeId> {
+        self.members.load().stopped.keys().copied().collect()
+    }
+
     pub(crate) fn live_peer(&self, node: NodeId) -> Option<Peer> {
         let members = self.members.load();
         let member = members.all.iter().find(|member| member.peer.node == node)?;

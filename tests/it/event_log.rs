@@ -299,3 +299,20 @@ fn a_node_without_instances_shows_the_logs_of_all_nodes_and_names_those_that_are
         "{code} {lines} {error}"
     );
 }
+
+#[test]
+fn logs_and_metrics_say_that_a_retired_node_is_not_included() {
+    let mut cluster = Cluster::start("retired-logs", 2);
+    cluster.nodes[1].terminate();
+    let node = &cluster.nodes[0];
+    let reports = |exit_code, text: &str| {
+        node.until(text, || {
+            let (code, _, error) = maelctl(node, &["logs", "--since", "1h"]);
+            code == exit_code && error.contains(text)
+        });
+    };
+    reports(9, "node n1 is stopped");
+    assert_eq!(node.get_json("/v1/history")["missing"][0], "n1");
+    assert_eq!(maelctl(node, &["node", "rm", "n1"]).0, 0);
+    reports(0, "a node was removed");
+}

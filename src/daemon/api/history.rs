@@ -50,7 +50,9 @@ pub(super) async fn get_history(
         step_ms: range.step_ms,
         until: range.until.0,
         points: steps.into_iter().map(point).collect(),
-        missing: context.cluster.names(&history.missing),
+        missing: context
+            .cluster
+            .names(&(&history.missing | &context.cluster.stopped_nodes())),
     }))
 }
 

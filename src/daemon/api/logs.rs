@@ -85,7 +85,7 @@ async fn send(
         runs::select(context, run, &mut selection).await?;
     }
     let MergedLogs {
-        notes,
+        mut notes,
         lines,
         seen,
         rest,
@@ -96,6 +96,7 @@ async fn send(
             return Err(context.unknown_component(name));
         }
     }
+    notes.extend(retired_nodes(context, query.since));
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_CAPACITY);
     crate::base::telemetry::spawn("logs", async move {
         for line in notes.into_iter().chain(lines) {
@@ -108,6 +109,23 @@ async fn send(
         }
     });
     Ok(permit.lines(receiver))
+}
+
+/// Notices about stopped and removed nodes, which took their logs with them.
+fn retired_nodes(context: &ApiContext, since: Option<Wall>) -> Vec<LogLine> {
+    let stopped = context.cluster.names(&context.cluster.stopped_nodes());
+    let mut notes = Vec::from_iter(stopped.iter().map(|name| {
+        logs::missing(
+            name,
+            format!("node {name} is stopped; its logs are missing"),
+        )
+    }));
+    let removal = context.catalog.read().nodes.last_removal();
+    if since.is_some_and(|since| since < removal) {
+        let text = format!("a node was removed at {removal}; its logs are not included");
+        notes.push(logs::diagnostic_line(context.name.as_str(), text));
+    }
+    notes
 }
 
 /// Whether any node has logs for a (possibly removed) component.

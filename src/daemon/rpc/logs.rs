@@ -198,7 +198,7 @@ fn log_line(line: &Line, kind: LogKind, node: &NodeName) -> LogLine {
 }
 
 /// Builds a log line that carries a warning for the client, such as a notice of skipped lines.
-fn diagnostic_line(node: &str, text: String) -> LogLine {
+pub(crate) fn diagnostic_line(node: &str, text: String) -> LogLine {
     LogLine {
         at: rfc3339(Clock::wall()),
         node: node.to_owned(),
