@@ -86,6 +86,11 @@ pub fn export(name: &str, spec: &ProjectSpec) -> Json {
     if let Some(host) = &spec.host {
         file["x-maelstrom"]["host"] = host.as_str().into();
     }
+    for (volume, policy) in &spec.snapshot_policies {
+        let mut settings = json!(policy).as_object().cloned().unwrap_or_default();
+        settings.retain(|_, value| !value.is_null());
+        file["volumes"][volume] = json!({"name": volume, "x-maelstrom": settings});
+    }
     escape(&mut file);
     file
 }

@@ -101,9 +101,13 @@ pub(super) async fn get_spec(
     Name(name): Name<ProjectName>,
     _: Query<()>,
 ) -> ApiResult<ProjectSpec> {
-    let (project, definitions) = (context.project(&name)?, context.catalog.read());
-    let known = Vec::from_iter(definitions.current_content(&name).map(|one| &**one));
-    let now = definitions.snapshot(&project.members, &known);
+    let project = context.project(&name)?;
+    let now = {
+        let definitions = context.catalog.read();
+        let known = Vec::from_iter(definitions.current_content(&name).map(|one| &**one));
+        definitions.snapshot(&project.members, &known)
+    };
+    let snapshot_policies = context.custom_policies(&now);
     let components = now.components.into_iter().map(|(name, mut wanted)| {
         if let Some(password) = wanted.doc.pointer_mut("/credentials/password") {
             *password = "***".into();
@@ -128,6 +132,7 @@ pub(super) async fn get_spec(
         components: components.collect(),
         sources: sources.map(|(name, doc)| (name.to_string(), doc)).collect(),
         host: now.host,
+        snapshot_policies,
         ..ProjectSpec::default()
     }))
 }
