@@ -19,16 +19,22 @@ use crate::model::source::Trigger;
 use crate::proxy::deferred::EnqueueError;
 use crate::registry::rows::queued_events::{EventState, QueuedEvent};
 
+const DLQ_SUFFIX: &str = "-dlq";
+
 /// The embedded queue of one component.
 pub(super) struct EmbeddedQueue<'a> {
     context: &'a ApiContext,
     component: ComponentName,
+    /// Whether it was addressed by the name of its dead-letter queue.
+    is_dlq: bool,
 }
 
 impl<'a> EmbeddedQueue<'a> {
-    /// Returns `None` if `name` is not of the form `COMPONENT.async`.
+    /// Returns `None` if `name` is not of the form `COMPONENT.async` or `COMPONENT.async-dlq`.
     pub(super) fn find(context: &'a ApiContext, name: &str) -> Result<Option<Self>, ApiError> {
-        let Some(Ok(component)) = name
+        let parent = name.strip_suffix(DLQ_SUFFIX);
+        let Some(Ok(component)) = parent
+            .unwrap_or(name)
             .strip_suffix(QUEUE_SUFFIX)
             .map(str::parse::<ComponentName>)
         else {
@@ -38,7 +44,11 @@ impl<'a> EmbeddedQueue<'a> {
         if events == 0 && context.event_sender.component(&component).is_none() {
             return Err(context.unknown_component(&component));
         }
-        Ok(Some(Self { context, component }))
+        Ok(Some(Self {
+            context,
+            component,
+            is_dlq: parent.is_some(),
+        }))
     }
 
     /// Lists the queues that have events or an asynchronous route, and the nodes that did not respond.
@@ -65,13 +75,19 @@ impl<'a> EmbeddedQueue<'a> {
                 .values()
                 .filter_map(|node| node.get(&component))
                 .sum();
-            Self { context, component }.view(source, in_flight)
+            Self {
+                context,
+                component,
+                is_dlq: false,
+            }
+            .view(source, in_flight)
         });
         (views.collect(), counts.missing)
     }
 
     /// Omits headers and query strings, which often hold credentials.
     pub(super) fn peek(&self, dlq: bool, limit: usize) -> PeekResponse {
+        let dlq = dlq || self.is_dlq;
         let messages = self.events(dlq).into_iter().take(limit).map(|event| {
             let request = self.context.event_queue.request(&event);
             let (path, bytes) = request.map(|one| (one.path, one.body)).unwrap_or_default();
@@ -124,6 +140,7 @@ impl<'a> EmbeddedQueue<'a> {
     }
 
     pub(super) async fn purge(&self, dlq: bool) -> Result<PurgeResponse, ApiError> {
+        let dlq = dlq || self.is_dlq;
         let messages = self.update(&self.events(dlq), |_| None).await?;
         Ok(PurgeResponse {
             queue: self.name(dlq),
@@ -151,7 +168,7 @@ impl<'a> EmbeddedQueue<'a> {
         format!(
             "{}{QUEUE_SUFFIX}{}",
             self.component,
-            if dlq { "-dlq" } else { "" }
+            if dlq { DLQ_SUFFIX } else { "" }
         )
     }
 
