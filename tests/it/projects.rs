@@ -453,7 +453,14 @@ fn a_project_release_and_a_component_change_with_a_migration_exclude_each_other(
     std::fs::remove_file(laptop.path("go")).expect("removed");
     laptop.expect(0, node, "apply --detach");
     node.until("the job runs", || runs(&laptop) == 1);
-    assert_has(&change().1, &["release 1 of project shop is under way"]);
+    assert_has(
+        &change().1,
+        &["release 1 of project shop has been in progress"],
+    );
+    assert_has(
+        &laptop.expect(6, node, "stop shop"),
+        &["while release 1 is in progress", "maelctl rollback shop"],
+    );
     for (method, body) in [("PATCH", r#"{"env": {"HOTFIX": "1"}}"#), ("DELETE", "")] {
         let (_, response) = node.api(method, "/v1/components/shop-api", body);
         assert_has(

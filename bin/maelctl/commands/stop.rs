@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use maelstrom::admin::ErrorCode;
-use maelstrom::admin::api::{InstanceView, PutOutcome, PutResponse};
+use maelstrom::admin::api::{InstanceView, PutOutcome, PutResponse, ReleaseState};
 use maelstrom::admin::client::ClientError;
 use maelstrom::base::id::{InstanceId, NameError};
 
@@ -65,6 +65,7 @@ enum StopResponse {
 
 pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> {
     let targets = targets::resolve(&args.names, context).await?;
+    check_no_release(&args.names, context).await?;
     let targets = targets::sorted(targets, |one, other| other.depends_on(one));
     // Send all stop requests first, so that each waits only for the instances of its dependents.
     let mut responses = VecDeque::new();
@@ -114,6 +115,24 @@ pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> 
             }
         })
         .await
+}
+
+/// Refuses to stop a project during a release. The release would skip a stopped service and start
+/// its dependents, or fail on a stopped job and remove the components that are being stopped.
+async fn check_no_release(names: &[String], context: &Context) -> Result<(), Failure> {
+    for project in context.client.projects().await?.items {
+        let (number, name) = (project.number, &project.name);
+        if project.state == ReleaseState::Rolling
+            && names.contains(name)
+            && context.client.component(name).await.is_err()
+        {
+            let text = format!("cannot stop project {name} while release {number} is in progress");
+            return Err(Failure::new(Exit::Conflict, text).hint(format!(
+                "abort the release with `maelctl rollback {name}`, or stop individual components"
+            )));
+        }
+    }
+    Ok(())
 }
 
 async fn request_stop(name: &str, context: &Context) -> Result<StopResponse, Failure> {
