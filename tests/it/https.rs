@@ -719,3 +719,27 @@ fn lego_recipe_renews_a_wildcard_with_a_token_for_only_that_name() {
     testbed.route("a.example.com");
     testbed.until_served("a.example.com", "root.pem");
 }
+
+#[test]
+#[ignore = "requires root and Pebble"]
+fn apply_waits_for_certificates_and_warns_about_missing_ones() {
+    let mut testbed = AcmeTestbed::start("apply-certificate", 1);
+    testbed.set_dns(&["shop.test"]);
+    testbed.start_ca(86_400);
+    let file = json!({"name": "p", "services": {"web": {"x-maelstrom": {
+        "command": [sample::testapp()],
+        "sources": {"p-a": {"http": {"host": "shop.test"}}, "p-b": {"http": {"host": "missing.test"}}},
+    }}}});
+    fs::write(testbed.file("compose.yaml"), file.to_string()).expect("written");
+    let output = testbed.maelctl(
+        &format!("apply --yes -f {}", testbed.file("compose.yaml")),
+        0,
+    );
+    let warns = |host| output.contains(&format!("{host} has no valid certificate"));
+    assert!(warns("missing.test"), "{output}");
+    // The CA rejects nonces at random, which can fail the first order.
+    assert!(
+        testbed.view("shop.test")["state"] == "valid" || warns("shop.test"),
+        "{output}"
+    );
+}

@@ -2,11 +2,12 @@
 //! plans and follows releases.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use clap::Subcommand;
 use maelstrom::admin::api::{
-    LogQuery, PlannedAction, PlannedVolume, ProjectPlan, ProjectView, ReleaseQuery, ReleaseState,
-    restore_advice,
+    CertificateState, LogQuery, PlannedAction, PlannedVolume, ProjectPlan, ProjectView,
+    ReleaseQuery, ReleaseState, restore_advice,
 };
 use maelstrom::admin::client::ClientError;
 use maelstrom::model::terminal::sanitized;
@@ -25,6 +26,9 @@ const FAILURE_LOG_LINES: u32 = 15;
 /// Number of polls (about two seconds) that must report the same reason for a blocked release
 /// before it is printed.
 const WAITING_POLLS: u32 = 10;
+
+/// Seconds to wait for new certificates, which usually take less than ten.
+const CERTIFICATE_WAIT_SECONDS: u32 = 30;
 
 /// Maximum width of the problem column without `-o wide`.
 const PROBLEM_MAX: usize = 60;
@@ -448,7 +452,7 @@ async fn follow(
                         "{error}; reconnecting (the release continues in the background)"
                     ));
                 }
-                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                tokio::time::sleep(Duration::from_secs(1)).await;
                 return Ok(None);
             }
             Ok(view) => view,
@@ -551,6 +555,51 @@ async fn warn_about_queues(view: &ProjectView, context: &Context) {
     }
 }
 
+/// Waits for the first certificates of the project's HTTPS URLs, and warns about missing ones. They
+/// do not fail the release, because DNS is often switched after deploying.
+async fn await_certificates(view: &ProjectView, context: &Context) {
+    let urls = view.sources.values();
+    let hosts = BTreeSet::from_iter(
+        urls.filter_map(|url| url.strip_prefix("https://")?.split([':', '/']).next()),
+    );
+    if hosts.is_empty() {
+        return;
+    }
+    let mut missing = Vec::new();
+    for second in 0..CERTIFICATE_WAIT_SECONDS {
+        missing = match context.client.certificates().await {
+            Ok(list) => list.items,
+            Err(error) => {
+                return context.print_status(&format!(
+                    "warning: cannot check TLS certificate status: {error}"
+                ));
+            }
+        };
+        missing.retain(|one| {
+            hosts.contains(one.name.as_str())
+                && (one.expires_at.is_none() || one.state == CertificateState::Expired)
+        });
+        match missing
+            .iter()
+            .find(|one| one.state == CertificateState::Ordering)
+        {
+            None => break,
+            Some(one) if second == 0 => {
+                context.print_status(&format!("waiting for a TLS certificate for {}", one.name))
+            }
+            Some(_) => {}
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    for one in missing {
+        let reason = one.error.unwrap_or_else(|| one.state.to_string());
+        context.print_status(&format!(
+            "warning: {} has no valid certificate ({reason}); run `maelctl doctor` to diagnose the problem",
+            one.name
+        ));
+    }
+}
+
 /// The project's addresses, each on a new line.
 async fn url_lines(view: &ProjectView, context: &Context) -> String {
     let urls = view
@@ -580,6 +629,7 @@ async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Fai
     print_expiry(view, context);
     if view.state == ReleaseState::Done {
         warn_about_queues(view, context).await;
+        await_certificates(view, context).await;
         return context.show(
             view,
             name,
