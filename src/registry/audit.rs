@@ -69,11 +69,29 @@ pub(crate) fn changed_fields(before: &Value, after: &Value) -> String {
         .flatten();
     let changed = all
         .map(|(field, _)| field)
-        .filter(|field| before[field] != after[field]);
+        .filter(|field| before[field] != after[field])
+        .map(|field| match field.as_str() {
+            // The daemon sets this field, so its name means nothing to the user.
+            "pinned" => "image digest",
+            field => field,
+        });
     let names = BTreeSet::from_iter(changed.map(|field| format!(" {field}")));
     Vec::from_iter(names).join(",")
 }
 
 pub(crate) fn fingerprint(definitions: &Definitions, name: &ComponentName) -> Option<String> {
     Some(definitions.fingerprint(&definitions.component(name)?.value))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_rebuilt_image_is_reported_as_a_changed_digest() {
+        let doc = |digest: &str| json!({"image": "web", "pinned": digest});
+        assert_eq!(changed_fields(&doc("a"), &doc("b")), " image digest");
+    }
 }

@@ -119,6 +119,11 @@ fn a_wiped_node_at_the_same_address_is_a_new_node_and_gets_everything() {
     let nodes = cluster.nodes[0].get_json("/v1/nodes");
     let mut nodes = nodes["items"].as_array().into_iter().flatten();
     let old = nodes.find(|node| node["state"] == "down").expect("one");
+    let advice = format!("maelctl node rm {}", old["id"].as_str().expect("an id"));
+    cluster.until("the unchanged constraint is explained", || {
+        let (_, response) = cluster.nodes[0].api("PUT", "/v1/components/bound", &bound.to_string());
+        response.contains(&advice)
+    });
     let path = format!("/v1/nodes/{}", old["id"].as_str().expect("an id"));
     assert_eq!(cluster.nodes[0].api("DELETE", &path, "").0, 200);
     let bound = cluster.nodes[0].get_json("/v1/components/bound");

@@ -332,3 +332,14 @@ fn show_output_round_trips_through_put_and_keeps_redacted_password() {
         "{error}"
     );
 }
+
+#[test]
+fn rollback_of_a_component_names_the_right_command() {
+    let daemon = Daemon::start("process");
+    put_hello(&daemon);
+    let (code, _, error) = maelctl(&daemon, &["rollback", "hello"]);
+    assert!(
+        code == 5 && error.contains("comp rollout undo hello"),
+        "{error}"
+    );
+}

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use maelstrom::admin::client::BodyStream;
 use maelstrom::base::atomic_file::{self, Durability};
+use maelstrom::model::blob::Digest;
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -52,6 +53,8 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         let volumes = volumes.into_iter().flatten();
         volumes.filter_map(|volume| volume["source"].as_str())
     });
+    // Uploaded files are mounted by digest.
+    let volumes = volumes.filter(|source| source.parse::<Digest>().is_err());
     let volumes: BTreeSet<&str> = volumes.collect();
     let volumes: Vec<&str> = volumes.into_iter().collect();
     let without = if volumes.is_empty() {

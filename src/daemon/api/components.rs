@@ -462,10 +462,41 @@ impl ApiContext {
         }
         let (placement, needs) = (self.view.placement(), scheduler::needs(new));
         if !placement.fits_anywhere(&needs) {
-            let reason = placement.explain_no_fit(&needs);
-            notes.push(format!("no node can run it now: {reason}"));
+            let replaced = new
+                .home
+                .as_ref()
+                .and_then(|one| self.explain_replaced_node(one));
+            let reason = replaced.unwrap_or_else(|| placement.explain_no_fit(&needs));
+            notes.push(format!("no node can run the component: {reason}"));
         }
         notes
+    }
+
+    /// Explains how to continue if a new node has taken the name of the bound one. The binding does
+    /// not follow the name, because a database would silently start empty.
+    fn explain_replaced_node(&self, binding: &NodeBinding) -> Option<String> {
+        let (live, old, name) = (self.cluster.live_nodes(), binding.node, &binding.name);
+        if live.contains(&old) {
+            return None;
+        }
+        let new = live
+            .into_iter()
+            .find(|node| self.node_bindings.name(*node) == *name)?;
+        let advice = if !binding.volumes.is_empty() {
+            let volumes = Vec::from_iter(binding.volumes.iter().map(String::as_str)).join(" ");
+            format!(
+                "recover the data with `maelctl volume restore {volumes}`, or start without the data with --constraint node={new}"
+            )
+        } else if !binding.paths.is_empty() {
+            format!(
+                "copy the bind-mounted data to the new host, and then use --constraint node={new}"
+            )
+        } else {
+            format!("remove the old node with `maelctl node rm {old}`")
+        };
+        Some(format!(
+            "the component is pinned to a previous node named {name}; {advice}"
+        ))
     }
 
     fn notes_on_change(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {

@@ -184,7 +184,17 @@ pub(super) async fn undo_project(
     Name(name): Name<ProjectName>,
     Query(query): Query<ReleaseQuery>,
 ) -> ApiResult<ProjectPlan> {
-    let project = context.project(&name)?;
+    let project = context.project(&name).map_err(|error| {
+        let component = name.as_str().parse::<ComponentName>();
+        if component.is_ok_and(|one| context.catalog.read().component(&one).is_some()) {
+            error.hint(format!(
+                "{name} is a component, not a project; roll it back with `maelctl comp rollout \
+                 undo {name}`, or find its project with `maelctl project ls`"
+            ))
+        } else {
+            error
+        }
+    })?;
     if project.release.is_open() && query.to.is_none() {
         context.may_change_all(&project.members)?;
         let plan = ProjectPlan {
