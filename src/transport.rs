@@ -395,6 +395,29 @@ impl Transport {
             .unwrap_or(Err(CallError::Deadline))
     }
 
+    /// Tests the direct path to a node, without relays and regardless of backoff.
+    ///
+    /// # Errors
+    /// The node did not respond.
+    pub async fn ping(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        deadline: Duration,
+    ) -> Result<(), DialError> {
+        let ping = async {
+            if self.rtt(node).is_none() {
+                self.0.dial(address, Some(node)).await?;
+            }
+            let link = self.0.link(node, address).await?;
+            let response = link.call(&Bytes::new(), deadline).await;
+            response.map(drop).map_err(|_| DialError::Silent)
+        };
+        tokio::time::timeout(deadline, ping)
+            .await
+            .unwrap_or(Err(DialError::TimedOut))
+    }
+
     /// Bans a node and closes its connections with the `Banned` close code.
     pub fn ban(&self, node: NodeId) {
         self.0.table.lock().banned.insert(node);

@@ -19,6 +19,7 @@ mod completions;
 mod context;
 mod cp;
 mod cron;
+mod doctor;
 mod es;
 mod events;
 mod exec;
@@ -109,6 +110,9 @@ pub(crate) enum Command {
     /// Check whether the cluster is healthy, and list its problems
     #[command(before_help = status::EXAMPLES, after_help = status::AFTER_HELP)]
     Status,
+    /// Check UDP between nodes, clocks, Docker, disks, DNS and certificates
+    #[command(before_help = doctor::EXAMPLES, after_help = doctor::AFTER_HELP)]
+    Doctor,
     /// Show live cluster status in the terminal
     Top(top::Args),
     /// List instances
@@ -193,6 +197,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Explain(command) => explain::run(command, context).await,
         Command::Ui(args) => ui::run(args, context).await,
         Command::Status => status::run(context).await,
+        Command::Doctor => doctor::run(context).await,
         Command::Top(args) => top::run(&args, context).await,
         Command::Ps(args) => ps::run(&args, context).await,
         Command::Restart(args) => restart::run(&args, context).await,

@@ -63,10 +63,13 @@ impl Exit {
             Self::Partial,
             "The command partially succeeded: some items failed, or a node did not respond",
         ),
-        (Self::Unhealthy, "`maelctl status` found problems"),
+        (
+            Self::Unhealthy,
+            "`maelctl status` or `maelctl doctor` found problems",
+        ),
         (
             Self::HealthUnknown,
-            "`maelctl status` could not determine whether the cluster is healthy",
+            "`maelctl status` or `maelctl doctor` could not determine whether the cluster is healthy",
         ),
     ];
 }

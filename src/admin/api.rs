@@ -10,6 +10,7 @@ mod access;
 mod alert;
 mod certificate;
 mod definition;
+mod doctor;
 mod error;
 mod invoke;
 mod offsite;
@@ -30,6 +31,7 @@ pub use access::{ApiToken, NodeChange, Role, RotationSpec, RotationView, TokenSp
 pub use alert::{AlertSpec, AlertTestResult, AlertView};
 pub use certificate::{CertificateSpec, CertificateState, CertificateView};
 pub use definition::{ComponentDefinition, SourceDefinition};
+pub use doctor::{CheckKind, CheckResult, CheckState, Diagnosis};
 pub use error::{ApiError, ErrorCode};
 pub(crate) use invoke::{
     ARGUMENTS_HEADER, CALL_ID_HEADER, STATUS_HEADER, TIMING_HEADER, arguments, pack, unpack,

@@ -440,6 +440,11 @@ impl Client {
         self.get(&["overview"], &()).await
     }
 
+    /// Runs the diagnostic checks.
+    pub async fn doctor(&self) -> Result<api::Diagnosis, ClientError> {
+        self.post(&["doctor"], &()).await
+    }
+
     /// Returns recent request metrics for all components.
     pub async fn rates(&self) -> Result<api::RecentRates, ClientError> {
         self.get(&["rates"], &()).await

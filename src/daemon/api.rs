@@ -38,6 +38,7 @@ mod calls;
 mod certificates;
 mod change;
 mod components;
+mod doctor;
 mod drain;
 mod event_queue;
 mod events;
@@ -80,6 +81,8 @@ struct ApiContext {
     socket: PathBuf,
     engine: Option<PathBuf>,
     https_port: Option<u16>,
+    /// The port on which clients are expected to send plain HTTP requests.
+    plain_http_port: u16,
     /// Staging file for backups. The lock allows one backup at a time.
     backup_file: tokio::sync::Mutex<PathBuf>,
     queues: SqsClientCache,
@@ -119,6 +122,7 @@ pub(crate) fn routers(
             .as_ref()
             .map(|host| host.trim_start_matches("unix://").into()),
         https_port: config.https.map(|address| address.port()),
+        plain_http_port: config.redirect().unwrap_or(config.http).port(),
         backup_file: tokio::sync::Mutex::new(config.data_dir.join("backup.tmp")),
         queues: SqsClientCache::new(services.event_sender.clone()),
         monitor: Arc::clone(monitor),
@@ -251,6 +255,7 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(logs::get_logs))
         .routes(routes!(logs::get_all_logs))
         .routes(routes!(events::get_events))
+        .routes(routes!(doctor::diagnose))
         .routes(routes!(overview::get_overview))
         .routes(routes!(overview::get_rates))
         .routes(routes!(overview::get_live))

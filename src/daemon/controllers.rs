@@ -31,7 +31,7 @@ mod disk_pressure;
 mod event_queue;
 mod gc;
 mod global_jobs;
-mod http_client;
+pub(crate) mod http_client;
 mod labels;
 mod offsite;
 mod parking;

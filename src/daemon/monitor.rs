@@ -10,7 +10,7 @@ pub(crate) mod event_log;
 mod fencing;
 pub(crate) mod files;
 mod health;
-mod local;
+pub(crate) mod local;
 pub(crate) mod overview;
 mod problems;
 mod prometheus;

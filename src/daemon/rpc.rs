@@ -8,6 +8,7 @@ pub(crate) mod blobs;
 pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod cron;
+pub(crate) mod doctor;
 pub(crate) mod event_queue;
 pub(crate) mod fencing;
 #[cfg(feature = "fuzz")]
@@ -97,11 +98,13 @@ impl From<CallError> for RpcError {
 
 /// Every RPC that this node serves.
 pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: LocalNode) -> Router {
+    let node = Arc::new(node);
     Router::default()
         .route::<blobs::FindBlobs>(&services.blobs)
         .route::<cron::GetRuns>(&services.catalog)
         .route::<cron::GrantRun>(&services.cron_store)
         .route::<cron::WarmUp>(&services.cron_store)
+        .route::<doctor::Diagnose>(&node)
         .route::<event_queue::CountDeliveries>(&services.event_queue)
         .route::<event_queue::FindMissingEvents>(&services.catalog)
         .route::<fencing::FindExistingVolume>(services)
@@ -119,7 +122,7 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<monitor::GetSample>(monitor)
         .route::<monitor::GetTime>(&Arc::new(()))
         .route::<nodes::AnnounceRestart>(&services.cluster.restarts)
-        .route::<nodes::DescribeNode>(&Arc::new(node))
+        .route::<nodes::DescribeNode>(&node)
         .route::<pollers::ListPollers>(services)
         .route::<pollers::ListQueueErrors>(&services.queue_statuses)
         .route::<releases::GetLockHolder>(&services.catalog)

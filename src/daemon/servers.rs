@@ -112,6 +112,7 @@ pub(crate) fn start(
         settings: Some(Arc::clone(&services.catalog) as _),
         queue: Some(Arc::clone(&services.event_queue) as _),
         tls: ports.tls.clone(),
+        node: Some(services.me.node),
         buffer_dir: Some(config.data_dir.as_path().into()),
         buffer_max: buffer_max(config),
         ..Options::default()

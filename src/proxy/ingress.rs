@@ -40,6 +40,8 @@ use crate::base::connections::{
     self, ClientKey, ConnectionActivity, ConnectionSlot, ConnectionSlots, Connections,
     DescriptorClass, Limits,
 };
+use crate::base::hash::hash64;
+use crate::base::id::NodeId;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::workers::WorkerStream;
 use crate::model::failure::Failure;
@@ -56,6 +58,11 @@ pub use tls::{CHALLENGE, Tls, TlsKeys};
 
 /// Path of the node's own health endpoint.
 pub const HEALTH: &str = "/.well-known/maelstrom/health";
+
+/// The response to `?tag` at [`HEALTH`], by which `maelctl doctor` recognizes a node.
+pub fn node_tag(node: NodeId) -> String {
+    format!("{:08x}\n", hash64(&node.0.to_le_bytes()) >> 32)
+}
 
 /// Maximum connections accepted from the backlog at shutdown, matching `net.core.somaxconn`.
 const BACKLOG_MAX: usize = 4096;
@@ -102,6 +109,8 @@ pub struct Options {
     pub queue: Option<Arc<dyn Enqueue>>,
     /// TLS configuration for [`ListenerRole::Https`].
     pub tls: Option<Arc<Tls>>,
+    /// The local node, for [`node_tag`].
+    pub node: Option<NodeId>,
 }
 
 impl Default for Options {
@@ -123,6 +132,7 @@ impl Default for Options {
             settings: None,
             queue: None,
             tls: None,
+            node: None,
         }
     }
 }

@@ -12,6 +12,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 
 use crate::access::{call, token};
+use crate::doctor::until_diagnosed;
 use crate::proxy::harness::Topology;
 use crate::support::cluster::{Cluster, index_of};
 use crate::support::daemon::{Daemon, NetworkLocation, Ports, free_port};
@@ -718,6 +719,41 @@ fn lego_recipe_renews_a_wildcard_with_a_token_for_only_that_name() {
     assert_eq!(testbed.count_in_ca_log("Issued certificate"), 2);
     testbed.route("a.example.com");
     testbed.until_served("a.example.com", "root.pem");
+}
+
+#[test]
+#[ignore = "requires root and Pebble"]
+fn doctor_checks_dns_records_and_certificates() {
+    let mut testbed = AcmeTestbed::start("doctor-dns", 1);
+    let mut site = NetworkLocation::from(Ports::free());
+    (site.host, site.ports.http) = ([127, 0, 0, 20].into(), testbed.ports[1]);
+    let _other_cluster = Cluster::start_at("doctor-other", vec![site]);
+    let records = "127.0.0.10 shop.test\n127.0.0.20 other.test\n127.0.0.10 stale.test\n127.0.0.30 stale.test\n";
+    fs::write(testbed.file("hosts.new"), records).expect("written");
+    fs::rename(testbed.file("hosts.new"), testbed.file("hosts")).expect("renamed");
+    testbed.start_ca(86_400);
+    let node = &testbed.cluster.nodes[0];
+
+    testbed.route("shop.test");
+    testbed.route("stale.test");
+    until_diagnosed(
+        node,
+        &[
+            "dns shop.test ok",
+            "certificate shop.test ok",
+            "dns stale.test unknown no response from 127.0.0.30",
+        ],
+    );
+    testbed.route("missing.test");
+    testbed.route("other.test");
+    until_diagnosed(
+        node,
+        &[
+            "dns missing.test failed",
+            "certificate missing.test failed",
+            "dns other.test failed 127.0.0.20",
+        ],
+    );
 }
 
 #[test]

@@ -35,6 +35,7 @@ mod dashboard;
 mod deploys;
 mod descriptors;
 mod dns;
+mod doctor;
 mod drain;
 mod edge;
 mod event_log;

@@ -47,9 +47,13 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     });
     if !at_risk.is_empty() && !context.format.is_for_scripts() {
         let names = Vec::from_iter(at_risk.into_keys()).join(", ");
-        context.print_status(&format!("note: volumes that are not protected against disk loss: {names}; see `maelctl volume ls`"));
+        context.print_status(&format!("note: the following volumes are not protected against disk loss: {names}; see `maelctl volume ls`"));
     }
-    match health.verdict {
+    exit_with(health.verdict)
+}
+
+pub(super) fn exit_with(verdict: Verdict) -> Result<(), Failure> {
+    match verdict {
         Verdict::Healthy => Ok(()),
         Verdict::Problems => Err(Failure::silent(Exit::Unhealthy)),
         Verdict::Unknown => Err(Failure::silent(Exit::HealthUnknown)),

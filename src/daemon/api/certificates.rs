@@ -79,7 +79,7 @@ pub(super) async fn delete_certificate(
         .ok_or_else(|| ApiError::not_found("certificate", &name, None))
 }
 
-fn certificate_views(context: &ApiContext) -> Vec<CertificateView> {
+pub(super) fn certificate_views(context: &ApiContext) -> Vec<CertificateView> {
     let orderer =
         acme::leader(&context.view, context.clock.now()).map(|node| context.cluster.name(node));
     let (ca, now) = (acme::unanimous_ca(&context.view), Clock::wall());

@@ -28,7 +28,7 @@ use crate::registry::rows::tls_keys::{TicketKeys, TlsKey as _};
 
 pub(crate) mod chain;
 mod client;
-mod precheck;
+pub(crate) mod precheck;
 
 /// Poll interval for certificate records.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);

@@ -44,9 +44,9 @@ impl Disks {
     }
 
     /// Describes the disks that are nearly full, if any.
-    pub(super) fn warning(self) -> Option<String> {
+    pub(crate) fn warning(self) -> Option<String> {
         let disks = [
-            ("Its data directory", self.data),
+            ("The data directory", self.data),
             ("Docker's data root (images and volumes)", self.docker),
         ];
         let warnings = disks.into_iter().filter_map(|(name, disk)| {

@@ -41,7 +41,7 @@ const DEAD_LETTER_TIME: Duration = Duration::from_secs(300);
 /// Interval between clock skew checks against up to `CLOCK_PEERS` peers.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
 const CLOCK_PEERS: usize = 4;
-const CLOCK_TOLERANCE_MS: i64 = 2_000;
+pub(crate) const CLOCK_TOLERANCE_MS: i64 = 2_000;
 
 #[derive(Debug, Default)]
 pub(super) struct LocalProblems {
@@ -298,6 +298,20 @@ impl Monitor {
         }
     }
 
+    /// The median clock offset from a few peers, or `None` if none responded.
+    pub(crate) async fn clock_skew(&self) -> Option<i64> {
+        let members = self.cluster.members.load_full();
+        let live = members.all.iter().filter(|member| member.state.is_live());
+        let seen = live
+            .map(|member| member.peer.node)
+            .filter(|node| members.peers.contains_key(node));
+        let offsets = seen.take(CLOCK_PEERS).map(|node| self.clock_offset(node));
+        let offsets = futures_util::future::join_all(offsets).await;
+        let mut offsets: Vec<i64> = offsets.into_iter().flatten().collect();
+        offsets.sort_by_key(|offset| offset.unsigned_abs());
+        offsets.get(offsets.len().saturating_sub(1) / 2).copied()
+    }
+
     /// Measures this node's clock offset from a peer, in milliseconds. Positive if ahead.
     async fn clock_offset(&self, node: NodeId) -> Option<i64> {
         let sent_at = Clock::wall().0;
@@ -326,18 +340,7 @@ pub(super) async fn check_clock(monitor: Arc<Monitor>, stop: CancellationToken) 
         .is_some()
     {
         delay = CLOCK_INTERVAL;
-        let members = monitor.cluster.members.load_full();
-        let live = members.all.iter().filter(|member| member.state.is_live());
-        let seen = live
-            .map(|member| member.peer.node)
-            .filter(|node| members.peers.contains_key(node));
-        let offsets = seen
-            .take(CLOCK_PEERS)
-            .map(|node| monitor.clock_offset(node));
-        let offsets = futures_util::future::join_all(offsets).await;
-        let mut offsets: Vec<i64> = offsets.into_iter().flatten().collect();
-        offsets.sort_by_key(|offset| offset.unsigned_abs());
-        let middle = offsets.get(offsets.len().saturating_sub(1) / 2).copied();
+        let middle = monitor.clock_skew().await;
         monitor.local.lock().clock_ms =
             middle.filter(|offset| offset.saturating_abs() > CLOCK_TOLERANCE_MS);
     }

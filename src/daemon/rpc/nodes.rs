@@ -43,8 +43,9 @@ impl Rpc for AnnounceRestart {
 /// Handler state for the RPCs that describe and diagnose this node.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
-    services: Arc<Services>,
-    monitor: Arc<Monitor>,
+    pub(super) services: Arc<Services>,
+    pub(super) monitor: Arc<Monitor>,
+    pub(super) config: Config,
     /// The address of the HTTP listener.
     address: String,
     /// The externally reachable address of the admin API.
@@ -65,6 +66,7 @@ impl LocalNode {
         Self {
             services: Arc::clone(services),
             monitor: Arc::clone(monitor),
+            config: config.clone(),
             address: http.to_string(),
             api: api.map(|api| api.to_string()),
         }

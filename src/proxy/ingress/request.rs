@@ -262,6 +262,9 @@ fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Opti
     let (server, path) = (&connection.server, request.uri().path());
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     if path == HEALTH && is_read {
+        if let (Some("tag"), Some(node)) = (request.uri().query(), server.options.node) {
+            return Some(error_response::text(super::node_tag(node)));
+        }
         let is_draining = server.connections.closing().is_cancelled();
         let admission = server.forwarder.admission();
         let mut parameters = request.uri().query().unwrap_or_default().split('&');

@@ -71,6 +71,7 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("POST", "components/{name}/start", Deploy, Component),
     ("POST DELETE", "components/{name}/stop", Deploy, Component),
     ("POST", "components/{name}/undo", Deploy, Component),
+    ("POST", "doctor", Admin, Cluster),
     ("GET", "events", View, Cluster),
     ("POST", "exec/{name}", Deploy, Session),
     ("GET", "history", View, Metrics),

@@ -1,0 +1,51 @@
+//! `maelctl doctor`: checks the cluster's infrastructure and prints remedies.
+
+use std::collections::BTreeMap;
+
+use maelstrom::admin::api::{CheckResult, Verdict};
+use maelstrom::model::terminal::sanitized;
+
+use crate::context::Context;
+use crate::exit::Failure;
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  maelctl doctor
+  maelctl doctor -o json | jq -r .verdict
+";
+
+pub(super) const AFTER_HELP: &str = "\
+    The checks run on the nodes, and include the problems that `maelctl status` reports. Every check \
+    that does not pass comes with a remedy. The exit code is 0 if all checks passed, 10 if a check \
+    failed, and 11 if a check was inconclusive. This command requires the admin role.";
+
+pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
+    let diagnosis = context.client.doctor().await?;
+    let name = |one: &CheckResult| format!("{}/{}", one.check, one.subject);
+    let table = context
+        .table(&diagnosis.checks, name)
+        .column("CHECK", |one| one.check)
+        .column("SUBJECT", |one| &one.subject)
+        .column("STATE", |one| one.state)
+        .column("DETAIL", |one| &one.detail);
+    let mut remedies = BTreeMap::<_, Vec<_>>::new();
+    for one in &diagnosis.checks {
+        if let Some(remedy) = &one.remedy {
+            remedies
+                .entry((one.check, remedy))
+                .or_default()
+                .push(name(one));
+        }
+    }
+    let summary = match diagnosis.verdict {
+        Verdict::Healthy => "All checks passed.",
+        Verdict::Problems => "Some checks failed. Next steps:",
+        Verdict::Unknown => "Some checks were inconclusive. Next steps:",
+    };
+    let mut lines = vec![format!("{table}\n\n{summary}")];
+    for ((_, remedy), names) in remedies {
+        lines.push(sanitized(&format!("  {}: {remedy}", names.join(", "))).into_owned());
+    }
+    context.show(&diagnosis, table.names.join("\n"), lines.join("\n"))?;
+    super::status::exit_with(diagnosis.verdict)
+}
