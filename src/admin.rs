@@ -25,3 +25,25 @@ pub fn default_dir() -> PathBuf {
         .or_else(home);
     base.unwrap_or_else(|| PathBuf::from(".")).join("maelstrom")
 }
+
+/// Derives a node name from the host name. Characters that are not allowed become `-`.
+pub fn default_node_name(host_name: &str) -> String {
+    let host = host_name.trim().to_ascii_lowercase();
+    let name: String = host
+        .chars()
+        .map(|c| {
+            if c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '_' {
+                c
+            } else {
+                '-'
+            }
+        })
+        .take(crate::base::id::NAME_MAX)
+        .collect();
+    let name = name.trim_start_matches(['-', '_']).to_owned();
+    if name.is_empty() {
+        "node".to_owned()
+    } else {
+        name
+    }
+}

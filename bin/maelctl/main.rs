@@ -23,6 +23,7 @@ mod input;
 mod interrupt;
 mod names;
 mod output;
+mod provision;
 mod terminal;
 mod time_spec;
 mod wait;

@@ -38,7 +38,7 @@ mod target;
 mod upload;
 
 pub use http_client::Client;
-pub use ssh::{DIAL_COMMAND, serve_stdio};
+pub use ssh::{DIAL_COMMAND, serve_stdio, ssh_command};
 pub use stream::{BodyStream, EventStream, LineStream, LogStream};
 pub use target::{Target, TargetError};
 

@@ -17,6 +17,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
 pub use crate::admin::default_dir;
+use crate::admin::default_node_name;
 use crate::base::id::NodeName;
 use crate::base::telemetry::Format;
 use crate::model::constraint::is_word;
@@ -175,7 +176,7 @@ pub struct Config {
     pub isolated: bool,
     /// Name of this node [default: the hostname]
     #[arg(long, env = "MAEL_NAME")]
-    #[arg(default_value = default_name(&host_name()), hide_default_value = true)]
+    #[arg(default_value = default_node_name(&host_name()), hide_default_value = true)]
     pub name: NodeName,
     /// Runtime for components: `docker` runs containers, `process` runs host processes, and `auto`
     /// uses Docker if it is available at startup
@@ -583,28 +584,6 @@ fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default()
 }
 
-/// Derives a node name from the host name. Characters that are not allowed become `-`.
-fn default_name(host_name: &str) -> String {
-    let host = host_name.trim().to_ascii_lowercase();
-    let name: String = host
-        .chars()
-        .map(|c| {
-            if c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || c == '_' {
-                c
-            } else {
-                '-'
-            }
-        })
-        .take(crate::base::id::NAME_MAX)
-        .collect();
-    let name = name.trim_start_matches(['-', '_']).to_owned();
-    if name.is_empty() {
-        "node".to_owned()
-    } else {
-        name
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -709,9 +688,13 @@ mod tests {
 
     #[test]
     fn the_default_name_is_derived_from_the_host_name_and_always_valid() {
-        assert_eq!(default_name("My.Host\n"), "my-host");
-        assert_eq!(default_name("..."), "node");
-        assert!(default_name(&"x".repeat(200)).parse::<NodeName>().is_ok());
+        assert_eq!(default_node_name("My.Host\n"), "my-host");
+        assert_eq!(default_node_name("..."), "node");
+        assert!(
+            default_node_name(&"x".repeat(200))
+                .parse::<NodeName>()
+                .is_ok()
+        );
     }
 
     #[test]

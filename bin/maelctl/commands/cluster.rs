@@ -8,6 +8,7 @@ use maelstrom::admin::api::{RotationSpec, RotationView};
 use crate::cli;
 use crate::context::Context;
 use crate::exit::Failure;
+use crate::provision::{init, upgrade};
 
 /// Poll interval while waiting for reachable nodes to adopt the new secret.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -22,10 +23,14 @@ const ROTATE_AFTER_HELP: &str = "\
 
 #[derive(Debug, Subcommand)]
 #[command(
-    before_help = "Examples:\n  maelctl cluster rotate\n  maelctl cluster rotation\n",
+    before_help = "Examples:\n  maelctl cluster init ssh://admin@n1 --package maelstrom.deb\n  maelctl cluster upgrade --package maelstrom.deb\n  maelctl cluster rotate\n",
     disable_help_subcommand = true
 )]
 pub(crate) enum ClusterCommand {
+    /// Create a cluster by installing its first node over SSH
+    Init(Box<init::Args>),
+    /// Upgrade all nodes over SSH, one at a time
+    Upgrade(upgrade::Args),
     /// Rotate the cluster key (the shared key that nodes use to authenticate each other) without
     /// downtime
     #[command(before_help = "Examples:\n  maelctl cluster rotate\n  maelctl cluster rotate --grace 10m\n", after_help = ROTATE_AFTER_HELP)]
@@ -48,6 +53,8 @@ pub(crate) enum ClusterCommand {
 
 pub(crate) async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failure> {
     let view = match command {
+        ClusterCommand::Init(args) => return init::run(&args, context).await,
+        ClusterCommand::Upgrade(args) => return upgrade::run(&args, context).await,
         ClusterCommand::Rotation => context.client.rotation().await?,
         ClusterCommand::Rotate { grace, force } => {
             let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));

@@ -5,6 +5,7 @@ use maelstrom::model::node_mode::NodeMode;
 
 use crate::context::Context;
 use crate::exit::Failure;
+use crate::provision::add;
 
 mod label;
 mod ls;
@@ -28,6 +29,8 @@ pub(crate) enum NodeCommand {
     /// Show the details of a node
     #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
+    /// Install Maelstrom on hosts over SSH, and join them to the cluster
+    Add(add::Args),
     /// Set or remove node labels
     Label(label::LabelArgs),
     /// Rename a node
@@ -51,6 +54,7 @@ pub(crate) async fn run(command: NodeCommand, context: &Context) -> Result<(), F
     match command {
         NodeCommand::Ls => ls::run(context).await,
         NodeCommand::Show(args) => show::run(&args, context).await,
+        NodeCommand::Add(args) => add::run(&args, context).await,
         NodeCommand::Label(args) => label::run(args, context).await,
         NodeCommand::Rename(args) => label::rename(args, context).await,
         NodeCommand::Rm(args) => rm::run(&args, context).await,

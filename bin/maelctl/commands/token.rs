@@ -91,8 +91,9 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
             let token = view.token.clone().unwrap_or_default();
             if token.parse::<ApiToken>()?.addresses.is_empty() {
                 context.print_status(
-                    "warning: the token has no address, because no node serves the API to the network; start one with \
-                     --api '[::]:8374' and use the token with --node, or revoke it and create it again",
+                    "warning: the token contains no node address, because no node exposes the \
+                     admin API. Start a node with --api '[::]:8374', then recreate the token or \
+                     specify the address with --node",
                 );
             }
             context.print_status(&format!(

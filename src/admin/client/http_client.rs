@@ -91,6 +91,11 @@ impl Client {
         Self { call, ..self }
     }
 
+    /// The node addresses in failover order.
+    pub fn targets(&self) -> &[Target] {
+        &self.targets
+    }
+
     /// The node that gets the next request.
     pub(super) fn target(&self) -> &Target {
         &self.targets[self.current.load(Ordering::Relaxed) % self.targets.len()]

@@ -39,6 +39,24 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2 flow-control window per tunnel, in bytes: 320 Mbit/s at 100 ms RTT.
 const FLOW_CONTROL_WINDOW: u32 = 4 << 20;
 
+/// Builds an `ssh` command line, to which the caller appends the remote command.
+pub fn ssh_command(destination: &str, port: Option<u16>, flags: &[&str]) -> Command {
+    let mut command = Command::new("ssh");
+    command.arg("-T").args(flags);
+    for option in [
+        "ConnectTimeout=10",
+        "ServerAliveInterval=15",
+        "ClearAllForwardings=yes",
+    ] {
+        command.args(["-o", option]);
+    }
+    if let Some(port) = port {
+        command.args(["-p", &port.to_string()]);
+    }
+    command.args(["--", &destination.replace(['[', ']'], "")]);
+    command
+}
+
 /// The `ssh` process for one target. Spawned lazily and respawned if it has exited.
 #[derive(Debug, Default)]
 pub(super) struct Session(Mutex<Option<(SendRequest<Empty<Bytes>>, Child)>>);
@@ -57,25 +75,8 @@ impl Session {
             return Ok(stream);
         }
         *session = None;
-        let mut command = Command::new("ssh");
-        let options = [
-            "ConnectTimeout=10",
-            "ServerAliveInterval=15",
-            "ClearAllForwardings=yes",
-        ];
-        command
-            .arg("-T")
-            .args(options.iter().flat_map(|option| ["-o", option]));
-        command.args(
-            port.iter()
-                .flat_map(|port| ["-p".to_owned(), port.to_string()]),
-        );
-        command.args([
-            "--",
-            &destination.replace(['[', ']'], ""),
-            "maelctl",
-            DIAL_COMMAND,
-        ]);
+        let mut command = ssh_command(destination, port, &[]);
+        command.args(["maelctl", DIAL_COMMAND]);
         command.args(
             socket
                 .iter()

@@ -35,7 +35,7 @@ const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Redeems the token, trying the addresses in `more` and in the token until one responds.
 pub(super) async fn redeem(token: &JoinToken, more: &[String]) -> Result<Token, IdentityError> {
     let seeds = Vec::from_iter(more.iter().chain(&token.seeds).cloned());
-    let mut problem = "the token has no address; add --join HOST:PORT".to_owned();
+    let mut problem = "the join token contains no node address; add --join HOST:PORT".to_owned();
     let attempts = async {
         let mut failures = 0;
         loop {

@@ -1,0 +1,100 @@
+//! Debian packages from a file, a URL or an existing node.
+
+use ring::digest::{SHA256, digest};
+use tokio::process::Command;
+
+use super::host::Host;
+use crate::exit::{Exit, Failure};
+
+/// Enough of a package to contain its control archive, which precedes the files.
+const HEADER_SIZE: usize = 256 * 1024;
+
+pub(super) struct Package {
+    pub(super) bytes: Vec<u8>,
+    pub(super) sha256: String,
+    pub(super) version: String,
+    architecture: String,
+}
+
+impl Package {
+    /// Loads each file or URL. `host` reads the metadata, because this machine may not have dpkg.
+    pub(super) async fn load(sources: &[String], host: &Host) -> Result<Vec<Self>, Failure> {
+        let mut packages = Vec::new();
+        for source in sources {
+            let bytes = read(source).await.map_err(|error| {
+                Failure::new(
+                    Exit::Failure,
+                    format!("cannot read package {source}: {error:#}"),
+                )
+            })?;
+            packages.push(Self::inspect(bytes, host).await?);
+        }
+        Ok(packages)
+    }
+
+    /// Downloads the package that a node runs.
+    pub(super) async fn copy_from(member: &Host) -> Result<Self, Failure> {
+        if member.sha256.is_none() {
+            let message = format!(
+                "no cached copy of the Maelstrom package found on {}",
+                member.target
+            );
+            return Err(
+                Failure::usage(message).hint("specify the Maelstrom .deb package with --package")
+            );
+        }
+        let bytes = member
+            .run("copy the package", &["read_package"], &[])
+            .await?;
+        Self::inspect(bytes, member).await
+    }
+
+    /// Selects the package for the CPU architecture of a host.
+    pub(super) fn select<'a>(packages: &'a [Self], host: &Host) -> Result<&'a Self, Failure> {
+        let Host {
+            target,
+            architecture,
+            ..
+        } = host;
+        packages.iter().find(|package| package.architecture == *architecture).ok_or_else(|| {
+            let given = Vec::from_iter(packages.iter().map(|package| package.architecture.as_str())).join(", ");
+            Failure::usage(format!("{target}: architecture mismatch: the host's architecture is {architecture}, but the package is for {given}"))
+                .hint(format!("specify the {architecture} package with --package"))
+        })
+    }
+
+    async fn inspect(bytes: Vec<u8>, host: &Host) -> Result<Self, Failure> {
+        let header = &bytes[..bytes.len().min(HEADER_SIZE)];
+        let fields = host
+            .run("read the package", &["inspect_package"], header)
+            .await?;
+        let fields = String::from_utf8_lossy(&fields);
+        let (version, architecture) = fields.split_once(' ').unwrap_or_default();
+        Ok(Self {
+            sha256: hex::encode(digest(&SHA256, &bytes)),
+            bytes,
+            version: version.to_owned(),
+            architecture: architecture.to_owned(),
+        })
+    }
+}
+
+async fn read(source: &str) -> anyhow::Result<Vec<u8>> {
+    use anyhow::{Context as _, ensure};
+    if !source.contains("://") {
+        return Ok(std::fs::read(source)?);
+    }
+    ensure!(
+        source.starts_with("https://"),
+        "the package URL must use https, because the package is installed as root"
+    );
+    let mut curl = Command::new("curl");
+    curl.args(["-fsSL", "--proto", "=https", "--max-time", "1800", source]);
+    let output = curl.output().await.context("cannot run curl")?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(output.stdout)
+}
