@@ -437,6 +437,23 @@ mod tests {
     }
 
     #[test]
+    fn released_ca_and_protocol_names_are_unchanged() {
+        let ca = node_authority(ClusterId(1), &Secret::from_bytes([7; 32])).expect("a CA");
+        assert_eq!(
+            hex::encode(&ca.key().serialized_der()[ED25519_PKCS8.len()..]),
+            "f5674df7f57b315a03ea7dd7eff5539722e80d4b048e882c40ba2c6836eea09b"
+        );
+        assert_eq!(
+            authority_name(ClusterId(1)),
+            "maelstrom cluster 0000000000000001"
+        );
+        assert_eq!(
+            [ALPN_CONTROL, ALPN_DATA, ALPN_RELAY, ALPN_JOIN].join(&b' '),
+            b"maelstrom-control/3 maelstrom-data/3 maelstrom-relay/3 maelstrom-join/1"
+        );
+    }
+
+    #[test]
     fn ca_is_deterministic_per_secret() {
         let trust = |cluster, secret, node, wall| {
             TlsIdentity::new(

@@ -24,6 +24,7 @@ mod bootstrap;
 mod cfg;
 mod cloned_nodes;
 mod cluster;
+mod compatibility;
 mod compose;
 mod compose_parity;
 mod containers;

@@ -485,6 +485,29 @@ mod tests {
     }
 
     #[test]
+    fn released_frames_are_unchanged() {
+        let mut buf = BytesMut::new();
+        request_head().put(&mut buf);
+        response_head().put(&mut buf);
+        put_continue(&mut buf);
+        put_redirect(&mut buf);
+        put_data(&mut buf, b"a");
+        put_trailers(&mut buf, &request_head().headers);
+        put_end(&mut buf);
+        put_broken(&mut buf);
+        put_rpc_request(&mut buf, b"b");
+        assert_eq!(
+            hex::encode(buf),
+            "000000005001162382000000000016e360000000036170690000000c6170692d6162636465666768\
+             000000055055524745000000062f613f623d63000200000003782d61000000013100000003782d61\
+             00000001ff000000004e010001a2000000070000000c6170692d6162636465666768000000020000\
+             00000000000100000000000000020000000000000003000200000003782d61000000013100000003\
+             782d6100000001ff01000000000700000000020000000161030000001a000200000003782d610000\
+             00013100000003782d6100000001ff04000000000500000000060000000162"
+        );
+    }
+
+    #[test]
     fn heads_and_failures_round_trip() {
         assert_eq!(
             RequestHead::get(head(|buf| request_head().put(buf))).expect("malformed headers"),
