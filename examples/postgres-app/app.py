@@ -1,6 +1,6 @@
 """Records a visit for each POST, and responds with the number of visits."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from wsgiref.simple_server import make_server
 
 import psycopg2
@@ -18,4 +18,5 @@ def app(request, start_response):
     return [f"Visits: {count}\n".encode()]
 
 
-make_server("", 8000, app).serve_forever()
+with suppress(KeyboardInterrupt):
+    make_server("", 8000, app).serve_forever()

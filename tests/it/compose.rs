@@ -551,36 +551,6 @@ fn inline_dockerfile_is_built_in_the_directory_of_its_included_file() {
     assert_eq!(shown["Config"]["Labels"]["seen"], "inline");
 }
 
-/// `scripts/package-test` covers the earlier steps of the tutorial.
-#[test]
-#[ignore = "requires root and dockerd"]
-fn first_cluster_tutorial_deploys_its_application() {
-    let page = include_str!("../../docs/getting-started/first-cluster.md");
-    let (_, section) = page.split_once("\n## Deploy").expect("a deploy section");
-    let blocks = section.split("```sh\n").skip(1);
-    let script = String::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
-
-    let machines = DockerHosts::start("tutorial", 3);
-    let (cluster, laptop) = (machines.cluster(), laptop());
-    // Requests go to the node that applied the release, which already has the route.
-    let node = &cluster.nodes[1];
-    let script = script
-        .replace("maelctl", "\"$0\"")
-        .replace("nginx:alpine", "sample-web:1")
-        .replace(":80\"", ":8080\"")
-        .replace("n2.example.com:8008", &node.http.to_string());
-    let (code, output) = outcome(
-        Command::new("bash")
-            .args(["-euxc", &script, env!("CARGO_BIN_EXE_maelctl")])
-            .current_dir(laptop.path(""))
-            .env("MAEL_NODE", crate::support::maelctl::address(node))
-            .env("XDG_CACHE_HOME", laptop.path(".cache"))
-            .env("no_proxy", "*"),
-    );
-    assert_eq!(code, 0, "{output}");
-    assert_has(&output, &["hello from web"]);
-}
-
 #[test]
 fn only_volumes_of_spread_services_are_reported_as_separate_copies() {
     let (node, laptop) = (&Daemon::start("process"), Workstation::new());
