@@ -157,7 +157,7 @@ pub(crate) enum Command {
         before_help = "Examples:\n  maelctl version\n  maelctl version -o json | jq -r .node.version\n"
     )]
     Version,
-    /// Show help for a command, or list the exit codes
+    /// Show a command's help, a runbook or the exit codes
     Help(help::Args),
 }
 

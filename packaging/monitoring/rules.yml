@@ -8,27 +8,32 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The cluster has {{ $value }} problems of the kind {{ $labels.kind }}; `maelctl top --once` describes them"
+          summary: "The cluster has {{ $value }} open {{ $labels.kind }} problems; run `maelctl status` for details"
+          runbook: "maelctl help runbook {{ $labels.kind }}"
       - alert: MaelstromErrors
         expr: sum by (component) (rate(maelstrom_http_requests_total{code=~"5xx|none"}[5m])) / sum by (component) (rate(maelstrom_http_requests_total[5m])) > 0.05
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.component }} fails {{ $value | humanizePercentage }} of its requests"
-      - alert: MaelstromRequestsWait
+          summary: "{{ $labels.component }} has an error rate of {{ $value | humanizePercentage }}"
+          runbook: "maelctl help runbook errors"
+      - alert: MaelstromRequestsQueued
         expr: sum by (component) (min_over_time(maelstrom_requests_waiting[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Requests to {{ $labels.component }} have waited for instances for five minutes; raise its maximum, or add a node"
-      - alert: MaelstromDiskFills
+          summary: "Requests to {{ $labels.component }} have been queuing for five minutes; raise its maximum instance count, or add a node"
+          runbook: "maelctl help runbook overloaded"
+      - alert: MaelstromDiskFillingUp
         expr: predict_linear(maelstrom_disk_used_bytes[6h], 86400) / maelstrom_disk_size_bytes > 1
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} will be full within a day"
+          summary: "The disk on {{ $labels.instance }} is predicted to fill up within 24 hours"
+          runbook: "maelctl help runbook disk"
       - alert: MaelstromNotScraped
         expr: count(maelstrom_build_info) - max(maelstrom_nodes{state="alive"}) < 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Prometheus does not reach every node, so all sums are too low"
+          summary: "Prometheus is not scraping every node, so aggregated metrics are incomplete"
+          runbook: "maelctl help runbook not-scraped"

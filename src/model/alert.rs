@@ -72,6 +72,13 @@ pub enum ProblemKind {
     Listener,
 }
 
+impl ProblemKind {
+    /// The command that prints this kind's section of `docs/runbooks/alerts.md`.
+    pub fn runbook_command(self) -> String {
+        format!("maelctl help runbook {self}")
+    }
+}
+
 /// The notification format that an alert receiver accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema))]

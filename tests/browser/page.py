@@ -156,7 +156,7 @@ class Play:
 
         self.processes.cut('node2')
         await self.see('a node dies', '[data-node=node2][data-state=down]', 'nodes', has_state('down'))
-        await self.shows('[data-problem="node/node2"]')
+        await self.shows('[data-problem="node/node2"] code:text-is("maelctl help runbook node")')
         await self.see('the node returns', '[data-node=node2][data-state=alive]', 'nodes', has_state('alive'),
                        self.cluster.start_node(2))
         await self.shows('main:not(:has([data-problem="node/node2"]))')

@@ -392,10 +392,13 @@ fn a_stopped_node_is_the_root_cause_of_a_hang_until_it_is_removed() {
     let (code, text) = maelctl(node, &["status"]);
     assert_eq!(code, 10, "{text}");
     assert!(
-        text.contains("It depends on db, whose node n1 has been down since")
-            && !text.contains("undo"),
+        text.contains("The component depends on db, whose node n1 has been down since")
+            && text.contains("maelctl help runbook node")
+            && !text.contains("rollout history"),
         "{text}"
     );
+    let (code, text) = maelctl(node, &["help", "runbook", "node"]);
+    assert!(code == 0 && text.starts_with("A node is down"), "{text}");
 
     drop(hanging);
     let node = Daemon::start_in(cluster.nodes.remove(0).stop(), "process", &["--name", "n0"]);

@@ -1,13 +1,17 @@
-//! `maelctl help`: prints the help of a command, or the exit codes.
+//! `maelctl help`: prints the help of a command, a runbook, or the exit codes.
+
+mod runbook;
 
 use crate::cli::layout;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
 #[derive(Debug, clap::Args)]
-#[command(before_help = "Examples:\n  maelctl help comp put\n  maelctl help exit-codes\n")]
+#[command(
+    before_help = "Examples:\n  maelctl help comp put\n  maelctl help runbook lost-disk\n  maelctl help exit-codes\n"
+)]
 pub(crate) struct Args {
-    /// A command such as `comp put`, or `exit-codes`
+    /// A command (such as `comp put`), `runbook [NAME]` or `exit-codes`
     #[arg(value_name = "TOPIC")]
     topic: Vec<String>,
 }
@@ -19,6 +23,11 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .map(|(exit, meaning)| format!("{}  {meaning}\n", *exit as u8))
             .collect();
         return context.data(lines.as_bytes());
+    }
+    if let [first, name @ ..] = args.topic.as_slice()
+        && first == "runbook"
+    {
+        return runbook::run(&name.join("-"), context);
     }
     // clap prints the help, or an error for an unknown topic, and exits the process.
     let topic = args.topic.iter().map(String::as_str);

@@ -391,9 +391,13 @@ impl Monitor {
             text.replace("{component}", component.as_deref().unwrap_or_default())
                 .replace("{}", &subject)
         };
+        let runbook = [kind.runbook_command(), "read the runbook".to_owned()];
         ProblemView {
             title: fill(title),
-            commands: commands.map(|command| command.map(fill)).collect(),
+            commands: commands
+                .map(|command| command.map(fill))
+                .chain([runbook])
+                .collect(),
             before,
             what: what.to_owned(),
             since: since.0,

@@ -171,6 +171,7 @@ fn title(entry: &NotificationEntry) -> String {
 
 fn details(entry: &NotificationEntry) -> String {
     let Problem { text, since, .. } = &entry.problem;
+    let text = format!("{text}\nRunbook: `{}`", runbook(&entry.problem));
     match (entry.until, entry.is_flapping()) {
         (Some(until), _) => format!(
             "Started at {}, resolved at {}.",
@@ -182,7 +183,16 @@ fn details(entry: &NotificationEntry) -> String {
             entry.times,
             format_time(entry.first)
         ),
-        (None, false) => format!("{text}\nSince {}.", format_time(*since)),
+        (None, false) => format!("{text}\nFiring since {}.", format_time(*since)),
+    }
+}
+
+/// The command that prints the problem's runbook, or lists all runbooks for a test notification.
+fn runbook(problem: &Problem) -> String {
+    if problem.key.starts_with("test/") {
+        "maelctl help runbook".to_owned()
+    } else {
+        problem.kind.runbook_command()
     }
 }
 
@@ -223,7 +233,11 @@ fn alert(entry: &NotificationEntry) -> Value {
             "subject": subject,
             "severity": if is_mild { "warning" } else { "critical" },
         },
-        "annotations": {"summary": entry.problem.title, "description": text},
+        "annotations": {
+            "summary": entry.problem.title,
+            "description": text,
+            "runbook": runbook(&entry.problem),
+        },
         "startsAt": since.to_string(),
     });
     if let Some(component) = component {

@@ -184,6 +184,21 @@ fn flood_of_problems_respects_size_limits_and_is_fully_delivered() {
 }
 
 #[test]
+fn every_format_names_the_runbook_even_if_the_text_is_truncated() {
+    let sent = rig(AlertFormat::Slack, &[("a", 20..100)]).run(60);
+    let message = &sent[0].1;
+    for text in [
+        message.slack()["text"].to_string(),
+        message.ntfy("")["message"].to_string(),
+        message.alertmanager()[0]["annotations"]["runbook"].to_string(),
+        message.webhook("")["text"].to_string(),
+        message.mail(""),
+    ] {
+        assert!(text.contains("maelctl help runbook crash"), "{text}");
+    }
+}
+
+#[test]
 fn conflicting_notifications_are_resent() {
     let told = |until| {
         let mut ledger = NotificationLog::default();
