@@ -1,52 +1,115 @@
-# A tag such as v0.2.0 becomes a release with what scripts/package makes, for both processors.
+# Publishes a GitHub release for a tag such as v0.2.0. A manual run builds and tests the artifacts without publishing.
 name: release
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
-  package:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v4
+      - name: The tag matches Cargo.toml, the changelog and the compatibility fixtures
+        if: github.ref_type == 'tag'
+        run: |
+          set -x
+          version="${GITHUB_REF_NAME#v}"
+          grep -Fx "version = \"$version\"" Cargo.toml
+          grep -Ex "## $version \([0-9-]{10}\)" CHANGELOG.md
+          test -s "tests/compatibility/${version%.*}.0/disk.txt"
+
+  test:
+    needs: check
+    uses: ./.github/workflows/ci.yml
+
+  linux:
+    needs: check
     strategy:
       matrix:
-        # The programs need the libc of the system that built them, or a newer one.
-        system: [ubuntu-22.04, ubuntu-22.04-arm]
-    runs-on: ${{ matrix.system }}
-    timeout-minutes: 60
+        # The oldest supported glibc (2.35). Native runners, because profile-guided optimization runs the daemon.
+        runner: [ubuntu-22.04, ubuntu-22.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/toolchain
       - run: ./scripts/package
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.system }}
+          name: dist-${{ matrix.runner }}
           path: |
             target/package/*.deb
             target/package/*.tar.gz
-            target/package/SHA256SUMS
           if-no-files-found: error
 
-  release:
-    needs: package
-    runs-on: ubuntu-latest
+  install:
+    needs: linux
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 10
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: dist-ubuntu-*
+          merge-multiple: true
+      - run: |
+          sudo apt-get update
+          sudo apt-get install --yes ./maelstrom_*_"$(dpkg --print-architecture)".deb
+          sudo maelctl comp put hello --kind job --image busybox --command 'echo hello'
+          sudo maelctl run hello | grep -x hello
+
+  macos:
+    needs: check
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/toolchain
+      - name: Build a universal maelctl
+        run: |
+          for target in aarch64-apple-darwin x86_64-apple-darwin; do
+            rustup target add "$target"
+            cargo build --locked --profile dist --target "$target" --no-default-features --features client --bin maelctl
+          done
+          lipo -create -output maelctl target/*-apple-darwin/dist/maelctl
+          version="$(./maelctl --version)"
+          tar -czf "maelctl-${version#* }-darwin-universal.tar.gz" maelctl LICENSE
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist-macos
+          path: maelctl-*.tar.gz
+          if-no-files-found: error
+
+  publish:
+    if: github.event_name == 'push'
+    needs: [test, install, macos]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
     permissions:
       contents: write
       # For the signed build provenance.
       id-token: write
       attestations: write
     steps:
+      - uses: actions/checkout@v4
       - uses: actions/download-artifact@v4
-      - run: cat ./*/SHA256SUMS >SHA256SUMS
-      # Fails if the tag is not the version of Cargo.toml.
-      - run: ls ./*/maelstrom_"${GITHUB_REF_NAME#v}"_*.deb
+        with:
+          pattern: dist-*
+          merge-multiple: true
+          path: dist
+      - run: cd dist && sha256sum -- *.deb *.tar.gz >SHA256SUMS
       - uses: actions/attest-build-provenance@v2
         with:
-          subject-path: |
-            */*.deb
-            */*.tar.gz
-      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes SHA256SUMS ./*/*.deb ./*/*.tar.gz
+          subject-path: dist/*
+      - run: |
+          awk -v version="${GITHUB_REF_NAME#v}" '/^## / { found = $2 == version; next } found' CHANGELOG.md >notes.md
+          gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file notes.md dist/*
         env:
           GH_TOKEN: ${{ github.token }}
-          GH_REPO: ${{ github.repository }}
