@@ -348,11 +348,11 @@ impl Notifier {
         }
     }
 
-    /// Reopens the entries of outages that have recurred and persist, so that neither the quiet
-    /// period nor flap suppression hides them. Also updates the text of entries that await their
-    /// first delivery, because the root cause often becomes known after the symptom.
+    /// Reopens an entry for another failed rollout, or for an outage that has recurred and persists,
+    /// so that neither the quiet period nor flap suppression hides it. Also updates the text of entries
+    /// that await their first delivery, because the root cause often becomes known after the symptom.
     fn refresh(&mut self, now: Now) {
-        use ProblemKind::{Errors, Node, Overloaded, Unavailable};
+        use ProblemKind::{Errors, Node, Overloaded, Rollback, Unavailable};
         if !self.acts(now.mono) || self.sending.is_some() {
             return;
         }
@@ -371,7 +371,10 @@ impl Notifier {
             let is_lasting_outage =
                 matches!(problem.kind, Errors | Node | Overloaded | Unavailable)
                     && now.wall.since(problem.since) >= LASTING_OUTAGE;
-            if entry.is_told && has_recurred && is_lasting_outage {
+            // All nodes take the time of a failed rollout from the same event.
+            let is_new_rollout = problem.kind == Rollback
+                && problem.since.since(entry.problem.since) >= self.alert.wait;
+            if entry.is_told && (is_new_rollout || (has_recurred && is_lasting_outage)) {
                 self.log.open(problem, now.wall);
             } else if !entry.is_told && self.sends.failures == 0 {
                 entry.problem.text = problem.bounded_text();

@@ -59,8 +59,9 @@ impl NotificationEntry {
         self.until.is_none()
     }
 
+    /// Failed rollouts never flap, because each one is a separate deployment.
     pub fn is_flapping(&self) -> bool {
-        self.times >= FLAPPING_THRESHOLD
+        self.times >= FLAPPING_THRESHOLD && self.problem.kind != ProblemKind::Rollback
     }
 
     /// Merges a concurrent entry. On disagreement the receiver's state is unknown, so it is

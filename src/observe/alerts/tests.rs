@@ -135,6 +135,27 @@ fn flap_suppression_does_not_hide_a_lasting_outage() {
 }
 
 #[test]
+fn every_failed_rollout_is_notified() {
+    let problems = [100..120, 130..200, 220..300, 320..620].map(|open| ("a", open));
+    let rig = NotifierScenario {
+        kind: ProblemKind::Rollback,
+        ..rig(AlertFormat::Ntfy, &problems)
+    };
+    let sent = rig.run(1000).into_iter();
+    let sent = Vec::from_iter(sent.map(|(second, message)| (second, message.marks[0].is_open())));
+    assert_eq!(
+        sent,
+        [
+            (110, true),
+            (140, true),
+            (230, true),
+            (330, true),
+            (929, false)
+        ]
+    );
+}
+
+#[test]
 fn retry_after_is_honored_and_missed_notifications_are_sent() {
     let rig = NotifierScenario {
         busy_until: 450,
