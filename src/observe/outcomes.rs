@@ -16,6 +16,9 @@ pub const OVERDUE_TICKS: u32 = 10;
 /// [`OVERDUE_TICKS`] as a duration.
 pub const OVERDUE: Duration = Duration::from_secs(OVERDUE_TICKS as u64);
 
+/// Time without a failure after which a problem is resolved even without successful requests.
+pub(super) const FAILURE_EXPIRY: Duration = Duration::from_secs(90);
+
 /// Consecutive fast responses after which a slow URL counts as fast again. A long poll also
 /// returns immediately whenever it has data.
 const FAST_STREAK: u8 = 16;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::base::time::{Mono, Now, Wall};
 use crate::model::alert::ProblemKind;
-use crate::observe::outcomes::{OVERDUE_TICKS, Outcomes, Unanswered};
+use crate::observe::outcomes::{FAILURE_EXPIRY, OVERDUE_TICKS, Outcomes, Unanswered};
 
 /// Time for which requests must keep failing. Together with the 10 s until a request is overdue
 /// and the 10 s for which alerts are grouped, it leaves a margin to notify within a minute.
@@ -20,9 +20,6 @@ const WINDOW_REQUESTS: u64 = 6;
 
 /// Minimum number of failed or overdue requests for a problem.
 const FAILURES_MIN: u64 = 3;
-
-/// Time without a failure after which a problem is resolved even without successful requests.
-const EXPIRY: Duration = Duration::from_secs(90);
 
 /// Percentages of requests at which a problem opens, and below which it is resolved.
 const OUTAGE_PERCENT: (u64, u64) = (50, 25);
@@ -85,7 +82,7 @@ impl Episode {
             && this.failures * 100 >= this.requests * opens
             && this.last_failure.since(this.began.mono) >= SUSTAINED;
         let is_over = this.failures * 100 < this.requests * resolves
-            || now.mono.since(this.last_failure) >= EXPIRY;
+            || now.mono.since(this.last_failure) >= FAILURE_EXPIRY;
         (!is_over).then_some(this)
     }
 

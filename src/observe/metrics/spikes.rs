@@ -6,9 +6,10 @@
 use std::time::Duration;
 
 use super::{Histogram, MetricCounters};
-use crate::base::time::{Now, Wall};
+use crate::base::time::{Mono, Now, Wall};
 use crate::model::alert::ProblemKind;
 use crate::model::bake::{ErrorBaseline, is_error_rate_elevated, is_error_rate_significant};
+use crate::observe::outcomes::FAILURE_EXPIRY;
 
 /// Minimum duration and request count of a window. It closes regardless after [`WINDOW_MAX`].
 const WINDOW: (Duration, u64) = (Duration::from_secs(10), 20);
@@ -42,6 +43,10 @@ pub(super) struct SpikeDetector {
     baseline_latency: Histogram,
     halved: Now,
     errors: Option<Spike>,
+    last_error: Mono,
+    /// A node that gets little or none of the traffic takes minutes to complete a clean window. Until
+    /// then, an error spike is reported only while errors continue.
+    has_recent_error: bool,
     /// Start of the current sequence of slow windows. One slow window alone is not a spike, since
     /// it may just contain a cold start.
     slow_since: Option<Now>,
@@ -51,11 +56,16 @@ pub(super) struct SpikeDetector {
 
 impl SpikeDetector {
     pub(super) fn open(&self) -> impl Iterator<Item = &Spike> {
-        self.errors.iter().chain(&self.slow)
+        let errors = self.errors.iter().filter(|_| self.has_recent_error);
+        errors.chain(&self.slow)
     }
 
     /// Adds the requests since the last call.
     pub(super) fn observe(&mut self, sums: &MetricCounters, now: Now) {
+        if sums.errors() > sums.dropped {
+            self.last_error = now.mono;
+        }
+        self.has_recent_error = now.mono.since(self.last_error) < FAILURE_EXPIRY;
         if sums.requests() > sums.dropped {
             self.last_request = now;
             self.window
@@ -148,7 +158,6 @@ impl SpikeDetector {
 mod tests {
     use super::super::tests::sums;
     use super::*;
-    use crate::base::time::Mono;
 
     #[derive(Default)]
     struct TestDetector(SpikeDetector, u64);
@@ -208,6 +217,14 @@ mod tests {
             [(ProblemKind::Errors, 1)]
         );
         assert_eq!(site.has(300, &MetricCounters::default()), []);
+    }
+
+    #[test]
+    fn error_spike_ends_when_traffic_moves_to_other_nodes_and_resumes_with_the_next_error() {
+        let mut site = TestDetector::default();
+        assert_eq!(site.has(5, &sums(0, 5, 2)), [(ProblemKind::Errors, 1)]);
+        assert_eq!(site.has(90, &MetricCounters::default()), []);
+        assert_eq!(site.has(1, &sums(0, 5, 1)), [(ProblemKind::Errors, 1)]);
     }
 
     #[test]
