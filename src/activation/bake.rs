@@ -35,6 +35,10 @@ const MIN_SUCCESSES: u64 = 5;
 /// new revision fails.
 const STANDBY_FACTOR: u32 = 5;
 
+/// Standby lifetime of a single-instance service whose new revision has no failures. Kept short,
+/// because the application may not expect a second copy of its background threads.
+const SINGLE_INSTANCE_STANDBY: Duration = Duration::from_secs(30);
+
 /// A revision that has not served any request is considered hung after this time plus
 /// `HANG_LATENCY_FACTOR` times the mean latency of the baseline revision.
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -129,7 +133,10 @@ impl Activation {
         let next = BakeState::new(self.endpoints.meter(fingerprint));
         let last = std::mem::replace(&mut self.trial, next);
         let (tally, (before, baseline)) = (last.tally(self.last_reconciled), last.before);
+        // A restored revision is its own baseline, so its errors indicate an outage.
         let is_suspect = last.stage != BakeStage::Over
+            && last.meter.fingerprint != before
+            && !last.meter.has_recovered()
             && is_error_rate_elevated(tally.failed, tally.responses(), baseline.share());
         if is_suspect && !before.is_empty() {
             // The outgoing revision is failing, so it cannot serve as the error baseline or the
@@ -192,7 +199,13 @@ impl Activation {
             }
         }
         let is_useful = tally.asked > tally.failed_too;
-        let standby_lifetime = bake_time.saturating_mul(if is_useful { STANDBY_FACTOR } else { 1 });
+        let standby_lifetime = if is_useful {
+            bake_time.saturating_mul(STANDBY_FACTOR)
+        } else if tally.failed > 0 {
+            bake_time
+        } else {
+            self.unused_standby_lifetime()
+        };
         let may_keep_standby = self.may_have_standby();
         self.trial.standby.take_if(|(id, since)| {
             let is_over = now.since(*since) >= standby_lifetime;
@@ -210,13 +223,22 @@ impl Activation {
             .set_standby(standby.and_then(|one| one.endpoint.as_ref()));
     }
 
+    fn unused_standby_lifetime(&self) -> Duration {
+        let component = &self.component;
+        if component.max_instances.min(component.max_per_node).get() == 1 {
+            component.rollout.bake_time.min(SINGLE_INSTANCE_STANDBY)
+        } else {
+            component.rollout.bake_time
+        }
+    }
+
     /// Whether a standby is possible and useful: an old instance may run alongside the new
     /// revision, and the new revision could fail a request.
     fn may_have_standby(&self) -> bool {
         let component = &self.component;
-        let is_single_instance = component.max_instances.min(component.max_per_node).get() == 1
-            || component.is_global
-            || component.singleton != Singleton::No;
+        // `max: 1`, the Compose default, does not rule out a standby: a start-first update already
+        // runs both revisions side by side.
+        let is_singleton = component.is_global || component.singleton != Singleton::No;
         let is_ending = self.removed || self.draining || self.target.draining;
         let is_open =
             !component.overrides.is_stopped && component.overrides.access == VolumeAccess::Open;
@@ -225,15 +247,16 @@ impl Activation {
             && is_open
             // A standby would keep its file locks.
             && !component.has_shared_writes()
-            && !(is_single_instance || is_ending || self.is_exclusive() || self.memory.is_short())
+            && component.persistent_image_volumes().next().is_none()
+&& !(is_singleton || is_ending || self.is_exclusive() || self.memory.is_short())
             && self.instances.values().any(|one| one.state == State::Ready)
     }
 
     /// Picks as standby an instance that was just replaced and whose revision served successfully.
     fn choose_standby(&mut self, now: Mono, out: &mut Vec<Effect>) {
         let is_good = |endpoint: &Arc<Endpoint>| {
-            let tally = endpoint.meter.tally();
-            endpoint.meter.has_client_traffic() && tally.good >= tally.failed
+            let baseline = endpoint.meter.baseline();
+            endpoint.meter.has_client_traffic() && baseline.failed <= baseline.answers / 2
         };
         let is_eligible = |one: &&Instance| {
             matches!(one.state, State::Draining { since, may_be_frozen: false, .. } if since == now)
@@ -242,12 +265,12 @@ impl Activation {
                 && one.endpoint.as_ref().is_some_and(is_good)
         };
         if let Some(standby) = self.instances.values().find(is_eligible) {
-            let (id, bake_time) = (
+            let (id, lifetime) = (
                 standby.id.clone(),
-                format_duration(self.component.rollout.bake_time),
+                format_duration(self.unused_standby_lifetime()),
             );
             let text = format!(
-                "kept as a standby for {bake_time} to retry GET requests that fail on the new revision"
+                "kept as a standby for {lifetime} to retry GET requests that fail on the new revision"
             );
             out.push(Effect::Log(Some(id.clone()), Some(EventKind::Kept), text));
             (self.trial.standby, self.trial.may_keep_standby) = (Some((id, now)), false);

@@ -22,6 +22,10 @@ const OUTAGE_THRESHOLD: u64 = 3;
 /// revision counts as faulty, regardless of client count.
 const STANDBY_SUCCESS_THRESHOLD: u64 = 5;
 
+/// Number of failures without any success after which a single client proves a revision faulty,
+/// provided that the old revision ended with at least as many consecutive successes.
+const CONSECUTIVE_FAILURES: u64 = 10;
+
 /// How long a deploy waits for the verdict on a revision that fails some requests.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,6 +43,8 @@ pub struct BakeAnalysis {
     counted: ResponseCounts,
     /// Baseline error ratio: the fraction that the old revision would have failed.
     baseline_ratio: f64,
+    /// Whether the old revision's most recent responses all succeeded.
+    was_healthy: bool,
     stage: BakeStage,
     /// Fingerprints of earlier revisions whose responses mostly succeeded.
     working_fingerprints: BTreeSet<String>,
@@ -76,7 +82,14 @@ impl BakeAnalysis {
             baseline.last_failed >= OUTAGE_THRESHOLD && this.all.asked < STANDBY_SUCCESS_THRESHOLD;
         let before = share(baseline.last_failed, RECENT_RESPONSES, is_outage);
         let now = share(this.all.failed_too, this.all.asked, this.all.asked > 0);
-        this.baseline_ratio = baseline.share().max(before).max(now);
+        this.was_healthy = baseline.answers >= CONSECUTIVE_FAILURES && baseline.last_failed == 0;
+        let standby_works = this.all.asked >= STANDBY_SUCCESS_THRESHOLD && this.all.failed_too == 0;
+        let mut usual = baseline.share();
+        if this.all.good == 0 && (this.was_healthy || standby_works) {
+            // Earlier errors do not excuse a total failure if the old revision works now.
+            usual = usual.min(ErrorBaseline::default().share());
+        }
+        this.baseline_ratio = usual.max(before).max(now);
         if baseline.answers == 0 && this.all.asked == 0 && this.all.good > 0 {
             // Without a baseline (e.g. after a restart), tolerate any error rate: the old revision
             // may have failed just as often.
@@ -111,8 +124,13 @@ impl BakeAnalysis {
     /// Whether the revision has failed its bake.
     pub fn is_bad(&self) -> bool {
         let tally = &self.counted;
+        let enough = if self.was_healthy {
+            CONSECUTIVE_FAILURES
+        } else {
+            BAKE_RESPONSES
+        };
         let is_total_failure =
-            tally.good == 0 && (tally.failed >= BAKE_RESPONSES || self.stage >= BakeStage::Long);
+            tally.good == 0 && (tally.failed >= enough || self.stage >= BakeStage::Long);
         let is_proven = tally.asked.saturating_sub(tally.failed_too) >= STANDBY_SUCCESS_THRESHOLD
             || tally.clients.len() >= MIN_FAILING_CLIENTS;
         (is_total_failure || is_proven)
@@ -250,6 +268,52 @@ mod tests {
             })
         };
         (0..200).filter(is_found).count()
+    }
+
+    /// Counts the failures of one client until the bake fails. `history` lists the old revision's
+    /// runs of failures and successes, and `standby` is the result of every retry.
+    fn failures_until_bad(history: &[(u64, u64)], good: u64, standby: Option<bool>) -> Option<u64> {
+        let (old, new) = (Meter::default(), Meter::default());
+        for &(failures, successes) in history {
+            (0..failures).for_each(|_| old.tally_failure(RequestOrigin::Client(1)));
+            (0..successes).for_each(|_| old.tally_success());
+        }
+        (0..good).for_each(|_| new.tally_success());
+        (1..300).find(|_| {
+            new.tally_failure(RequestOrigin::Client(1));
+            if let Some(succeeds) = standby {
+                new.retry_on_standby().end(succeeds);
+            }
+            let report = BakeReport {
+                stage: BakeStage::Counting,
+                tally: new.tally(),
+                usual: old.baseline(),
+                ..BakeReport::default()
+            };
+            BakeAnalysis::of([&report].into_iter()).is_bad()
+        })
+    }
+
+    #[test]
+    fn past_incidents_do_not_delay_a_rollback() {
+        for history in [
+            [(0, 50), (0, 50)],
+            [(0, 500), (300, 20)],
+            [(900, 9), (1, 60)],
+        ] {
+            assert_eq!(failures_until_bad(&history, 0, Some(true)), Some(6));
+            assert_eq!(failures_until_bad(&history, 0, None), Some(10));
+        }
+        let stray_error = [(900, 200), (1, 5)];
+        assert_eq!(failures_until_bad(&stray_error, 3, Some(true)), Some(6));
+    }
+
+    #[test]
+    fn an_ongoing_outage_is_not_blamed_on_the_release() {
+        for standby in [None, Some(false)] {
+            assert_eq!(failures_until_bad(&[(900, 200), (10, 0)], 0, standby), None);
+        }
+        assert_eq!(failures_until_bad(&[(0, 200)], 0, Some(false)), None);
     }
 
     #[test]

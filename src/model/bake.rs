@@ -39,6 +39,13 @@ pub fn is_error_rate_significant(failed: u64, all: u64, baseline_ratio: f64) -> 
         && failed as f64 >= MIN_FAILURES + BASELINE_FACTOR * baseline_ratio * all as f64
 }
 
+/// Whether the last `all` responses have too few failures for `earlier_ratio` to still apply. A
+/// steady error rate satisfies this by chance about once in 10,000 times.
+pub fn has_error_rate_dropped(failed: u64, all: u64, earlier_ratio: f64) -> bool {
+    all >= RECENT_RESPONSES
+        && earlier_ratio * all as f64 >= 2.0 * MIN_FAILURES + BASELINE_FACTOR * failed as f64
+}
+
 /// Response counts of a revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ResponseCounts {

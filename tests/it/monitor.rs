@@ -95,6 +95,21 @@ fn release_returning_500_is_rolled_back_while_the_standby_serves() {
 }
 
 #[test]
+fn single_instance_with_past_errors_is_rolled_back_after_a_few_rescued_requests() {
+    let cluster = start("trial-single", 1, json!({"max": 1}));
+    let node = &cluster.nodes[0];
+    until_replaced(node, 1);
+    (0..60).for_each(|_| assert_eq!(send_request(node, "GET", "/status/500", 1), 500));
+    (0..30).for_each(|_| assert_eq!(send_request(node, "GET", "/release", 1), 200));
+    put(node, 500, json!({"max": 1}));
+    until_replaced(node, 2);
+    (0..6).for_each(|_| assert_eq!(send_request(node, "GET", "/release", 1), 200));
+    node.until("it is rolled back", || {
+        rollout(node)["state"] == "rolled-back"
+    });
+}
+
+#[test]
 fn every_node_shows_the_counters_that_only_the_owner_is_sent() {
     let cluster = start("trial-shown", 3, json!({"max": 1}));
     let first = &cluster.nodes[0];

@@ -233,6 +233,9 @@ fn one_failing_component_rolls_back_all_and_prints_its_log_tail() {
     );
     laptop.expect(5, node, "comp show shop-late");
     assert_eq!(node.get("shop.example"), 200);
+    node.until("the rollback is a problem that alerts report", || {
+        node.get_json("/v1/overview")["problems"]["rollback/shop-late"].is_object()
+    });
 }
 
 #[test]
@@ -395,6 +398,10 @@ fn a_service_that_fails_after_apply_has_returned_rolls_back_the_whole_release() 
         &["shop-pruned"],
     );
     laptop.expect(5, node, "comp rollout undo shop-worker");
+    cluster.until("the rollback is a problem that alerts report", || {
+        let overview = cluster.nodes[1].get_json("/v1/overview");
+        overview["problems"]["rollback/shop-web"].is_object()
+    });
 }
 
 #[test]
@@ -405,8 +412,8 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
     write_site(&laptop, 500, &["worker"]);
     std::thread::scope(|scope| {
         let apply = scope.spawn(|| laptop.expect(1, node, "apply"));
-        // Send requests slowly. A rollback during the bake time needs 100 failures from one client,
-        // which at this rate takes longer than a release without traffic would wait.
+        // Send requests slowly. Without a standby or a baseline, a rollback needs 100 failures from
+        // one client, which takes longer than a release without traffic would wait.
         while !apply.is_finished() {
             node.ask("api.localhost", "/release");
             std::thread::sleep(maelstrom::deploy::release::MIN_READY_TIME / 30);

@@ -266,6 +266,35 @@ fn an_old_instance_becomes_the_standby_unless_it_is_frozen() {
 }
 
 #[test]
+fn a_single_instance_that_has_recovered_is_the_standby_while_it_is_needed() {
+    let single = |c: &mut Component| c.max_instances = std::num::NonZeroU32::MIN;
+    let client = crate::observe::metrics::RequestOrigin::Client(1);
+    for fails in [false, true] {
+        let (mut harness, old) = Harness::warm(single);
+        let meter = harness.activation.endpoints().meter("v1");
+        meter.record_client_traffic();
+        (0..500).for_each(|_| meter.tally_failure(client));
+        (0..30).for_each(|_| meter.tally_success());
+        harness.handle_input(ActivationInput::Define(component(single), "v2".into()));
+        harness.wait(1);
+        let new = harness.starts().pop().expect("a start");
+        harness.up(&new);
+        assert!(harness.activation.trial.is_standby(&old));
+        if fails {
+            harness
+                .activation
+                .endpoints()
+                .meter("v2")
+                .tally_failure(client);
+        }
+        // The permit keeps the new instance from being frozen.
+        let _held = harness.activation.endpoints().try_acquire(0);
+        harness.pass(Duration::from_secs(31));
+        assert_eq!(harness.activation.trial.is_standby(&old), fails);
+    }
+}
+
+#[test]
 fn unanswered_requests_fail_the_bake_unless_the_baseline_was_slow_too() {
     for (baseline_seconds, expected) in [(0, 200), (20, 1)] {
         let (mut harness, _) = Harness::warm(|_| {});

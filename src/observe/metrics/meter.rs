@@ -9,7 +9,9 @@ use parking_lot::Mutex;
 
 use super::histogram::{BUCKETS, bucket};
 use super::{Histogram, MetricCounters};
-use crate::model::bake::{ErrorBaseline, MIN_FAILING_CLIENTS, RECENT_RESPONSES, ResponseCounts};
+use crate::model::bake::{
+    ErrorBaseline, MIN_FAILING_CLIENTS, RECENT_RESPONSES, ResponseCounts, has_error_rate_dropped,
+};
 
 /// The status class of a completed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,6 +72,19 @@ struct SlowPathCounters {
     /// Recent failures, each with its origin and the response count at the time.
     last: VecDeque<(RequestOrigin, u64)>,
     slow: SlowRequests,
+}
+
+impl SlowPathCounters {
+    /// The numbers of responses and failures since the error rate dropped, if it did. `responses`
+    /// is the total count.
+    fn since_recovery(&self, responses: u64) -> Option<(u64, u64)> {
+        let ratio = self.tally.failed as f64 / responses.max(1) as f64;
+        let newest_first = self.last.iter().rev();
+        newest_first
+            .map(|(_, number)| responses.saturating_sub(*number))
+            .zip(0..)
+            .find(|&(all, failed)| has_error_rate_dropped(failed, all, ratio))
+    }
 }
 
 /// Requests that waited a second or more for their response, including pending and abandoned ones.
@@ -251,14 +266,25 @@ impl Meter {
         slow_path.last.clear();
     }
 
-    /// Returns the [`ResponseCounts`] as a baseline for the next revision.
+    /// Whether most failures belong to an incident that is over.
+    pub fn has_recovered(&self) -> bool {
+        let slow_path = self.slow_path.lock();
+        let responses = self.good.load(Relaxed) + slow_path.tally.failed;
+        slow_path.since_recovery(responses).is_some()
+    }
+
+    /// Returns the [`ResponseCounts`] as a baseline for the next revision. Excludes past incidents,
+    /// which would excuse the errors of a bad release.
     pub fn baseline(&self) -> ErrorBaseline {
         let slow_path = self.slow_path.lock();
         let responses = self.good.load(Relaxed) + slow_path.tally.failed;
         let is_recent = |(_, number): &&(RequestOrigin, u64)| number + RECENT_RESPONSES > responses;
+        let (answers, failed) = slow_path
+            .since_recovery(responses)
+            .unwrap_or((responses, slow_path.tally.failed));
         ErrorBaseline {
-            answers: responses,
-            failed: slow_path.tally.failed,
+            answers,
+            failed,
             last_failed: slow_path.last.iter().filter(is_recent).count() as u64,
         }
     }

@@ -156,7 +156,8 @@ fn outcome_event(
         (None, _) if *outcome == Outcome::Proven => return None,
         (None, _) => (
             EventKind::RolledOut,
-            format!("revision {number} is healthy"),
+            // The revision may still fail its bake, so claim no more than a successful start.
+            format!("revision {number} has started"),
         ),
         (Some(problem), Some(to)) => (
             EventKind::RolledBack,
