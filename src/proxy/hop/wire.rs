@@ -510,11 +510,11 @@ mod tests {
     #[test]
     fn heads_and_failures_round_trip() {
         assert_eq!(
-            RequestHead::get(head(|buf| request_head().put(buf))).expect("malformed headers"),
+            RequestHead::get(head(|buf| request_head().put(buf))).expect("valid headers"),
             request_head()
         );
         assert_eq!(
-            ResponseHead::get(head(|buf| response_head().put(buf))).expect("malformed headers"),
+            ResponseHead::get(head(|buf| response_head().put(buf))).expect("valid headers"),
             Ok(response_head())
         );
         let failures = [
@@ -534,7 +534,7 @@ mod tests {
         for failure in failures {
             assert_eq!(
                 ResponseHead::get(head(|buf| put_failure(buf, &failure)))
-                    .expect("malformed error response"),
+                    .expect("a valid error response"),
                 Err(failure)
             );
         }
