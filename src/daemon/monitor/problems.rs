@@ -259,7 +259,10 @@ impl Monitor {
                 );
                 found.push(problem(ProblemKind::OomKill, component, entry.at, text));
             } else if matches!(entry.what, EventKind::RolledBack | EventKind::RolloutFailed) {
-                let text = format!("{}.", entry.text.replacen("revision", "Revision", 1));
+                let mut text = format!("{}.", entry.text);
+                if let Some(initial) = text.get_mut(..1) {
+                    initial.make_ascii_uppercase();
+                }
                 found.push(problem(ProblemKind::Rollback, component, entry.at, text));
             } else if is_of_component && matches!(entry.what, EventKind::Put | EventKind::Removed) {
                 found.retain(|one| one.subject != *component);

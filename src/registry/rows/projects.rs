@@ -401,12 +401,17 @@ impl ObservedRelease {
                 EventKind::RolloutFailed,
                 format!("release {number} failed: {problem}"),
             ),
-            Stage::Failed(_) => (
+            Stage::Failed(problem) => (
                 EventKind::RolledBack,
-                format!("release {number} was rolled back"),
+                format!("release {number} was rolled back: {problem}"),
             ),
         };
-        let edit_outcome = logged(Vec::new(), what, &self.name, text);
+        let mut edit_outcome = logged(Vec::new(), what, &self.name, text);
+        // Restoring a definition resolves the component's problems like any other change. This event
+        // follows the restore, and keeps the failed rollout open for alerts.
+        if let (Stage::Failed(problem), [entry]) = (&stage, &mut edit_outcome.audit[..]) {
+            entry.component.clone_from(&problem.component);
+        }
         let note = Edit::new(|_, _| Ok(edit_outcome));
         self.with(Some(note), |definitions, project| {
             let release = &mut project.release;
