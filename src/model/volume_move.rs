@@ -93,6 +93,11 @@ impl VolumeMove {
         Some(winner)
     }
 
+    /// Whether this is a completed move to `node`, as opposed to a restore.
+    pub fn has_moved_to(&self, node: NodeId) -> bool {
+        self.stage == Stage::Done && self.to == node && self.number > self.epoch
+    }
+
     /// The record of a restore on node `to` of a volume that `from` owned. `is_reachable` tells
     /// whether `from` will learn of it right away.
     pub fn restored(

@@ -21,8 +21,11 @@ pub struct SnapshotView {
     /// How long the volume's containers were frozen. Absent if no freeze was needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub freeze_ms: Option<u64>,
-    /// The locations of intact replicas: node names, or `off-site`.
+    /// The locations of intact, available replicas: node names, or `off-site`.
     pub stored_on: Vec<String>,
+    /// The nodes that store a replica but are down.
+    #[serde(default)]
+    pub unavailable_on: Vec<String>,
     /// The locations of replicas that are missing or failed verification.
     pub damaged_on: Vec<String>,
     /// When the snapshot will be deleted. Present if its volume was deleted.

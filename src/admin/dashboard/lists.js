@@ -186,7 +186,11 @@ function volumeCells(volume) {
     ],
     volume.bytes !== undefined && bytes(volume.bytes),
     snapshot ? [ago(Date.parse(snapshot.verified)), h('p.soft', snapshot.id)] : state && h('span.soft', 'none'),
-    snapshot && [snapshot.stored_on.join(', '), snapshot.damaged_on.map((at) => h('p.bad', `${at} (corrupt)`))],
+    snapshot && [
+      snapshot.stored_on.join(', '),
+      snapshot.unavailable_on.map((at) => h('p.bad', `${at} (down)`)),
+      snapshot.damaged_on.map((at) => h('p.bad', `${at} (corrupt)`)),
+    ],
     state && [
       h('span', { class: sign === 'bad' && 'bad' }, icon(sign), ` ${state.replace('-', ' ')}`),
       reason && h('p.soft.reason', reason),

@@ -60,7 +60,7 @@ impl SnapshotController {
 
     fn is_due(&self, volume: &str, every: Duration, is_reconfigured: bool) -> bool {
         let services = &*self.services;
-        let (history, is_moving) = {
+        let (history, is_moving, was_moved) = {
             let definitions = services.catalog.read();
             let last_move = definitions.volume_moves.get(volume);
             (
@@ -70,6 +70,7 @@ impl SnapshotController {
                     .cloned()
                     .unwrap_or_default(),
                 last_move.is_some_and(|last| last.is_in_progress()),
+                last_move.is_some_and(|last| last.has_moved_to(services.me.node)),
             )
         };
         let Some(status) = history.status.as_ref().filter(|_| !is_moving) else {
@@ -78,7 +79,11 @@ impl SnapshotController {
         let lacks_replica = history
             .current(status.epoch)
             .is_some_and(|current| snapshots::is_under_replicated(services, volume, current));
-        is_reconfigured && status.error.is_some()
+        // After a move, a replica on this node no longer protects the volume, and the operator is
+        // about to delete the stale copy or shut down its node.
+        let is_first_attempt = status.attempted == status.since;
+        was_moved && is_first_attempt
+            || is_reconfigured && status.error.is_some()
             || history.is_due(every, lacks_replica, Clock::wall())
     }
 

@@ -105,25 +105,27 @@ pub(crate) fn snapshot_view(
     volume: &str,
     snapshot: &Snapshot,
 ) -> SnapshotView {
-    let locations = |is_damaged| {
-        let replicas = snapshot
-            .replicas
-            .iter()
-            .filter(|one| one.is_damaged == is_damaged);
-        let names = replicas.filter_map(|one| match one.location {
+    let (mut stored_on, mut unavailable_on, mut damaged_on) = (Vec::new(), Vec::new(), Vec::new());
+    for replica in &snapshot.replicas {
+        let (name, is_down) = match replica.location {
             Location::Node(node) => match outage(services, node) {
-                Some(NodeOutage::Removed) => None,
-                Some(_) if services.cluster.is_name_reused(node) => None,
-                // Restoring a cluster marks the replicas on all of its former nodes as damaged.
-                Some(_) if is_damaged => None,
-                _ => Some(services.cluster.name(node)),
+                Some(NodeOutage::Removed) => continue,
+                Some(_) if services.cluster.is_name_reused(node) => continue,
+                outage => (services.cluster.name(node), outage.is_some()),
             },
-            Location::Offsite => Some("off-site".to_owned()),
-        });
-        let mut names = Vec::from_iter(names);
+            Location::Offsite => ("off-site".to_owned(), false),
+        };
+        match (replica.is_damaged, is_down) {
+            (false, false) => stored_on.push(name),
+            (false, true) => unavailable_on.push(name),
+            (true, false) => damaged_on.push(name),
+            // Restoring a cluster marks the replicas on all of its former nodes as damaged.
+            (true, true) => {}
+        }
+    }
+    for names in [&mut stored_on, &mut unavailable_on, &mut damaged_on] {
         names.sort();
-        names
-    };
+    }
     SnapshotView {
         id: snapshot.id.clone(),
         volume: volume.to_owned(),
@@ -132,8 +134,9 @@ pub(crate) fn snapshot_view(
         trigger: snapshot.trigger,
         bytes: snapshot.bytes,
         freeze_ms: snapshot.freeze_ms,
-        stored_on: locations(false),
-        damaged_on: locations(true),
+        stored_on,
+        unavailable_on,
+        damaged_on,
         expires: snapshot
             .retired
             .map(|at| rfc3339(at.after(RETIRED_RETENTION))),
@@ -315,6 +318,7 @@ mod tests {
             bytes: 1,
             freeze_ms: None,
             stored_on: vec!["n2".to_owned()],
+            unavailable_on: Vec::new(),
             damaged_on: Vec::new(),
             expires: None,
         };

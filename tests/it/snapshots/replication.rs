@@ -172,3 +172,22 @@ fn dead_nodes_and_full_disks_never_cost_the_last_good_snapshot() {
     fleet.ok(0, "volume restore data --no-snapshot --yes");
     assert_eq!(fleet.read(0, "db"), "good");
 }
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_moved_volume_is_snapshotted_and_a_replica_on_a_down_node_is_marked() {
+    let mut fleet = Fleet::start("moved", 3);
+    let source = fleet.deploy("db", "data");
+    let (target, other) = ((source + 1) % 3, (source + 2) % 3);
+    fleet.write(source, "data", "first");
+    fleet.ok(source, &format!("volume move data n{target}"));
+    let snapshot = await_snapshot(&fleet, target, |_| true);
+    assert_eq!(stored_on(&snapshot), [source, other].into());
+
+    fleet.power_off(source);
+    let locations = format!("n{other},n{source} (down)");
+    fleet.until("the replica is marked as down", || {
+        let listing = fleet.run(target, "volume ls").1;
+        listing.contains(&locations)
+    });
+}

@@ -159,7 +159,12 @@ pub(super) fn locations(snapshot: &SnapshotView) -> String {
         .damaged_on
         .iter()
         .map(|at| format!("{at} (damaged)"));
-    Vec::from_iter(snapshot.stored_on.iter().cloned().chain(damaged)).join(",")
+    let down = snapshot
+        .unavailable_on
+        .iter()
+        .map(|at| format!("{at} (down)"));
+    let available = snapshot.stored_on.iter().cloned();
+    Vec::from_iter(available.chain(down).chain(damaged)).join(",")
 }
 
 fn duration(ms: u64) -> String {
