@@ -116,6 +116,13 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
     laptop.expect(0, node, remedy.expect("a command"));
     laptop.expect(0, node, &drain);
     await_instances(&cluster, 4, "n2");
+
+    // --yes consents to both the move and the deletion.
+    laptop.expect(0, node, &format!("node uncordon {owner}"));
+    node.until("the volumes move back", || {
+        laptop.run(node, "node drain n2 --yes").0 == 0
+    });
+    await_instances(&cluster, 4, owner);
 }
 
 #[test]

@@ -32,8 +32,19 @@ pub(crate) struct DrainArgs {
     /// are deleted only if you confirm it
     #[arg(long)]
     move_volumes: bool,
+    /// Answer yes to all prompts: move the node's volumes (unless you pass --force), and permanently
+    /// delete the stale copies that block a move
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     time: WaitOptions,
+}
+
+impl DrainArgs {
+    /// Whether volumes move without a prompt. With --force, there is no prompt for --yes to answer.
+    fn moves_volumes(&self) -> bool {
+        self.move_volumes || (self.yes && !self.which.force)
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -61,7 +72,7 @@ pub(crate) async fn run(
 }
 
 pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Failure> {
-    if args.move_volumes {
+    if args.moves_volumes() {
         // Keep volumes from moving to a node that is drained next. Errors recur in its own drain.
         for name in args.which.names.iter().skip(1) {
             let _ = context
@@ -113,13 +124,13 @@ async fn offer_moves(
         );
         // With --force, the user has already chosen to stop the components instead.
         let may_prompt = context.is_interactive() && !args.which.force;
-        if !(args.move_volumes || (may_prompt && context.confirm(&sanitized(&prompt))?)) {
+        if !(args.moves_volumes() || (may_prompt && context.confirm(&sanitized(&prompt))?)) {
             context.print_status(&format!(
                 "to move volume {volumes} to node {to}, run `maelctl node drain {name} --move-volumes`"
             ));
             continue;
         }
-        if !remove_stale_copies(&proposal.volumes, to, context).await? {
+        if !remove_stale_copies(&proposal.volumes, to, args.yes, context).await? {
             continue;
         }
         let mut remaining = BTreeSet::from_iter(&proposal.volumes);
@@ -131,7 +142,7 @@ async fn offer_moves(
         }
         node.proposed_moves.retain(|one| *one != proposal);
     }
-    if args.move_volumes && !node.proposed_moves.is_empty() {
+    if args.moves_volumes() && !node.proposed_moves.is_empty() {
         let text =
             format!("node {name} is draining, but still stores volumes that have not been moved");
         return Err(Failure::new(Exit::Partial, text));
@@ -143,6 +154,7 @@ async fn offer_moves(
 async fn remove_stale_copies(
     volumes: &[String],
     node: &str,
+    yes: bool,
     context: &Context,
 ) -> Result<bool, Failure> {
     let mut copies = context.client.volumes().await?.items;
@@ -159,7 +171,7 @@ async fn remove_stale_copies(
     );
     let prompt =
         format!("The move is blocked: {problem}. Permanently delete the stale copy? [y/N] ");
-    if !(context.is_interactive() && context.confirm(&sanitized(&prompt))?) {
+    if !(yes || (context.is_interactive() && context.confirm(&sanitized(&prompt))?)) {
         context.print_status(&format!(
             "{problem}; delete the stale copy with `maelctl volume rm {} --on {node}`, then retry the drain",
             names.join(" ")
@@ -168,6 +180,9 @@ async fn remove_stale_copies(
     }
     for name in names {
         context.client.remove_volume(name, Some(node)).await?;
+        context.print_status(&format!(
+            "stale copy of volume {name} on node {node} removed"
+        ));
     }
     Ok(true)
 }
