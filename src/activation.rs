@@ -463,6 +463,7 @@ impl Activation {
                 address,
                 handle,
                 frozen,
+                started_at,
                 used_until,
             } => {
                 self.found(
@@ -471,6 +472,7 @@ impl Activation {
                     address,
                     handle,
                     frozen,
+                    started_at,
                     used_until,
                     now,
                     out,

@@ -14,6 +14,7 @@ pub use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::{ClusterId, InstanceId, NodeId};
+use crate::base::time::Wall;
 use crate::model::Component;
 use crate::model::blob::Artifact;
 use crate::model::cfg::{InjectionMode, SettingValue};
@@ -185,6 +186,8 @@ pub struct AdoptedInstance {
     /// Version of the definition that the instance was started with.
     pub version: String,
     pub started: RunningInstance,
+    /// When the instance started, if the runtime knows.
+    pub started_at: Option<Wall>,
     pub frozen: bool,
 }
 

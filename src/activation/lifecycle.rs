@@ -12,7 +12,7 @@ use crate::activation::endpoints::Endpoint;
 use crate::base::id::InstanceId;
 use crate::base::mutants::{self, Mutant};
 use crate::base::rng::Rng;
-use crate::base::time::{Mono, Now};
+use crate::base::time::{Mono, Now, Wall};
 use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
 use crate::model::failure::Phase;
@@ -475,6 +475,7 @@ impl Activation {
         address: SocketAddr,
         handle: String,
         frozen: bool,
+        started_at: Option<Wall>,
         used_until: Mono,
         now: Now,
         out: &mut Vec<Effect>,
@@ -487,6 +488,7 @@ impl Activation {
         instance.address = Some(address);
         instance.handle = handle;
         instance.used_until = used_until;
+        instance.started_at = started_at.unwrap_or(now.wall);
         instance.is_adopted = true;
         let meter = self.endpoints.meter(&instance.fingerprint);
         if self.component.kind == Kind::Job {

@@ -99,6 +99,8 @@ pub enum ActivationInput {
         /// The process or container id.
         handle: String,
         frozen: bool,
+        /// When the instance started, if the runtime knows.
+        started_at: Option<Wall>,
         /// Time until which requests from the previous daemon process may still use the instance.
         used_until: Mono,
     },

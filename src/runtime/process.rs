@@ -43,6 +43,7 @@ use super::{
     IsolationConfig, Progress, ProgressCallback, RunningInstance, Runtime, RuntimeError,
     RuntimeEvent, listening, supervisor,
 };
+use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
@@ -475,6 +476,7 @@ impl Inner {
             pid: raw,
             start,
             boot: tree::boot_id(),
+            started_at: Some(Clock::wall()),
         };
         instance_dir.write(&record).map_err(|error| {
             failed(format!(
@@ -874,6 +876,7 @@ impl RunningProcess {
                 address: self.record.address,
                 handle: self.record.pid.to_string(),
             },
+            started_at: self.record.started_at,
             frozen: self.frozen.load(Ordering::Acquire),
         }
     }

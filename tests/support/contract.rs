@@ -430,6 +430,7 @@ pub async fn a_restarted_daemon_adopts_running_instances(fixture: impl RuntimeFi
         (&spec.id, "v1", &started)
     );
     assert!(!found[0].frozen);
+    assert!(found[0].started_at.is_some());
     let after: u64 = get(started.address, "/count")
         .await
         .trim()

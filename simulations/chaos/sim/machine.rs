@@ -409,6 +409,7 @@ impl Simulation {
                 address: ([127, 0, 0, 1], 1).into(),
                 handle: "1".into(),
                 frozen: instance.is_frozen,
+                started_at: None,
                 used_until: Mono(0),
             };
             (instance.id.clone(), input)

@@ -14,8 +14,11 @@ fn adopted_instance_serves_without_new_start() {
         address,
         handle: "77".into(),
         frozen: false,
+        started_at: Some(Wall(0)),
         used_until: Mono(0),
     });
+    let adopted = harness.activation.instances().next().expect("an instance");
+    assert_eq!(adopted.started_at, Wall(0));
     harness.wait(1);
     assert!(harness.starts().is_empty());
     harness.handle_input(ActivationInput::Ready(id.clone()));
@@ -76,6 +79,7 @@ fn adopted_job_gets_event_only_after_reporting_idle() {
         address: ([127, 0, 0, 1], 5).into(),
         handle: "77".into(),
         frozen: false,
+        started_at: None,
         used_until: Mono(0),
     });
     harness.wait(1);
@@ -98,6 +102,7 @@ fn an_adopted_job_without_an_event_is_stopped_if_its_definition_is_old() {
         address: ([127, 0, 0, 1], 5).into(),
         handle: "77".into(),
         frozen: false,
+        started_at: None,
         used_until: Mono(0),
     });
     assert!(harness.stops().is_empty(), "it may have one");

@@ -149,6 +149,7 @@ pub(crate) fn adopted(
         address: found.started.address,
         handle: found.started.handle,
         frozen: found.frozen,
+        started_at: found.started_at,
         used_until,
     };
     let found = found.into_iter();

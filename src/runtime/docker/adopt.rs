@@ -68,10 +68,17 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
             address: create::address(&inspected, port),
             handle: container,
         };
+        let started_at = inspected
+            .state
+            .as_ref()
+            .and_then(|state| Wall::parse(state.started_at.as_deref()?));
+        // A parked container starts long before its instance.
+        let started_at = started_at.max(parking::claimed_at(shared, &id).await);
         all.push(AdoptedInstance {
             id,
             version: label(LABEL_VERSION).unwrap_or_default(),
             started,
+            started_at,
             frozen,
         });
     }

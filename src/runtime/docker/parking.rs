@@ -13,6 +13,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
@@ -24,9 +25,10 @@ use super::client::{LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::instance::Instance;
 use super::termination::remove_with_retries;
 use super::{Shared, create, local_image, start};
-use crate::base::disk::on_disk;
+use crate::base::disk::{on_disk, try_on_disk};
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
+use crate::base::time::Wall;
 use crate::model::Component;
 use crate::model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
 use crate::model::failure::Phase;
@@ -204,6 +206,13 @@ pub(super) fn is_unclaimed(shared: &Shared, id: &InstanceId) -> bool {
         .files
         .gate_dir(id)
         .is_ok_and(|dir| dir.join(SOCKET).exists())
+}
+
+/// When a parked container was claimed. Removing the socket is the last change to its directory.
+pub(super) async fn claimed_at(shared: &Shared, id: &InstanceId) -> Option<Wall> {
+    let dir = shared.files.gate_dir(id).ok()?;
+    let modified = try_on_disk(move || fs::metadata(dir)?.modified()).await;
+    Some(Wall(0).after(modified.ok()?.duration_since(UNIX_EPOCH).ok()?))
 }
 
 impl Parked {

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::{account, tree};
 use crate::base::atomic_file::{self, Durability};
 use crate::base::id::InstanceId;
+use crate::base::time::Wall;
 use crate::runtime::InstanceOwner;
 use crate::supervisor::user::Account;
 
@@ -34,6 +35,8 @@ pub(super) struct ProcessRecord {
     pub(super) start: u64,
     /// The kernel's boot ID when the process started.
     pub(super) boot: String,
+    #[serde(default)]
+    pub(super) started_at: Option<Wall>,
 }
 
 impl ProcessRecord {
