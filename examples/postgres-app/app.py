@@ -1,7 +1,7 @@
 """Records a visit for each POST, and responds with the number of visits."""
 
 from contextlib import closing, suppress
-from wsgiref.simple_server import make_server
+from wsgiref.simple_server import WSGIServer, make_server
 
 import psycopg2
 
@@ -17,6 +17,9 @@ def app(request, start_response):
     start_response("200 OK", [("Content-Type", "text/plain")])
     return [f"Visits: {count}\n".encode()]
 
+
+# The default listen backlog of 5 drops connections under load.
+WSGIServer.request_queue_size = 1024
 
 with suppress(KeyboardInterrupt):
     make_server("", 8000, app).serve_forever()

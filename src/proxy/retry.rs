@@ -4,6 +4,8 @@
 //! body, and only once, so that a poison request cannot crash all instances. Sent events with
 //! `maelstrom-delivery: at-most-once` are never retried.
 
+use std::time::Duration;
+
 use http::{Method, Request, request};
 use http_body::Body as _;
 
@@ -13,11 +15,15 @@ use crate::model::failure::Failure;
 use crate::proxy::body::Payload;
 use crate::proxy::headers::DELIVERY;
 
+const BACKLOG_FULL: &str = "the application's listen backlog is full";
+
 /// The cause of a failed attempt.
 #[derive(Debug)]
 pub(crate) enum AttemptError {
     /// No byte of the request was written; it is returned here.
     Unsent(Box<Request<Payload>>, String),
+    /// As `Unsent`, because a busy instance did not accept the connection in time.
+    BacklogFull(Box<Request<Payload>>),
     /// The connection failed after the request was written and before a response came.
     Lost(String),
     /// The instance has the request, but is being replaced because its health checks fail.
@@ -89,7 +95,8 @@ impl RetryBudget {
     /// Returns the request for the next attempt after an instance failed.
     ///
     /// # Errors
-    /// [`Failure::Upstream`] if the request cannot be retried.
+    /// [`Failure::Upstream`] if the request cannot be retried, or [`Failure::QueueFull`] if it was
+    /// never sent and the instance is overloaded.
     pub(crate) fn next(
         &mut self,
         component: &ComponentName,
@@ -98,6 +105,15 @@ impl RetryBudget {
         self.is_sent |= matches!(error, AttemptError::Lost(_));
         let (request, sent, reason) = match error {
             AttemptError::Unsent(request, reason) => (Some(*request), false, reason),
+            AttemptError::BacklogFull(_) if self.left == 0 && !self.is_sent => {
+                return Err(Failure::QueueFull {
+                    component: component.clone(),
+                    what: BACKLOG_FULL.to_owned(),
+                    retry_after: Duration::from_secs(1),
+                    is_shed: true,
+                });
+            }
+            AttemptError::BacklogFull(request) => (Some(*request), false, BACKLOG_FULL.to_owned()),
             AttemptError::Lost(reason) => (self.repeated(), true, reason),
             AttemptError::Unhealthy => (
                 self.repeated(),
@@ -164,6 +180,17 @@ mod tests {
         }
         let error = AttemptError::Unsent(Box::new(request(Method::POST, "x")), "refused".into());
         assert_eq!(retries.next(&api(), error).err(), failure(false, "refused"));
+    }
+
+    #[test]
+    fn a_full_listen_backlog_is_retried_and_then_shed() {
+        let mut retries = RetryBudget::new(2, Kind::Service, &request(Method::POST, "x"));
+        let full = || AttemptError::BacklogFull(Box::new(request(Method::POST, "x")));
+        assert!(retries.next(&api(), full()).is_ok());
+        assert!(matches!(
+            retries.next(&api(), full()),
+            Err(Failure::QueueFull { is_shed: true, .. })
+        ));
     }
 
     #[test]

@@ -202,5 +202,10 @@ fn refused(
 ) -> AttemptError {
     let reason = with_causes(error);
     admission.suspect(&permit.endpoint().instance, &reason);
+    // Instances are local, so a SYN goes unanswered when the kernel drops it at a full listen backlog.
+    // Without other requests, load cannot be the cause.
+    if matches!(error, ConnectError::Timeout(..)) && permit.endpoint().in_flight() > 1 {
+        return AttemptError::BacklogFull(Box::new(request));
+    }
     AttemptError::Unsent(Box::new(request), reason)
 }

@@ -213,7 +213,9 @@ impl ProtocolSender for HttpSender<'_> {
             // An incomplete request body is not an instance failure.
             _ if !self.is_uploaded() => None,
             Ok(Err(AttemptError::Lost(_))) | Err(_) => Some(true),
-            Ok(Err(AttemptError::Unsent(..) | AttemptError::Unhealthy)) => None,
+            Ok(Err(
+                AttemptError::Unsent(..) | AttemptError::BacklogFull(_) | AttemptError::Unhealthy,
+            )) => None,
         };
         match sender.zip(has_failed) {
             Some((_, false)) => meter.tally_success(),
@@ -241,7 +243,7 @@ impl ProtocolSender for HttpSender<'_> {
             }
             Ok(Ok(result)) => result,
             Ok(Err(error)) => {
-                if let AttemptError::Unsent(..) = error {
+                if let AttemptError::Unsent(..) | AttemptError::BacklogFull(_) = error {
                     permit.endpoint().release_claim();
                 }
                 let request = self.retries.next(&component.name, error)?;
