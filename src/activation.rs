@@ -308,7 +308,9 @@ impl Activation {
             return Some(what);
         }
         if self.target.held_elsewhere > 0 {
-            return Some("connections to instances on other nodes to close".to_owned());
+            return Some(
+                "clients to disconnect from the instances that are moving to this node".to_owned(),
+            );
         }
         let (count, here) = (self.target.count as usize, ready(false));
         let serving = here + ready(true) + self.target.serving_elsewhere as usize;
@@ -317,7 +319,7 @@ impl Activation {
             && serving <= self.target.placed_total as usize;
         is_needed.then(|| {
             format!(
-                "replacements on other nodes before stopping {} on this node",
+                "replacements on other nodes before scaling down by {} on this node",
                 here - count
             )
         })
@@ -620,7 +622,10 @@ impl Activation {
             let open = self.instances.values().map(Instance::connections);
             let what = match open.sum::<u32>() {
                 0 => full.0,
-                open => format!("{}; {open} WebSockets and event streams are open", full.0),
+                open => format!(
+                    "{}; {open} WebSocket or server-sent event connections are open",
+                    full.0
+                ),
             };
             let failure = Failure::QueueFull {
                 component: component.name.clone(),

@@ -344,10 +344,10 @@ A schedule ({SCHEDULE}) also starts it, and so does a delayed request:
   {ctl} invoke hello --in 20s
   {ctl} events -f
 
-Its queue stores events, responds immediately, and delivers them with retries:
+Its queue accepts messages immediately and delivers them with retries:
 
-  curl -d 'an event' http://hello.localhost:{port}/later
-  {ctl} invoke hello --async -d 'another event'
+  curl -d 'a message' http://hello.localhost:{port}/later
+  {ctl} invoke hello --async -d 'another message'
   {ctl} queue ls
 
 Deploy your own application (anything that serves HTTP on $PORT):

@@ -172,7 +172,7 @@ Next steps:
   1. Start the node: `systemctl start maelstrom`, or `maelstromd serve --data-dir {}`
   2. Join any other machines, with empty data directories
   3. Restore the volumes: `maelctl volume restore --all`
-  4. Unless this is a drill, resume backups: `maelctl offsite put` with the same recovery file",
+  4. Unless this is a drill, resume backups: `maelctl offsite put` with the recovery file that you passed to --key-file",
             restored.components,
             restored.sources,
             data_dir.display()

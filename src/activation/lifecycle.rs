@@ -116,7 +116,9 @@ impl Activation {
         let event = (instance.component.kind != Kind::Job).then_some(EventKind::Ready);
         let all = timings.ready.since(timings.asked).as_millis();
         let [pull, start, ready] = phases.map(|phase| phase.as_millis());
-        let text = format!("ready after {all} ms (pull {pull}, start {start}, ready {ready})");
+        let text = format!(
+            "ready after {all} ms (pull {pull} ms, start {start} ms, readiness check {ready} ms)"
+        );
         out.push(Effect::Log(Some(id.clone()), event, text));
     }
 
@@ -375,7 +377,9 @@ impl Activation {
                 out.push(Effect::Log(
                     Some(id.clone()),
                     None,
-                    format!("failed to thaw; the instance will be replaced: {reason}"),
+                    format!(
+                        "failed to resume the frozen instance, which will be replaced: {reason}"
+                    ),
                 ));
                 instance.stop_reason = Some(StopReason::ThawFailed(reason.0));
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
@@ -421,7 +425,7 @@ impl Activation {
         let was_logged = instance.last_busy.since(instance.last_request()) >= idle_timeout;
         if unused >= idle_timeout && !was_logged {
             let text = "no recent requests, but still using CPU; the instance will stop when \
-                        idle, or after 24 hours";
+                        idle, or 24 hours after its last request";
             let kept = Some(EventKind::Kept);
             out.push(Effect::Log(Some(id.clone()), kept, text.to_owned()));
         }

@@ -51,7 +51,7 @@ impl MemoryAccounting {
     /// Describes the memory that the next start is waiting for.
     pub(super) fn waits_for(&self) -> Option<String> {
         let (bytes, which) = match self.missing_reserve {
-            Some(bytes) => (bytes, "is in use by busy instances"),
+            Some(bytes) => (bytes, "is currently reserved by other instances"),
             None => (self.missing_size?, "a new instance is expected to use"),
         };
         Some(format!("{} of memory, which {which}", round_bytes(bytes)))

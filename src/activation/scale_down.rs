@@ -240,7 +240,7 @@ impl Activation {
                     && !(instance.is_stopped_by_operator() && self.component.kind == Kind::Job)
                 {
                     let text =
-                        format!("stopping with {held} open requests: drain timeout exceeded");
+                        format!("stopping with {held} in-flight requests: drain timeout exceeded");
                     out.push(Effect::Log(Some(instance.id.clone()), None, text));
                 }
                 instance.state = State::Stopping;

@@ -88,7 +88,7 @@ impl fmt::Display for StopReason {
                 write!(f, "no longer needed; evicted to free memory for {by}")
             }
             Self::Preempted(by) => write!(f, "preempted to free memory for {by}"),
-            Self::ThawFailed(reason) => write!(f, "failed to thaw: {reason}"),
+            Self::ThawFailed(reason) => write!(f, "failed to resume the frozen instance: {reason}"),
             Self::NoLease => f.write_str("lost the quorum that a strict singleton requires"),
         }
     }

@@ -448,13 +448,13 @@ impl MountTranslator<'_> {
         if withheld.contains(path) {
             diagnostics.warn(
                 node,
-                format!("the contents of {source} are omitted from the preview because they may include secrets"),
+                format!("the contents of {source} are omitted from the preview environment because they may include secrets"),
             );
         } else if withheld.untracked {
             diagnostics.note(
                 node,
                 format!(
-                    "Git-ignored files in the writable mount {source} are omitted from the preview"
+                    "Git-ignored files in the writable mount {source} are omitted from the preview environment"
                 ),
             );
         }
@@ -612,7 +612,7 @@ impl MountTranslator<'_> {
                     .input(name, value, Some(&declared.location));
                 value.map(Vec::from).ok_or_else(|| {
                     let place = if self.files.preview.is_some() {
-                        "the preview's --env-file"
+                        "the preview environment's --env-file"
                     } else {
                         ".env or in the shell"
                     };

@@ -309,7 +309,7 @@ impl Service<'_> {
         }
         let (target, listen) = (port.target, mapping.host_port);
         let mut text = format!(
-            "Docker publishes {mapping} only on the node that runs {} (choose the node with the placement constraint node=NAME)",
+            "Docker publishes {mapping} only on the node that runs {} (choose the node with the placement constraint node.hostname==NAME)",
             self.name
         );
         if !port.is_udp {

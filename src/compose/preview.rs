@@ -94,7 +94,7 @@ impl Withheld {
                 .is_ok_and(|rules| rules.matched_path_or_any_parents(path, false).is_ignore())
             {
                 let text = format!(
-                    "the build could copy {} into the preview image; add the file to .dockerignore",
+                    "the build could copy {} into the preview environment's image; add the file to .dockerignore",
                     path.display()
                 );
                 service.diagnostics.error(build, text);
@@ -184,7 +184,7 @@ impl Preview {
                 match files.variables.get(&variable) {
                     Some(text) if diagnostics.charge(text.len()) => *value = Some(BASE64_STANDARD.encode(text)),
                     Some(_) => return,
-                    None => diagnostics.fail(format!("a preview does not inherit the setting {setting}; set {variable} in the preview's --env-file")),
+                    None => diagnostics.fail(format!("a preview environment does not inherit the setting {setting}; set {variable} in the file passed to --env-file")),
                 }
             }
         }

@@ -359,7 +359,7 @@ impl Proxies {
                     })
                 {
                     let text = format!(
-                        "the access policy of {} also applies to this Path rule; use PathPrefix to exempt the path and its subpaths",
+                        "the access policy of path prefix {} also applies to this Path rule; use PathPrefix to exempt the path and its subpaths",
                         outer.path
                     );
                     service.diagnostics.warn(&route.at, text);

@@ -353,7 +353,7 @@ impl Service<'_> {
             if files.preview.is_some() {
                 self.diagnostics.note(
                     list,
-                    "env_file is ignored in a preview; the variables from --env-file are used instead",
+                    "env_file is ignored in a preview environment; the variables from --env-file are used instead",
                 );
                 let all = files.variables.of_preview().into_iter();
                 self.environment = all

@@ -80,13 +80,13 @@ pub enum DeltaAck {
 /// A delta validation error. Nothing was applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeltaError {
-    #[error("invalid replication delta: a row has an invalid key")]
+    #[error("invalid replication delta: an entry has an invalid key")]
     Key,
     /// A row exceeds [`ROW_MAX`].
-    #[error("invalid replication delta: a row is {0} bytes; the limit is {ROW_MAX}")]
+    #[error("invalid replication delta: an entry is {0} bytes; the limit is {ROW_MAX}")]
     TooLong(usize),
     /// The writes are out of order, or outside the delta's declared range.
-    #[error("invalid replication delta: rows are not sorted")]
+    #[error("invalid replication delta: entries are not sorted")]
     Order,
 }
 

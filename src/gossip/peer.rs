@@ -79,7 +79,7 @@ impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} at {} (start {}, incarnation {})",
+            "{} at {} (start epoch {}, incarnation {})",
             self.node, self.address, self.start, self.incarnation
         )
     }

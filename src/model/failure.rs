@@ -42,7 +42,7 @@ pub enum Phase {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Failure {
     /// No event source matches.
-    #[error("no event source matches this host and path; list the routes with `maelctl es ls`")]
+    #[error("no route matches this host and path; list the routes with `maelctl es ls`")]
     NoRoute,
     /// The source names a component that does not exist.
     #[error(

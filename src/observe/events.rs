@@ -65,7 +65,7 @@ impl Subject {
             Self::Alert(name) => ("alert", name),
             Self::Certificate(host) => ("certificate", host),
             Self::Token(name) => ("token", name),
-            Self::Secret(number) => ("secret", number),
+            Self::Secret(number) => ("cluster-key", number),
             Self::Volume(name) => ("volume", name),
             Self::Queue(name) => ("queue", name),
             Self::Offsite => ("backup", "offsite"),

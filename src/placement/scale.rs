@@ -158,7 +158,7 @@ pub enum ScaleReason {
 impl fmt::Display for ScaleReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unused => f.write_str("no recent events"),
+            Self::Unused => f.write_str("no recent requests or other events"),
             Self::Minimum => f.write_str("the configured minimum"),
             Self::ColdStart => {
                 f.write_str("the initial count for the events queued during a cold start")

@@ -26,16 +26,16 @@ pub trait Enqueue: fmt::Debug + Send + Sync + 'static {
 /// The reason that an event was not acknowledged. Anonymous clients see these messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EnqueueError {
-    #[error("an asynchronous event must not exceed {REQUEST_MAX} bytes, including headers")]
+    #[error("an asynchronous request must not exceed {REQUEST_MAX} bytes, including headers")]
     TooLarge,
-    #[error("the event queue is full; try again later")]
+    #[error("the asynchronous request queue is full; try again later")]
     Full,
-    #[error("the event queue's rate limit was exceeded; try again later")]
+    #[error("the rate limit for asynchronous requests was exceeded; try again later")]
     Throttled,
-    #[error("this node cannot store the event; try again later")]
+    #[error("this node cannot store the asynchronous request; try again later")]
     Unavailable,
     #[error(
-        "cannot confirm that the event was replicated to a second node; resend the event (duplicate delivery is possible)"
+        "cannot confirm that the request was replicated to a second node; resend the request (duplicate delivery is possible)"
     )]
     Unreplicated,
 }

@@ -103,7 +103,7 @@ impl FromStr for TrustedProxies {
                         .or_else(|_| part.parse::<IpAddr>().map(IpNet::from));
                     let reject = |_| {
                         let allowed = "a list of CIDR ranges or addresses (such as \
-                                       10.0.0.0/8,2001:db8::7), private or loopback; or none";
+                                       10.0.0.0/8,2001:db8::7), or the keyword `private`, `loopback` or `none`";
                         ValueError::new(
                             format!("{part:?} is not a valid IP address or CIDR range"),
                             allowed,

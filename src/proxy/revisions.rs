@@ -26,8 +26,7 @@ pub enum AllowedRevisions {
 
 impl AllowedRevisions {
     /// The reason given for a rejected request.
-    pub const DENIED: &str =
-        "the request was not authorized for the instance's revision; try again after the rollout";
+    pub const DENIED: &str = "the request was not authorized for the instance's revision, which is privileged; try again after the rollout";
 
     pub fn is_any(&self) -> bool {
         *self == Self::Any

@@ -141,7 +141,7 @@ pub(crate) enum EditError {
     RunsBefore { users: Vec<ComponentName> },
     #[error("{0}")]
     Stale(PutError),
-    #[error("the project was modified after the plan was created")]
+    #[error("the project was modified after the deployment plan was created")]
     Conflict,
     #[error("{0}")]
     Rejected(String),

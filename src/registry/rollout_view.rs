@@ -133,7 +133,7 @@ fn message(
     let (ready, starting, old) = counts;
     match (state, &revision.why) {
         (State::Done, _) if ready + starting == 0 => {
-            format!("revision {number} is current; scaled to zero until the next event")
+            format!("revision {number} is current; scaled to zero (instances start on demand)")
         }
         (State::Done, _) => {
             format!("revision {number} is current: {ready} ready")
@@ -145,22 +145,22 @@ fn message(
         }
         (State::Rolling, _) => {
             format!(
-                "revision {number}: new: {ready} ready, {starting} starting; old: {old} running"
+                "revision {number}: new instances: {ready} ready, {starting} starting; old instances: {old} running"
             )
         }
         (State::Failing, _) => {
             format!(
-                "revision {number} is failing to start (retrying); old: {old} running; {problem}"
+                "revision {number} is failing to start (retrying); old instances: {old} running; {problem}"
             )
         }
         (State::RolledBack, ChangeReason::Rollback { of, to, .. }) => {
             format!(
-                "revision {of} failed and was rolled back to revision {to} (now revision \
+                "revision {of} failed and was rolled back to revision {to} (redeployed as revision \
                  {number}): {problem}"
             )
         }
         (State::Failed | State::RolledBack, _) => {
-            format!("revision {number} failed; old: {old} running; {problem}")
+            format!("revision {number} failed; old instances: {old} running; {problem}")
         }
     }
 }

@@ -209,14 +209,14 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         (
             "PUT sources/login",
             host("bank.test", "/login"),
-            "host bank.test",
+            "hostname bank.test",
         ),
         (
             "PUT sources/bank",
             host("shop.test", "/bank"),
             "component bank",
         ),
-        ("PUT sources/all", host("*.test", "/"), "host *.test"),
+        ("PUT sources/all", host("*.test", "/"), "hostname *.test"),
     ] {
         let (_, text) = call(&node, &token, line, &body);
         assert!(

@@ -198,7 +198,7 @@ fn disk_pressure_evicts_old_logs_and_emits_an_event() {
     disk.fill();
     node.until("the node tells", || {
         let events = output(&node, &["events"]);
-        events.contains("the disk is nearly full") && events.contains("complete since")
+        events.contains("the disk is nearly full") && events.contains("missing logs from before")
     });
     node.until("only the newest lines are left", || {
         let (_, left, printed) = search();

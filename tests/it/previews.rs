@@ -88,7 +88,7 @@ fn node_refuses_a_preview_that_shares_anything_with_production() {
     );
     let cases = json!([
         [{"volumes": ["shop_data:/d:ro"]}, null, "external volume shop_data"],
-        [{"volumes": ["shop--pr_taken:/d"]}, null, "data outside this preview"],
+        [{"volumes": ["shop--pr_taken:/d"]}, null, "does not belong to this preview"],
         [{"volumes": ["/etc/ssl/certs:/d"]}, null, "host path /etc/ssl/certs"],
         [{"volumes": ["/srv:/d:ro"]}, null, "host path /srv"],
         [{"volumes": ["/run/docker.sock:/d:ro"], "host_access": true}, null, "host path /run/docker.sock"],
@@ -100,8 +100,8 @@ fn node_refuses_a_preview_that_shares_anything_with_production() {
         [{"uses": ["shop"]}, null, "use component shop"],
         [{"peers": ["db=shop"]}, null, "use component shop"],
         [{"cfg": ["PASSWORD"]}, null, "shared setting PASSWORD"],
-        [{}, {"path": "/api"}, "shared host *"],
-        [{}, {"host": "acme.shop.example"}, "shared host acme"],
+        [{}, {"path": "/api"}, "shared hostname *"],
+        [{}, {"host": "acme.shop.example"}, "shared hostname acme"],
         [{}, {"host": "pr.example", "basic_auth": "USERS"}, "shared setting USERS"],
         [{}, {"host": "pr.example", "forward_auth": "shop/auth"}, "use component shop"],
     ]);

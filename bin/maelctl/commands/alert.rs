@@ -205,7 +205,7 @@ fn kinds(view: &AlertView) -> String {
         .iter()
         .eq(&alert::Alert::with_defaults(view.format).on)
     {
-        "all conditions except slow".to_owned()
+        "all conditions except `slow` (high latency)".to_owned()
     } else {
         Vec::from_iter(view.on.iter().map(ToString::to_string)).join(",")
     }

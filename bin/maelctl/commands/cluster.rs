@@ -83,15 +83,15 @@ fn describe(view: &RotationView, context: &Context) -> String {
     let mut text = match &view.deadline {
         None if number == 0 => "the cluster key has never been rotated".to_owned(),
         None if pending_nodes.is_empty() => {
-            format!("cluster key {number} is active, and all previous keys have expired")
+            format!("cluster key version {number} is active, and all previous keys have expired")
         }
         None => format!(
-            "cluster key {number} is active, and all previous keys have expired\nunreachable \
+            "cluster key version {number} is active, and all previous keys have expired\nunreachable \
              nodes: {pending_nodes}; a node that missed the rotation must rejoin with `maelstromd \
              join`"
         ),
         Some(deadline) => format!(
-            "cluster key {number} is active; the previous key is still valid for up to {}\nwaiting for: \
+            "cluster key version {number} is active; the previous key is still valid for up to {}\nwaiting for: \
              {pending_nodes}; if a node is permanently lost, remove it with `maelctl node rm`",
             context.until(deadline)
         ),

@@ -98,7 +98,7 @@ async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
     }
     details.field("autoscaler node", optional(plan.counted_by.as_ref()));
     if plan.connections > 0 {
-        let text = format!("{} WebSockets and event streams", plan.connections);
+        let text = format!("{} (WebSocket and Server-Sent Events)", plan.connections);
         details.field("connections", text);
     }
     let table = context

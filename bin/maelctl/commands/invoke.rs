@@ -92,7 +92,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .client
             .enqueue(&args.name, &event, args.retries)
             .await?;
-        let text = format!("event {} added to queue {}", queued.id, queued.queue);
+        let text = format!("message {} sent to queue {}", queued.id, queued.queue);
         return context.show(&queued, &queued.id, text);
     }
     let response = context.client.invoke(&args.name, &event).await?;

@@ -107,7 +107,7 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
         ));
     }
     let text = format!(
-        "backing up to {}\nStore {path} and the storage credentials outside the cluster: disaster \
+        "off-site backups configured with repository {}\nStore {path} and the storage credentials outside the cluster: disaster \
          recovery requires both.\nRun `maelctl offsite run` to make a complete backup now.",
         view.url
     );

@@ -173,7 +173,7 @@ pub(super) fn plan_text(plan: &ProjectPlan) -> String {
     lines.extend(plan.volumes.iter().map(volume_line));
     if let Some(node) = &plan.image_volume_node {
         lines.push(format!(
-            "  volumes declared by images will be placed on node {node} by default"
+            "  anonymous volumes (Dockerfile VOLUME) will be placed on node {node} by default"
         ));
     }
     Vec::from_iter(lines.iter().map(|line| sanitized(line))).join("\n")
@@ -189,9 +189,11 @@ fn volume_line(volume: &PlannedVolume) -> String {
     let protection = match (volume.snapshot, &volume.unprotected) {
         (false, None) => String::new(),
         (true, None) => "; a snapshot will be taken first".to_owned(),
-        (false, Some(reason)) => format!("; unprotected: {reason}"),
+        (false, Some(reason)) => format!("; its data is unprotected: {reason}"),
         (true, Some(reason)) => {
-            format!("; a best-effort snapshot will be taken first; unprotected: {reason}")
+            format!(
+                "; a best-effort snapshot will be taken first, but its data is unprotected: {reason}"
+            )
         }
     };
     format!(
@@ -343,14 +345,14 @@ pub(super) async fn remove(
     let view = context.client.project(name).await?;
     if view.expires_at.is_some() {
         confirm.confirm(
-            &format!("Remove preview {name} and delete its volumes?"),
+            &format!("Remove preview environment {name} and delete its volumes?"),
             context,
         )?;
         let view = context.client.remove_project(name).await?;
         return context.show(
             &view,
             name,
-            format!("preview {name} removed; its volumes are being deleted"),
+            format!("preview environment {name} removed; its volumes are being deleted"),
         );
     }
     let components = Vec::from_iter(view.components.into_keys());
@@ -378,7 +380,7 @@ pub(super) async fn remove(
 fn print_expiry(view: &ProjectView, context: &Context) {
     if let Some(at) = &view.expires_at {
         context.print_status(&format!(
-            "preview {} and its volumes will be deleted at {at}",
+            "preview environment {} and its volumes will be deleted at {at}",
             view.name
         ));
     }

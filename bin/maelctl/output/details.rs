@@ -23,7 +23,7 @@ impl DetailView {
     /// shown below is in effect.
     pub(crate) fn conflict(&mut self, noun: &str, others: &str) -> &mut Self {
         let text = format!(
-            "modified concurrently on two nodes. The {noun} below is in effect; run `put` again to resolve \
+            "modified concurrently on two nodes. The {noun} below is in effect; rerun the `put` command to resolve \
              the conflict. {others}"
         );
         self.field("conflict", text)

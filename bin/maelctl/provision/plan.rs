@@ -130,7 +130,7 @@ impl<'a> Plan<'a> {
         }
         steps.extend(
             self.joins
-                .map(|member| format!("join the cluster of {}", member.target)),
+                .map(|member| format!("join the cluster through existing node {}", member.target)),
         );
         if self.installs_docker {
             steps.push("install Docker (docker.io)".to_owned());

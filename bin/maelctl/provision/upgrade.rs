@@ -148,7 +148,7 @@ fn check_none_skipped(nodes: &[NodeView], exit: Exit) -> Result<(), Failure> {
     let names = Vec::from_iter(nodes.iter().map(|node| node.name.as_str())).join(", ");
     Err(Failure::new(
         exit,
-        format!("cannot upgrade {names}: the node is down, or the context has no reachable SSH address for the node"),
+        format!("cannot upgrade {names}: the node is down, or the current maelctl context has no reachable SSH address for the node"),
     )
     .hint(
         "add the SSH address with `maelctl node add ssh://USER@HOST`, or remove a permanently \

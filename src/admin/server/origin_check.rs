@@ -23,7 +23,7 @@ pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
             rebinding attacks from web pages";
         return Err(ApiError::new(
             ErrorCode::Unauthorized,
-            format!("host {host:?} is not allowed"),
+            format!("Host header {host:?} is not allowed"),
         )
         .hint(hint));
     }

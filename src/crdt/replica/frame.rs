@@ -190,7 +190,7 @@ impl<'a> Iterator for RowIter<'a> {
         if row.is_none() {
             self.0 = &[];
         }
-        Some(row.ok_or(FrameError::Invalid("a row is truncated")))
+        Some(row.ok_or(FrameError::Invalid("an entry is truncated")))
     }
 }
 

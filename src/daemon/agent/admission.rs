@@ -90,7 +90,7 @@ impl AdmissionHandle {
             // Replaces the per-node reasons, because problem texts are truncated.
             let node = &binding.name;
             reason = format!(
-                "the volume's node {node} is unavailable; if the node is permanently lost, run `maelctl volume restore {volume}`"
+                "node {node}, which stores the volume, is unavailable; if the node is permanently lost, run `maelctl volume restore {volume}`"
             );
         }
         Err(Failure::Nowhere {

@@ -160,7 +160,7 @@ impl CronBackend for CronStore {
             match stored {
                 Ok(_) | Err(EditError::Stale(_)) => {}
                 Err(error) => {
-                    tracing::warn!(run, component = %to, %error, "cannot write an event to the dead-letter queue");
+                    tracing::warn!(run, component = %to, %error, "cannot queue a failed run for delivery to the dead-letter component");
                 }
             }
         })

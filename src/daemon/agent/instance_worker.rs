@@ -402,7 +402,7 @@ impl InstanceWorker {
 
     pub(crate) fn send(&self, command: WorkerCommand) {
         if let Err(error) = self.commands.try_send(command) {
-            tracing::error!(%error, "dropped a command because an instance worker is unresponsive");
+            tracing::error!(%error, "dropped an internal command: the task that manages the instance is unresponsive");
         }
     }
 

@@ -254,10 +254,12 @@ async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Sour
         let Some((true, version)) = found else { return };
         let edit = sources::remove(done.name.clone(), WritePrecondition::Version(version));
         match registry_writer.edit(edit).await {
-            Ok(_) => return tracing::info!(source = %done.name, "removed a completed event source"),
+            Ok(_) => {
+                return tracing::info!(source = %done.name, "removed a completed one-off timer");
+            }
             Err(EditError::NotFound { .. }) => return,
             Err(error) => {
-                tracing::warn!(source = %done.name, %error, "cannot remove a completed event source")
+                tracing::warn!(source = %done.name, %error, "cannot remove a completed one-off timer")
             }
         }
         tokio::time::sleep(RESTART_DELAY).await;

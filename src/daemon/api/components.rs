@@ -267,7 +267,7 @@ async fn put(
             && let Ok(Some(reason)) | Err(reason) = context.blobs.secure(artifact).await
         {
             checked.notes.push(format!(
-                "artifact {} is not replicated: {reason}",
+                "uploaded image or directory {} is not replicated: {reason}",
                 artifact.digest()
             ));
         }
@@ -522,7 +522,7 @@ impl ApiContext {
         let (gone, changed) = old.differences(new);
         let mut notes = Vec::new();
         if !gone.is_empty() {
-            let text = "`put` replaces the whole definition; `set` changes individual fields";
+            let text = "`maelctl comp put` replaces the whole definition; `maelctl comp set` changes individual fields";
             notes.push(format!(
                 "fields no longer set: {} ({text})",
                 gone.join(", ")

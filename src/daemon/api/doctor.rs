@@ -64,7 +64,7 @@ async fn check_nodes(context: &ApiContext, nodes: &[NodeView]) -> Vec<CheckResul
             }
             // The others may be healthy, so do not suggest removing them.
             None if is_isolated && node.state != NodeState::Left => Finding::failed(
-                format!("unreachable from {me}, which is cut off from most of the cluster"),
+                format!("unreachable from {me}, which cannot reach a majority of the nodes"),
                 &format!(
                     "check the network and firewall of {me} first (UDP port 8374 by default), and compare \
                      with `maelctl doctor` on another node; if that fails too, {}",

@@ -196,7 +196,7 @@ impl<'a> EmbeddedQueue<'a> {
             .filter(|event| event.state == EventState::Delayed && event.at > now)
             .count();
         let problem = self.context.event_queue.is_full(&self.component).then(|| {
-            format!("queue {name} is full and is rejecting events; scale up the component, or redrive or purge the dead-lettered messages")
+            format!("queue {name} is full and is rejecting new messages; scale up the component, or redrive or purge the dead-lettered messages")
         });
         QueueView {
             name,

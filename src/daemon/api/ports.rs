@@ -88,7 +88,7 @@ impl ApiContext {
                     format!("component {name}: published port {port} is already used by {owner}");
                 let hint = if mapping.uses_tcp_port(443) {
                     format!(
-                        "free up the port (used by nodes that set `https`), or expose the service \
+                        "free up the port (the ingress uses it on nodes with HTTPS enabled), or expose the service \
                          through the ingress with `x-maelstrom: {{http: {{host: HOST, port: {}, \
                          upstream_tls: true}}}}`",
                         mapping.container_port

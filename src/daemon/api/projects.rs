@@ -468,7 +468,7 @@ impl ApiContext {
             })?;
             let warning = warning.map(|reason| {
                 format!(
-                    "artifact {} is stored on only one node: {reason}",
+                    "uploaded image or directory {} is stored on only one node: {reason}",
                     artifact.digest()
                 )
             });

@@ -117,7 +117,9 @@ pub(super) async fn export_volume(
         }
     };
     if !owners.contains(&node) {
-        Caller::current()?.require_admin(&format!("export the unmanaged volume {name}"))?;
+        Caller::current()?.require_admin(&format!(
+            "export volume {name}, which is not managed by Maelstrom"
+        ))?;
     }
     await_restart(&context, Some(node)).await?;
     if !context.cluster.live_nodes().contains(&node) {

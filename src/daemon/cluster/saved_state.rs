@@ -82,7 +82,7 @@ impl SavedState {
         let kept = Store::quarantine_database(dir, "damaged", Clock::wall())?;
         tracing::error!(
             kept = %kept.display(), %damage,
-            "the cluster state is corrupt and was quarantined"
+            "this node's copy of the cluster state is corrupt and was quarantined"
         );
         Self::read(config, rng).await
     }

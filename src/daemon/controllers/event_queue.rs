@@ -116,7 +116,10 @@ impl EventQueueController {
             && let Some(event) = first
         {
             let subject = Subject::Queue(format!("{name}{QUEUE_SUFFIX}"));
-            let text = format!("has events in the dead-letter queue: {}", event.last_error);
+            let text = format!(
+                "has messages in the dead-letter queue: {}",
+                event.last_error
+            );
             self.services
                 .event_log
                 .note(EventKind::Failed, subject, Some(name), &text);
@@ -250,7 +253,7 @@ impl Delivery {
             return Outcome::Delete;
         }
         let Some(request) = self.services.event_queue.request(&event) else {
-            event.last_error = "cannot decrypt the queued event".to_owned();
+            event.last_error = "cannot decrypt the queued message".to_owned();
             return dead(event);
         };
         let age = Clock::wall().since(event.enqueued_at);

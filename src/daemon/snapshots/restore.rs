@@ -288,7 +288,7 @@ fn record_event(services: &Services, target: &RestoredVolume, error: Option<&Res
             format!("restored from snapshot {id} of volume {volume}")
         }
         VolumeContent::Archive => "imported from an archive".to_owned(),
-        VolumeContent::Empty => "recreated without data".to_owned(),
+        VolumeContent::Empty => "recreated as an empty volume".to_owned(),
     };
     let (kind, text) = match error {
         None => (EventKind::Action, action),

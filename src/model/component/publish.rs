@@ -115,7 +115,7 @@ impl Component {
             )
         } else if self.uses_host_network() {
             (
-                "has no effect on the host network",
+                "has no effect with host networking",
                 "either publish or network: host",
             )
         } else if self.kind == Kind::Service

@@ -99,8 +99,8 @@ pub(super) fn health_host(text: &str) -> Result<String, ValueError> {
     let host = address::parse_host(text)?;
     if host.starts_with('*') {
         return Err(ValueError::new(
-            "must not contain a wildcard (a health check requires a specific host)",
-            "a host such as shop.example",
+            "must not contain a wildcard (a health check requires a specific hostname)",
+            "a hostname such as shop.example",
         ));
     }
     Ok(host)

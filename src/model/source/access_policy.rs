@@ -81,7 +81,8 @@ pub(super) fn networks(field: &Field<'_>, e: &mut Errors) -> Vec<IpNet> {
 }
 
 pub(super) fn setting(text: &str) -> Result<CfgName, ValueError> {
-    let allowed = "the name of a setting, as in `maelctl cfg put NAME --secret`";
+    let allowed =
+        "the name of a secret or configuration value, as in `maelctl cfg put NAME --secret`";
     text.parse()
         .map_err(|_| ValueError::new("is not a valid name", allowed))
 }

@@ -180,7 +180,7 @@ impl TriggerSection for Http {
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
         let host = object.get("host");
         if !host.is_given() && !object.get("path").is_given() {
-            let allowed = "a host, a path or both; path / matches every request";
+            let allowed = "a hostname, a path or both; path / matches every request";
             host.reject(e, "is required unless path is set", allowed);
         }
         let auth = object.get("forward_auth");
@@ -203,8 +203,8 @@ impl TriggerSection for Http {
         {
             object.get("redirect").reject(
                 e,
-                "must not be a wildcard or the route's own host",
-                "another host, such as example.com",
+                "must not be a wildcard or the route's own hostname",
+                "another hostname, such as example.com",
             );
         }
         if self.options.cors_credentials && (cors.is_empty() || cors.iter().any(|one| one == "*")) {

@@ -83,7 +83,7 @@ impl Allocations {
             self.items
                 .get(at)
                 .is_some_and(|allocation| allocation.priority() == priority),
-            "what leaves a line stood in it"
+            "the allocation to remove must exist"
         );
         self.load -= self.items.remove(at).reserve;
     }

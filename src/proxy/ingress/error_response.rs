@@ -251,10 +251,7 @@ fn client_message(
     use Failure as F;
     let general = match failure {
         F::NoRoute => {
-            return (
-                "no event source matches this host and path".to_owned(),
-                None,
-            );
+            return ("no route matches this host and path".to_owned(), None);
         }
         F::Draining | F::BodyTooLarge { .. } | F::BrokenBody(_) => {
             return (failure.to_string(), None);

@@ -117,9 +117,9 @@ impl CallingInstance {
         {
             return Err(Denied {
                 message: format!(
-                    "preview {preview} is isolated, so {caller} may not invoke {name}"
+                    "preview environment {preview} is isolated, so {caller} may not invoke {name}"
                 ),
-                hint: "refer to the preview's own function as ${COMPOSE_PROJECT_NAME}-SERVICE"
+                hint: "refer to a function in the same preview environment as ${COMPOSE_PROJECT_NAME}-SERVICE"
                     .to_owned(),
             });
         }

@@ -172,10 +172,10 @@ impl Change<'_> {
                 if old.user == new.user && (old.user != Some(User::Auto) || old.cwd == new.cwd));
             if !is_kept {
                 let hint = format!(
-                    "set `user: own`, or ask an admin to set the user once: `maelctl comp set {name} --user USER`"
+                    "set `user: own` to run the component as a dedicated user, or ask an admin to set the user once: `maelctl comp set {name} --user USER`"
                 );
                 return Err(token.deny(
-                    "choose the user of a host process, either directly or through its working directory",
+                    "choose the user that a host process runs as (with `user: auto`, the working directory determines the user)",
                     &hint,
                 ));
             }
@@ -347,7 +347,10 @@ impl Change<'_> {
         }
         match &new.trigger {
             Trigger::Http(http) if !self.may_route(token, http) => Err(token.deny(
-                &format!("use the host {}", http.host.as_deref().unwrap_or("*")),
+                &format!(
+                    "create a route for hostname {}",
+                    http.host.as_deref().unwrap_or("*")
+                ),
                 ASK_ADMIN,
             )),
             Trigger::Tcp(_) if self.old_source(&new.name).and_then(address) == address(new) => {
@@ -358,7 +361,10 @@ impl Change<'_> {
                 .map_or(Ok(()), |port| self.check_port(token, port.get())),
             Trigger::Sqs(_) if ours().any(|one| queue_access(one) == queue_access(new)) => Ok(()),
             Trigger::Sqs(sqs) if sqs.uses_node_credentials() => Err(token.deny(
-                &format!("read the queue {} with the nodes' credentials", sqs.queue),
+                &format!(
+                    "read the queue {} with the nodes' AWS credentials",
+                    sqs.queue
+                ),
                 ASK_ADMIN,
             )),
             // The requests come from the node, which reaches more than the token's containers do.
@@ -459,9 +465,9 @@ impl Change<'_> {
             .iter()
             .any(|owner| token.may_use(self.before, owner).is_err())
         {
-            "has another owner"
+            "belongs to a component that this token may not manage"
         } else if token.node_ports.contains(&port) {
-            "is reserved for a node listener"
+            "is reserved for maelstromd"
         } else if owners.is_empty()
             && (port < FIRST_UNPRIVILEGED_PORT || RESERVED_PORTS.contains(&port))
         {

@@ -40,7 +40,7 @@ impl Change<'_> {
                 {
                     return Err(Denied {
                         message: format!(
-                            "volume {volume} will be deleted with preview {}",
+                            "volume {volume} will be deleted with preview environment {}",
                             preview.name
                         ),
                         hint: format!("use a different volume for component {}", new.name),
@@ -156,7 +156,7 @@ impl Change<'_> {
                 };
                 if host.is_none() || self.all_sources().any(is_served) {
                     shared.push(format!(
-                        "the shared host {} (choose another domain with --host)",
+                        "the shared hostname {} (choose another domain with --host)",
                         host.unwrap_or("*")
                     ));
                 }
@@ -217,7 +217,7 @@ fn require_none(
     }
     Err(Denied {
         message: format!(
-            "preview {} is isolated, so {component} may not use {}",
+            "preview environment {} is isolated, so {component} may not use {}",
             preview.name,
             shared.join(", ")
         ),

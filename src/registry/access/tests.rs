@@ -795,7 +795,7 @@ async fn token_reads_new_queues_only_with_its_own_credentials() {
     node.denies(
         "shop",
         put_queue(json!({}), "payroll"),
-        "the nodes' credentials",
+        "the nodes' AWS credentials",
     )
     .await;
     let local = json!({"credentials": "KEY", "endpoint": "http://127.0.0.1:8374"});

@@ -58,7 +58,7 @@ pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) ->
         let paths: Vec<&str> = volumes.keys().map(String::as_str).collect();
         let text = format!(
             "the image declares a volume at {}; the component now owns this volume and is limited \
-             to one instance unless `max` is set",
+             to one instance unless a maximum instance count (`max`) is set",
             paths.join(", ")
         );
         let known = definitions.image_volumes.of(&name);

@@ -153,7 +153,7 @@ pub(crate) fn repair(
             } else if last.is_in_progress() && last.to == me && removed.contains(&last.from) {
                 new.push(write(
                     volume,
-                    &last.failed("the volume's node was removed"),
+                    &last.failed("the source node was removed from the cluster"),
                 )?);
             } else {
                 let mut late = VolumeGroup::default();
@@ -197,7 +197,7 @@ pub(super) fn revived(
                 other.name, binding.name
             )));
         }
-        let mut next = last.failed("the volume's node was removed");
+        let mut next = last.failed("the volume's node was removed from the cluster");
         next.number = next.number.saturating_add(1);
         next.stale.remove(&binding.node);
         next.diverged.remove(&binding.node);

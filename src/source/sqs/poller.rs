@@ -390,7 +390,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
                     if self.problem.take().as_ref().is_some_and(is_persistent) {
                         self.partition
                             .reporter
-                            .recovered("queue discovery recovered");
+                            .recovered("SQS queues can be listed again");
                     }
                 } else {
                     self.problem = errors.into_values().find(|error| !is_persistent(error));

@@ -69,7 +69,7 @@ async fn handle_request(
         reply: sender,
     });
     if !is_queued {
-        let text = "this function is not accepting events\n";
+        let text = "this function is not accepting invocations\n";
         return Ok(rejection(StatusCode::SERVICE_UNAVAILABLE, text));
     }
     let InvocationResponse { outcome, log } = reply.await.map_err(|_| IncompleteBody)?;

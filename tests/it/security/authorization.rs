@@ -102,7 +102,7 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
     };
     denied(
         "es put login -c shop --http-host bank.test",
-        "host bank.test",
+        "hostname bank.test",
     );
     denied("comp set shop --port 6379", "port 6379");
     denied(
@@ -114,15 +114,18 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
         "port 53",
     );
     let ingress = node.http.port();
-    denied(&format!("comp set shop --port {ingress}"), "node listener");
+    denied(
+        &format!("comp set shop --port {ingress}"),
+        "reserved for maelstromd",
+    );
     denied(
         &format!("es put raw -c shop --tcp {ingress}"),
-        "node listener",
+        "reserved for maelstromd",
     );
     expect(0, &node, "es put bank -c bank --http-path /");
     denied(
         "es put login -c shop --http-host other.test",
-        "host other.test",
+        "hostname other.test",
     );
     let mesh = json!({"component": "shop", "tcp": {"listen": 61_000}});
     assert_has(

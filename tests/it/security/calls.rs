@@ -82,7 +82,7 @@ fn function_invokes_only_what_its_author_may() {
 
     put(&node, &admin, "shop-admin", &function("own", &[]));
     let exec = |name| code_and_text(&node, &["--token", &ci, "exec", name, "--", "true"]);
-    assert_has(&exec("shop-admin").1, &["different permissions"]);
+    assert_has(&exec("shop-admin").1, &["different scope"]);
     assert_eq!(exec("shop").0, 0);
 
     let allowed = invoke(&node, "bank", "shop-root", SYNC);

@@ -248,5 +248,5 @@ fn deploy_token_cannot_mount_an_unmanaged_volume() {
     let response = call(node, &ci, "PUT components/shop", &doc);
 
     image::json("DELETE", &format!("/volumes/{volume}"), None);
-    assert_denied(response, "unmanaged volume");
+    assert_denied(response, "not managed by Maelstrom");
 }

@@ -121,7 +121,7 @@ pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Fa
     if let Some(file) = which.files.first().or(found.as_ref()) {
         if service != ServiceArgs::default() {
             return Err(
-                Failure::usage(format!("cannot use service flags: {} already defines the project", file.display()))
+                Failure::usage(format!("cannot define a service with flags: {} already defines the project", file.display()))
                     .hint("edit the Compose file instead of passing flags such as --handler, --command and --env"),
             );
         }

@@ -153,7 +153,7 @@ pub(in crate::commands) async fn wait(
         let is_inconclusive = view.bake.is_some_and(|bake| bake.in_doubt);
         if is_inconclusive && inconclusive_polls == 0 {
             context.print_status(&format!(
-                "revision {} is returning errors; waiting for the error rate analysis",
+                "revision {} is returning errors; monitoring its error rate to decide whether to roll back",
                 view.revision
             ));
         }

@@ -37,7 +37,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     context.warn_missing(&source.missing_nodes);
     for poller in &source.pollers {
         let mut line = format!(
-            "{} polled by {} (partition {}): {} of at most {} in flight, {} received, {} deleted, {} failed",
+            "{} polled by node {} (partition {}): {} of at most {} in flight, {} received, {} deleted, {} failed",
             poller.queue,
             poller.node,
             poller.partition,
@@ -48,9 +48,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             poller.failed,
         );
         let rare = [
-            (poller.released, "returned"),
+            (poller.released, "returned to the queue"),
             (poller.buried, "moved to the dead-letter queue"),
-            (poller.lease_lost, "expired while in flight"),
+            (poller.lease_lost, "exceeded the visibility timeout"),
         ];
         for (count, what) in rare.into_iter().filter(|(count, _)| *count > 0) {
             line.push_str(&format!(", {count} {what}"));

@@ -85,7 +85,7 @@ fn shared_names(nodes: &[NodeView]) -> BTreeSet<&str> {
 /// Formats the membership state, noting an unresponsive runtime.
 pub(super) fn state(node: &NodeView) -> String {
     if node.runtime_lost {
-        format!("{}, {} is not responding", node.state, node.runtime)
+        format!("{}, {} runtime is not responding", node.state, node.runtime)
     } else {
         node.state.to_string()
     }

@@ -37,7 +37,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             ..InvokeRequest::default()
         };
         let queued = context.client.enqueue(component, &event, None).await?;
-        let text = format!("event {} added to queue {queue}", queued.id);
+        let text = format!("message {} sent to queue {queue}", queued.id);
         return context.show(&queued, &queued.id, text);
     }
     let query = SendMessageQuery {

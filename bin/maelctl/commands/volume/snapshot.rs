@@ -149,7 +149,10 @@ pub(super) fn describe(policy: &SnapshotPolicyView) -> String {
     let method = if policy.has_command {
         "dump command".to_owned()
     } else {
-        format!("max freeze time {}", duration(policy.max_freeze_ms))
+        format!(
+            "pause containers for at most {}",
+            duration(policy.max_freeze_ms)
+        )
     };
     format!("{every}, keep {}, {method}", age(policy.keep_ms))
 }

@@ -42,7 +42,7 @@ pub(crate) enum MoveError {
     SourceStopping,
     #[error("the target node is stopping")]
     TargetStopping,
-    #[error("the peer aborted the transfer")]
+    #[error("the peer node aborted the transfer")]
     Abandoned,
     #[error("operation canceled: the volume was restored on another node")]
     Superseded,

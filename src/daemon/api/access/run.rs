@@ -40,8 +40,9 @@ impl ApiContext {
         if author.is_some_and(|author| caller.has_all() || author.only == caller.patterns()) {
             return Ok(revisions);
         }
-        let action =
-            format!("exec into function {name}, which was deployed with different permissions");
+        let action = format!(
+            "exec into function {name}, which was deployed by an admin or by a token with a different scope"
+        );
         Err(caller
             .deny(&action)
             .hint("redeploy the function with this token first"))

@@ -55,7 +55,9 @@ impl ApiContext {
             caller.require("volume", volume)?;
             let is_managed = !volume_restores::owners(&self.catalog.read(), volume).is_empty();
             if !is_managed && !self.nodes_with_volume(volume).is_empty() {
-                return caller.require_admin(&format!("access the unmanaged volume {volume}"));
+                return caller.require_admin(&format!(
+                    "access volume {volume}, which is not managed by Maelstrom"
+                ));
             }
         }
         users

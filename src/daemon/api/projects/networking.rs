@@ -80,7 +80,7 @@ impl ApiContext {
             };
             for network in token.restricted_networks(&definitions, &new) {
                 warnings.push(format!(
-                    "{name} shares DNS names on network {network} only within the token's scope, until an admin updates the component"
+                    "service discovery for {name} on network {network} is limited to components within the token's scope, until an admin updates the component"
                 ));
             }
             if let Some(old) = definitions.component(name).map(|entry| &entry.value)

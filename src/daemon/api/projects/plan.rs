@@ -196,7 +196,7 @@ impl ApiContext {
         let has_ports = entry.value.declared_ports().next().is_some();
         (has_ports && entry.value.is_completed()).then(|| {
             format!(
-                "{name} has completed and no longer serves its ports; rerun it with `maelctl \
+                "{name} has completed (exited) and no longer listens on its ports; rerun it with `maelctl \
                  start {name}`, or set `restart: always`"
             )
         })

@@ -37,24 +37,24 @@ impl ApiContext {
                 let hint = "try again after the preview's instances and volumes are deleted; their nodes must be online";
                 return Err(ApiError::new(
                     ErrorCode::Conflict,
-                    format!("preview {name} is being removed"),
+                    format!("preview environment {name} is being removed"),
                 )
                 .hint(hint));
             }
             (Some(_), None) => {
                 return Err(conflict(format!(
-                    "project {name} is a preview; use --preview to update it"
+                    "project {name} is a preview environment; use --preview to update it"
                 )));
             }
             (None, Some(_)) if exists => {
                 return Err(conflict(format!(
-                    "project {name} exists and is not a preview"
+                    "project {name} exists and is not a preview environment"
                 )));
             }
             (_, Some(seconds @ 1..=TTL_MAX_SECONDS)) => Duration::from_secs(seconds),
             (_, Some(_)) => {
                 return Err(ApiError::invalid(
-                    "the TTL of a preview must be between 1s and 90d".to_owned(),
+                    "the TTL of a preview environment must be between 1s and 90d".to_owned(),
                 ));
             }
         };
@@ -66,7 +66,7 @@ impl ApiContext {
                 .any(|one| !one.as_str().starts_with(&prefix))
         {
             return Err(ApiError::invalid(
-                "a preview must be named PROJECT--NAME, and its components PROJECT--NAME-SERVICE"
+                "a preview environment must be named PROJECT--NAME, and its components PROJECT--NAME-SERVICE"
                     .to_owned(),
             ));
         }
@@ -87,7 +87,7 @@ impl ApiContext {
                     || !definitions.image_volumes.of(component).is_empty())
             {
                 return Err(conflict(format!(
-                    "name conflict: component {component} has data outside this preview"
+                    "name conflict: component {component} belongs to another preview environment or already has volumes"
                 )));
             }
         }
@@ -128,7 +128,7 @@ impl ApiContext {
             .find(|one| taken.contains(*one) || has_snapshots(one))
         {
             Some(volume) => Err(conflict(format!(
-                "name conflict: volume {volume} has data outside this preview"
+                "name conflict: volume {volume} already exists and does not belong to this preview environment"
             ))),
             None => Ok(()),
         }
@@ -149,7 +149,7 @@ fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<String> {
             merge(doc, &json!({"queue": null}));
         }
         if doc["kind"] == "worker" {
-            warnings.push(format!("worker {name} does not run in a preview; start it with `maelctl comp set {name} --min 1`"));
+            warnings.push(format!("worker {name} is scaled to zero in a preview environment; start it with `maelctl comp set {name} --min 1`"));
         } else if doc["kind"] == "service" {
             // A service that has completed would not start for the next request.
             merge(doc, &json!({"restart_policy": null}));
@@ -159,7 +159,9 @@ fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<String> {
         if doc.get("http").is_some() {
             return true;
         }
-        warnings.push(format!("event source {name} is disabled in a preview"));
+        warnings.push(format!(
+            "event source {name} is disabled in a preview environment"
+        ));
         doc["enabled"] = false.into();
         // Unlike a queue or port, a schedule is the preview's own, and may be enabled for a test.
         doc.get("cron").is_some()

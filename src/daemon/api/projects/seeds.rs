@@ -28,7 +28,7 @@ impl ApiContext {
                     kind: "volume".to_owned(),
                     name: volume.clone(),
                     fields: Vec::new(),
-                    effect: "syncs local changes".to_owned(),
+                    effect: "syncs local file changes to the volume".to_owned(),
                 });
             }
         }

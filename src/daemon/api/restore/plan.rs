@@ -55,7 +55,7 @@ pub(super) async fn plan(
                 .seed(&volume.name)
                 .is_some_and(|one| !one.seed.is_empty)
         {
-            planner.warnings.push(format!("volume {} keeps the local file changes synced by the current release; revert those changes with `maelctl rollback`", volume.name));
+            planner.warnings.push(format!("volume {} will still contain the file changes that the current release synced from the project directory; revert those changes with `maelctl rollback`", volume.name));
         }
     }
     Ok(RestorePlan {
@@ -462,7 +462,7 @@ impl<'a> Planner<'a> {
                     takeover::check(self.context, names, node, true).await
                 {
                     return Err(conflict(format!(
-                        "an unmanaged volume {volume} already exists on node {node}; run `docker volume rm {volume}` on that node, or choose another name"
+                        "volume {volume} already exists on node {node} and is not managed by Maelstrom; run `docker volume rm {volume}` on that node, or choose another name"
                     )));
                 }
             }
@@ -535,7 +535,7 @@ impl<'a> Planner<'a> {
         let node = self.owner_name(names.first().map_or("", String::as_str), owner);
         let warning = if self.available.contains(&owner) {
             format!(
-                "node {node} keeps the current data as a stale copy; `maelctl volume move` relocates a volume without data loss"
+                "node {node} keeps the current data as a stale copy that is no longer mounted; `maelctl volume move` relocates a volume without data loss"
             )
         } else {
             format!(

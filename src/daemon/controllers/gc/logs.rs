@@ -63,7 +63,7 @@ impl LogController {
             "the disk is nearly full"
         };
         let text = format!(
-            "{reason}, so {} of old logs were removed early; the logs of this node are complete since {}",
+            "{reason}, so {} of old logs were removed early; this node may be missing logs from before {}",
             round_bytes(pruned.bytes),
             pruned.complete_since
         );

@@ -41,7 +41,7 @@ const REDIRECTED: &str = "redirected";
 /// directory.
 const HOLDER_EXIT_GRACE: Duration = Duration::from_secs(10);
 
-const HOLDER_KILLED_MESSAGE: &str = "the instance's maelstrom-keeper process was killed. Only the \
+const HOLDER_KILLED_MESSAGE: &str = "the instance's service mesh helper (maelstrom-keeper) was killed. Only the \
                          names in `uses` resolve, and calls to other components will \
                          fail after the next restart or upgrade of maelstromd. To \
                          recover, run `maelctl restart`";
@@ -242,7 +242,7 @@ impl CallerSockets {
                 let (name, all) = (&callee.name, ports.iter().map(u16::to_string));
                 let all = all.collect::<Vec<_>>().join(", ");
                 self.log_once(format!(
-                    "{name} is reachable on port {all}; to use other ports, add them to `expose` of {name}"
+                    "{name} is reachable on port {all}; to use other ports, add them to the `expose` field of {name}"
                 ));
                 for port in ports {
                     wanted.insert(at(callee.address, port), name.clone());
