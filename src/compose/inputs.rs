@@ -43,9 +43,8 @@ pub fn check_inputs(
         if value.is_empty() {
             if required.contains(&name) {
                 let text = format!(
-                    "variable {name} is unset or empty, but was provided to an earlier release; \
-                     set the variable in the env file or shell, or pass `--unset {name}` to \
-                     remove it"
+                    "{name} was provided to an earlier release, but is now missing or empty; \
+                     restore this variable or env file, or pass `--unset {name}` to remove it"
                 );
                 diagnostics.add(Severity::Error, location.as_ref(), text);
             }

@@ -183,7 +183,7 @@ mod tests {
         for (query, parts) in [
             ("tial=5", ["tial", "did you mean tail?"]),
             ("x=5", ["\"x\"", "use one of: component, node"]),
-            ("tail=1&tail=2", ["tail", "twice"]),
+            ("tail=1&tail=2", ["tail", "duplicate"]),
             ("tail=x", ["tail: \"x\"", "an integer"]),
             ("tail=100001", ["tail: \"100001\"", "0 to 100000"]),
             ("follow=maybe", ["follow: \"maybe\"", "true or false"]),

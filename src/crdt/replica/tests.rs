@@ -393,7 +393,7 @@ fn undecodable_row_is_counted_skipped_and_refetched_with_backoff() {
     assert_eq!((node.registry.len(), node.stats.refused), (2, 1));
     let reason = node.stats.last_refused.clone().expect("a reason");
     assert!(
-        reason.contains("component poison of node 0000000000000002"),
+        reason.contains("component poison from node 0000000000000002"),
         "{reason}"
     );
 

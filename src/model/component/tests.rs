@@ -460,7 +460,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             "not an integer",
         ),
         ("env", json!("A=1"), "env", "***", "not a list"),
-        ("env", json!(["A"]), "env[0]", "***", "no ="),
+        ("env", json!(["A"]), "env[0]", "***", "missing an = sign"),
         (
             "env",
             json!(["A=1", "A=2"]),
