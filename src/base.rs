@@ -18,6 +18,8 @@ pub mod connections;
 pub(crate) mod disk;
 #[cfg(any(feature = "client", feature = "supervisor"))]
 pub mod file_copy;
+#[cfg(test)]
+pub(crate) mod fixtures;
 #[cfg(feature = "client")]
 pub mod man;
 #[path = "../tests/support/reference.rs"]

@@ -7,6 +7,8 @@
 pub(crate) mod blobs;
 pub(crate) mod client;
 pub(crate) mod codec;
+#[cfg(test)]
+mod compatibility;
 pub(crate) mod cron;
 pub(crate) mod doctor;
 pub(crate) mod event_queue;

@@ -109,3 +109,16 @@ pub(super) mod node_id {
         u64::deserialize(from).map(NodeId)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::fixtures::assert_compatible;
+
+    #[test]
+    fn released_packets_are_compatible() {
+        assert_compatible::<Packet>("Packet");
+        assert_compatible::<Header<Peer>>("foca::Header");
+        assert_compatible::<MemberEntry>("foca::Member");
+    }
+}

@@ -136,6 +136,13 @@ macro_rules! kinds {
                     _ => None,
                 }
             }
+
+            #[cfg(test)]
+            fn has_value(&self) -> bool {
+                match self {
+                    $(Self::$rows(_, value) => value.is_some(),)+
+                }
+            }
         }
 
         impl Definitions {
@@ -303,5 +310,35 @@ fn set<K: Ord, V>(view: &mut BTreeMap<K, V>, name: K, value: Option<V>) -> Optio
     match value {
         Some(value) => view.insert(name, value),
         None => view.remove(&name),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::fixtures::samples;
+    use crate::base::id::NodeId;
+    use crate::crdt::{Dot, Hlc};
+
+    #[test]
+    fn released_rows_are_readable() {
+        for sample in samples("row") {
+            let value = sample.value;
+            let kind = Kind(serde_json::from_value(value["kind"].clone()).expect("a kind"));
+            let key = Key::new(kind, value["name"].as_str().expect("a name")).expect("a key");
+            let row = Row {
+                format: serde_json::from_value(value["format"].clone()).expect("a format"),
+                bytes: match value["hex"].as_str() {
+                    Some(hex) => hex::decode(hex).expect("hex").into(),
+                    None => value["json"].to_string().into(),
+                },
+            };
+            let dot = Dot {
+                at: Hlc(1),
+                by: NodeId(1),
+            };
+            let parsed = ParsedRow::read(&key, Some(&Register::write(None, dot, Some(row))));
+            assert!(parsed.is_some_and(|row| row.has_value()), "{value}");
+        }
     }
 }

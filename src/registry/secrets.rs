@@ -230,6 +230,11 @@ mod tests {
     }
 
     #[test]
+    fn released_values_are_compatible() {
+        crate::base::fixtures::assert_compatible::<StoredValue>("StoredValue");
+    }
+
+    #[test]
     fn only_cluster_members_can_decrypt() {
         let row = seal(1, 2).encrypt(&key("A"), b"hush").expect("sealed");
         assert_eq!(seal(1, 2).decrypt(&key("A"), &row), Ok(b"hush".to_vec()));

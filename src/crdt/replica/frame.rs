@@ -250,3 +250,14 @@ impl SyncState {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::fixtures::assert_compatible;
+
+    #[test]
+    fn released_frames_are_compatible() {
+        assert_compatible::<Frame>("Frame");
+    }
+}

@@ -112,3 +112,14 @@ impl Connection {
         Ok(Self { socket, route })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::fixtures::assert_compatible;
+
+    #[test]
+    fn released_handover_states_are_compatible() {
+        assert_compatible::<Route>("Route");
+    }
+}

@@ -320,7 +320,10 @@ fn at_most_once_run_needs_own_vote_and_majority() {
     node.recorded(180_000);
     let refused = Input::Vote(id(&node, 180), false);
     let outputs = node.at(180_000, refused);
-    assert!(outputs[0].contains("skipped: no quorum: 0 nodes"), "{outputs:?}");
+    assert!(
+        outputs[0].contains("skipped: no quorum: 0 nodes"),
+        "{outputs:?}"
+    );
 }
 
 #[test]
