@@ -293,7 +293,7 @@ impl Activation {
         }
         if self.target.count > 0 && self.is_fenced() {
             return Some(
-                "a cluster state sync with a majority of the nodes, or `maelctl node unfence`"
+                "this node to sync with a majority of the nodes (override: `maelctl node unfence`)"
                     .to_owned(),
             );
         }
@@ -309,7 +309,7 @@ impl Activation {
         }
         if self.target.held_elsewhere > 0 {
             return Some(
-                "clients to disconnect from the instances that are moving to this node".to_owned(),
+                "clients to disconnect so that their instances can move to this node".to_owned(),
             );
         }
         let (count, here) = (self.target.count as usize, ready(false));
@@ -319,7 +319,7 @@ impl Activation {
             && serving <= self.target.placed_total as usize;
         is_needed.then(|| {
             format!(
-                "replacements on other nodes before scaling down by {} on this node",
+                "replacement instances to be ready on other nodes before stopping {} on this node",
                 here - count
             )
         })

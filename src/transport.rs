@@ -470,7 +470,7 @@ impl Transport {
 
     /// Closes all connections to a node. It may connect again.
     pub fn close(&self, node: NodeId) {
-        let why = || CloseReason::Failed("this node no longer needs the connection".to_owned());
+        let why = || CloseReason::Failed("this node closed an unused connection".to_owned());
         self.0
             .each_link(node, |link| link.end(CloseCode::Unused, why()));
         self.close_data(node, CloseCode::Unused);

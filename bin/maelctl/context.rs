@@ -208,7 +208,7 @@ impl Context {
     ) -> Result<(), Failure> {
         if list.view_age_ms > STALE_MS {
             self.print_status(&format!(
-                "warning: this list may be {} out of date",
+                "warning: this list may be stale; the node has been out of sync for {}",
                 age(list.view_age_ms)
             ));
         }

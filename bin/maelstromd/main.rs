@@ -186,8 +186,8 @@ Next steps:
     }
     let restored = daemon::restore(file, data_dir)?;
     println!(
-        "restored components ({}) and event sources ({}) to {dir}, as a new node of the same \
-         cluster. Volume data is not included. Start the node with `maelstromd serve --data-dir \
+        "restored components ({}) and event sources ({}) to {dir}. The node gets a new ID in \
+         the original cluster. Volume data is not included. Start the node with `maelstromd serve --data-dir \
          {dir}`; add --isolated to inspect the restored state first, with schedules and queues \
          disabled",
         restored.components,

@@ -425,7 +425,7 @@ impl Activation {
         let was_logged = instance.last_busy.since(instance.last_request()) >= idle_timeout;
         if unused >= idle_timeout && !was_logged {
             let text = "no recent requests, but still using CPU; the instance will stop when \
-                        idle, or 24 hours after its last request";
+                        its CPU is idle, or 24 hours after its last request";
             let kept = Some(EventKind::Kept);
             out.push(Effect::Log(Some(id.clone()), kept, text.to_owned()));
         }

@@ -75,7 +75,7 @@ impl fmt::Display for StopReason {
             Self::Replaced => f.write_str("replaced by the current revision"),
             Self::Unhealthy => f.write_str("replaced after failed health checks"),
             Self::NoMemoryForReplacement => {
-                f.write_str("not enough memory to start the replacement instance first")
+                f.write_str("freeing memory for the replacement instance")
             }
             Self::Rescheduled => f.write_str("moved to another node"),
             Self::NodeDrained => f.write_str("the node is being drained"),

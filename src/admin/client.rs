@@ -545,7 +545,7 @@ impl Client {
 
     fn call_id(&self) -> Result<&str, ApiError> {
         let id = self.call.as_ref().map(CallId::as_str);
-        id.ok_or_else(|| ApiError::invalid("no call ID is set for this request"))
+        id.ok_or_else(|| ApiError::invalid("cannot identify the job run: no call ID is set"))
     }
 
     /// Runs a command in a component or instance. The connection carries the frames of [`crate::model::session`].

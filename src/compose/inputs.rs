@@ -43,7 +43,7 @@ pub fn check_inputs(
         if value.is_empty() {
             if required.contains(&name) {
                 let text = format!(
-                    "{name} was provided to an earlier release, but is now missing or empty; \
+                    "{name} was set in an earlier release, but is now missing or empty; \
                      restore this variable or env file, or pass `--unset {name}` to remove it"
                 );
                 diagnostics.add(Severity::Error, location.as_ref(), text);

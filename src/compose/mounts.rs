@@ -227,7 +227,7 @@ fn check_volumes_from(service: &Service<'_>, services: &BTreeMap<&str, Node>) {
         };
         if services.get(other).is_some_and(has_mounts) {
             let text = format!(
-                "volumes_from omits volumes that are declared only by the image of {other}; add \
+                "volumes_from omits anonymous volumes (VOLUME in the Dockerfile) of service {other}; add \
                  them to that service's `volumes`"
             );
             service.diagnostics.warn(item, text);

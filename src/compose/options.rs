@@ -74,8 +74,8 @@ impl Service<'_> {
         self.set("network", at, mode);
         if mode == "host" {
             let text = format!(
-                "service {} uses the host network: only ports published on the same node are \
-                 reachable on localhost, not HTTP routes or unpublished ports",
+                "service {} uses the host network: on localhost, it can reach only ports \
+                 published on the same node, not HTTP routes or unpublished ports",
                 self.name
             );
             self.diagnostics.note(at, text);
@@ -151,7 +151,7 @@ impl Service<'_> {
             return;
         }
         let text = format!(
-            "snapshots and moves are not supported for volume {name} because it sets a driver or driver options"
+            "snapshots and moves between nodes are not supported for volume {name} because it sets `driver` or `driver_opts`"
         );
         self.diagnostics.note(declared, text);
         for (key, value) in options.into_iter().flat_map(Node::entries) {

@@ -51,7 +51,7 @@ impl Service<'_> {
             let Some(paths) = paths else {
                 self.diagnostics.error(
                     &node,
-                    format!("{key} must be paths to directories or zip files"),
+                    format!("`{key}` must contain paths to directories or zip files"),
                 );
                 continue;
             };

@@ -359,7 +359,7 @@ impl Proxies {
                     })
                 {
                     let text = format!(
-                        "the access policy of path prefix {} also applies to this Path rule; use PathPrefix to exempt the path and its subpaths",
+                        "the access policy of path prefix {} also applies to this Path rule; to exempt the path and its subpaths from that policy, change Path to PathPrefix",
                         outer.path
                     );
                     service.diagnostics.warn(&route.at, text);
@@ -484,7 +484,7 @@ fn caddy_routes(service: &Service<'_>) -> Result<Vec<Route>, Unsupported> {
                     return unsupported(
                         value,
                         format!(
-                            "cannot convert unsupported label {site}.{key}, which may restrict access"
+                            "cannot convert unsupported label {site}.{key}; skipping it could bypass access restrictions"
                         ),
                     );
                 }

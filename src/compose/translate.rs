@@ -287,7 +287,7 @@ impl ComposeFiles {
                     None if is_optional => {}
                     None if is_omitted => diagnostics.warn(
                         &entry,
-                        format!("{} depends on {name}, which is not enabled", service.name),
+                        format!("{} depends on {name}, which is not enabled (inactive profile or 0 replicas)", service.name),
                     ),
                     None => diagnostics.error(
                         &entry,
@@ -303,7 +303,7 @@ impl ComposeFiles {
             let names = Vec::from_iter(members.iter().map(|one| one.name)).join(", ");
             let text = format!(
                 "dependency cycle between {names}; remove one of the depends_on entries \
-                 (connections to a service wait until it is ready)"
+                 (startup order rarely matters: connections to a service wait until it is ready)"
             );
             members
                 .iter()

@@ -121,12 +121,12 @@ impl fmt::Display for Kind {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    #[error("the cluster state key is empty")]
+    #[error("invalid cluster state entry: the name is empty")]
     Empty,
-    #[error("the cluster state key is too long: {0} bytes; the limit is {KEY_MAX}")]
+    #[error("invalid cluster state entry: the name is too long: {0} bytes; the limit is {KEY_MAX}")]
     TooLong(usize),
     /// The bytes are not a kind followed by UTF-8 text.
-    #[error("the cluster state key is malformed")]
+    #[error("invalid cluster state entry: the name is malformed")]
     Malformed,
 }
 

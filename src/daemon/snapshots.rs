@@ -71,7 +71,7 @@ pub(crate) enum SnapshotError {
     )]
     Dump { volume: String, cause: String },
     #[error(
-        "volume {volume} is too large to snapshot: sparse files and hard links expand to {} \
+        "volume {volume} is too large to snapshot: with sparse files and hard links, its apparent size is {} \
          (limit: {}); remove those files, or set a dump command with `maelctl volume set {volume} \
          --command`",
         round_bytes(*bytes),

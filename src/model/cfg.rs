@@ -51,7 +51,7 @@ fn check_own_variable(name: &str) -> Result<(), ValueError> {
     if name == "PORT" {
         return Err(ValueError::new(
             "is reserved for the instance's port",
-            "the component's `port` or `env` field",
+            "another name; to set PORT, use the component's `port` or `env` field",
         ));
     }
     if name.len() > NAME_MAX {

@@ -133,7 +133,7 @@ pub fn scaling_limit(instances: &[u32], max: u32, max_per_node: u32) -> String {
             "The component has reached its per-node instance limit ({max_per_node}). Increase `--per-node` (Compose: `x-maelstrom.instances.per_node`), or add nodes."
         )
     } else {
-        "The component is below its instance limits, so nodes may lack free memory. Add memory or nodes, or reduce the component's memory reservation.".to_owned()
+        "The component is below its instance limits, so the likely cause is insufficient memory on the nodes. Add memory or nodes, or reduce the component's memory reservation.".to_owned()
     }
 }
 

@@ -161,10 +161,13 @@ impl fmt::Display for ScaleReason {
             Self::Unused => f.write_str("no recent requests or other events"),
             Self::Minimum => f.write_str("the configured minimum"),
             Self::ColdStart => {
-                f.write_str("the initial count for the events queued during a cold start")
+                f.write_str("scaling from zero, based on the number of queued events")
             }
             Self::Maximum { need } => {
-                write!(f, "the configured maximum; the load would need {need}")
+                write!(
+                    f,
+                    "the configured maximum; the load would need {need} instances"
+                )
             }
             Self::Demand { events, target } => {
                 let events = match events {

@@ -26,7 +26,7 @@ pub enum AllowedRevisions {
 
 impl AllowedRevisions {
     /// The reason given for a rejected request.
-    pub const DENIED: &str = "the request was not authorized for the instance's revision, which is privileged; try again after the rollout";
+    pub const DENIED: &str = "the instance runs a privileged revision that the caller is not authorized to invoke; try again after the rollout";
 
     pub fn is_any(&self) -> bool {
         *self == Self::Any

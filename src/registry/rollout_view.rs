@@ -93,7 +93,10 @@ pub(crate) fn status(
         name: name.to_string(),
         state,
         message: if component.is_completed() {
-            format!("revision {} has completed", revision.number)
+            format!(
+                "revision {} has completed (exited with code 0)",
+                revision.number
+            )
         } else {
             message(state, &revision, (ready, starting, old), problem.as_deref())
         },

@@ -53,7 +53,7 @@ pub(crate) enum SecretError {
     Damaged,
     /// Authentication failed: wrong key, wrong row, or tampering.
     #[error(
-        "cannot be decrypted with the cluster key (modified, or encrypted by another cluster); \
+        "cannot be decrypted with the cluster key (the value is corrupt or was encrypted by another cluster); \
          set the value again"
     )]
     Sealed,

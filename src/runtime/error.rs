@@ -50,7 +50,9 @@ pub enum CheckError {
 /// An error starting a command in an instance.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    #[error("--user applies only to containers; a host process runs as the user in its definition")]
+    #[error(
+        "--user applies only to containers; a host process runs as the component's configured user"
+    )]
     UserOfProcess,
     #[error("the {0} runtime does not support exec")]
     Unsupported(&'static str),

@@ -264,7 +264,7 @@ pub fn advise(
             let hint = if is_container {
                 ""
             } else {
-                "start it with --port $PORT, or "
+                "configure it to listen on $PORT, or "
             };
             PortDiagnosis::Warn(format!(
                 "the process is listening on port {list}, not on {}: {hint}{}",
@@ -387,7 +387,7 @@ mod tests {
         };
         assert_eq!(
             text,
-            "the process is listening on port 8000, not on 4000: start it with --port $PORT, or \
+            "the process is listening on port 8000, not on 4000: configure it to listen on $PORT, or \
              set --port 8000 on the component"
         );
         assert!(

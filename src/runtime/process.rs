@@ -263,8 +263,9 @@ impl Inner {
             return Ok(None);
         };
         let blobs = self.blobs.get().and_then(Weak::upgrade);
-        let blobs = blobs
-            .ok_or_else(|| failed("the artifact store is not available on this node".to_owned()))?;
+        let blobs = blobs.ok_or_else(|| {
+            failed("storage for uploaded images and files is not available on this node".to_owned())
+        })?;
         blobs
             .fetch(Artifact::Archive(digest), Arc::clone(progress))
             .await?;
@@ -363,7 +364,7 @@ impl Inner {
             self.note(
                 &spec.id,
                 format!(
-                    "cannot create a private hosts file, so this instance can find other \
+                    "cannot create a private hosts file (/etc/hosts), so this instance can discover other \
                      components only through environment variables such as DB_HOST and DB_PORT: \
                      {why}"
                 ),
@@ -737,7 +738,7 @@ impl Inner {
         if running.frozen.load(Ordering::Acquire)
             && let Err(error) = self.set_frozen(id, false)
         {
-            tracing::warn!(instance = %id, %error, "cannot thaw an instance before stopping it");
+            tracing::warn!(instance = %id, %error, "cannot unpause a frozen instance before stopping it");
         }
         let signal = tree::signal(signal).unwrap_or(Signal::TERM);
         if leader_only {

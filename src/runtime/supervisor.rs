@@ -76,7 +76,7 @@ pub(super) fn may_mount() -> Result<(), &'static io::Error> {
     let found = FOUND.get_or_init(|| {
         probe().inspect_err(|why| {
             tracing::warn!(%why,
-                "cannot create private hosts files for host processes or private /tmp directories for functions"
+                "cannot isolate /etc/hosts (host processes) or /tmp (functions) per instance; instances will share them with the host"
             );
         })
     });

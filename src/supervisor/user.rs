@@ -61,14 +61,14 @@ impl Account {
         let (owner, mode) = path
             .metadata()
             .map_or((0, 0), |found| (found.uid(), found.mode() & 0o7777));
-        let verb = if path.is_dir() { "enter" } else { "use" };
+        let verb = if path.is_dir() { "access" } else { "use" };
         let owner = if owner == 0 {
             "root".to_owned()
         } else {
             owner.to_string()
         };
         format!(
-            "user {} may not {verb} {} (mode {mode:04o}); change the permissions or owner, or use --user {owner}",
+            "user {} lacks permission to {verb} {} (mode {mode:04o}); change the permissions or owner, or use --user {owner}",
             self.name,
             path.display()
         )

@@ -170,7 +170,7 @@ async fn search(
     if relay_policy.handle_search(relay, inner.started_at.elapsed()) {
         tracing::warn!(
             %node, %address,
-            "a running peer is unreachable both directly and through a relay; allow UDP traffic \
+            "a peer is up, but cannot be reached directly or through another node; allow UDP traffic \
              from this node to the peer, or start the peer with --advertise HOST:PORT"
         );
     }

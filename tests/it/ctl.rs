@@ -222,7 +222,7 @@ fn set_changes_one_value_and_put_lists_the_values_that_it_removes() {
     let command = format!("{} hello", env!("CARGO_BIN_EXE_maelstromd"));
     let (code, _, notes) = maelctl(&daemon, &["comp", "put", "hello", "--command", &command]);
     assert!(
-        code == 0 && notes.contains("no longer set") && notes.contains("env.LEVEL"),
+        code == 0 && notes.contains("removed fields") && notes.contains("env.LEVEL"),
         "{notes}"
     );
 }

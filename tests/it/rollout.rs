@@ -263,7 +263,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
     );
     let (code, text) = maelctl(&cluster.nodes[2], &["comp", "rollout", "undo", "api"]);
     assert!(
-        code == 5 && text.contains("different definition before revision 1"),
+        code == 5 && text.contains("that differs from revision 1"),
         "{code} {text}"
     );
 }

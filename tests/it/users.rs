@@ -122,7 +122,7 @@ fn user_defaults_to_directory_owner_and_put_reports_unreadable_paths() {
         directory.path().display()
     );
     let refusal = format!(
-        "user mael-users-closed may not enter {} (mode 0700)",
+        "user mael-users-closed lacks permission to access {} (mode 0700)",
         directory.path().display()
     );
     assert_has(

@@ -65,7 +65,7 @@ fn process_without_a_port_is_detected_as_a_worker() {
     for live in [&[][..], &["--health-interval", "1s"]] {
         let (code, text) = maelctl(&daemon, &[&args[..], &more, live].concat());
         assert!(
-            code == 0 && !text.contains("no longer set"),
+            code == 0 && !text.contains("removed fields"),
             "{code} {text}"
         );
     }

@@ -273,7 +273,7 @@ impl PlanArgs {
             Mode::Diff { build } => {
                 let mut local = project.permissions.iter().filter(|one| one.kind.is_local());
                 if local.any(|one| !files.consent.covers(one)) {
-                    context.print_status("warning: the plan omits local paths and builds that require consent; add --allow to include them");
+                    context.print_status("warning: the plan omits local paths and builds for which you have not granted permission; add --allow to include them");
                 }
                 if !build && !self.no_build && !project.builds.is_empty() {
                     context.print_status(

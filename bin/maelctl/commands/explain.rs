@@ -117,7 +117,7 @@ async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
 fn placement_reason(node: &NodePlacementView) -> String {
     let refused = node.refused.as_ref().map(|reason| match node.planned {
         0 => format!("no instances, because the node {reason}"),
-        _ => format!("no more instances, because the node {reason}"),
+        _ => format!("no additional instances, because the node {reason}"),
     });
     let waits = node.waits_for.as_ref();
     let waits = waits.map(|what| format!("waiting for {what}"));

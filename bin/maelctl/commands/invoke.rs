@@ -210,7 +210,7 @@ async fn structured(response: InvokeResponse, context: &Context) -> Result<(), F
                 Exit::Failure,
                 format!("the response exceeds the limit of {INVOKE_BODY_MAX} bytes"),
             )
-            .hint("omit -o to stream a response of any size"));
+            .hint("omit -o (--output) to stream a response of any size"));
         }
     }
     let mut shown = serde_json::Map::new();

@@ -21,9 +21,9 @@ Examples:
 ";
 
 const PUT_AFTER_HELP: &str = "\
-    The cluster uploads its volume snapshots, cluster state, and uploaded images and files. Every \
+    Off-site backups contain volume snapshots, the cluster state, and uploaded images and files. Every \
     node needs access to the repository. Store the recovery file securely outside the cluster, \
-    because the backup cannot be decrypted without that file. After a change to another repository, \
+    because the backup cannot be decrypted without that file. If you switch to another repository, \
     the cluster can no longer restore snapshots from the previous repository.";
 
 #[derive(Debug, Subcommand)]

@@ -189,10 +189,10 @@ fn volume_line(volume: &PlannedVolume) -> String {
     let protection = match (volume.snapshot, &volume.unprotected) {
         (false, None) => String::new(),
         (true, None) => "; a snapshot will be taken first".to_owned(),
-        (false, Some(reason)) => format!("; its data is unprotected: {reason}"),
+        (false, Some(reason)) => format!("; its data is not backed up: {reason}"),
         (true, Some(reason)) => {
             format!(
-                "; a best-effort snapshot will be taken first, but its data is unprotected: {reason}"
+                "; a best-effort snapshot will be taken first, and the release continues even if it fails ({reason})"
             )
         }
     };
@@ -357,7 +357,10 @@ pub(super) async fn remove(
     }
     let components = Vec::from_iter(view.components.into_keys());
     confirm.confirm(
-        &format!("Remove project {name} with {}?", components.join(", ")),
+        &format!(
+            "Remove project {name} and its components ({})?",
+            components.join(", ")
+        ),
         context,
     )?;
     let volumes = context.client.volumes().await?;

@@ -124,7 +124,7 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
             let revoke = async |name: &String| {
                 let view = context.client.revoke_token(name).await?;
                 let others = view.also_revoked.iter().map(|other| {
-                    format!("\ntoken {other} revoked, because it was created by {name}")
+                    format!("\ntoken {other} revoked: it was created with token {name}")
                 });
                 context.show(
                     &view,

@@ -282,7 +282,7 @@ fn udp_blocked(host: &Host, NodeView { name, peer, .. }: &NodeView) -> Failure {
     Failure::new(
         Exit::Failure,
         format!(
-            "{}: no response from node {name} at UDP {peer}",
+            "{}: no response from node {name} at UDP address {peer}",
             host.target
         ),
     )

@@ -114,7 +114,7 @@ async fn probe_members(member: &Host, nodes: &[NodeView], context: &Context) -> 
         match Host::probe(target).await {
             Ok(host) if is_member(&host) => hosts.push(host),
             Ok(_) => context.print_status(&format!(
-                "warning: {target} is not a running node of this cluster"
+                "warning: skipping {target}, which is not a running node of this cluster"
             )),
             Err(failure) => context.print_status(&format!("warning: {}", failure.message())),
         }

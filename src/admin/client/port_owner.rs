@@ -24,7 +24,7 @@ pub(super) fn check(address: SocketAddr) -> io::Result<()> {
     let me = rustix::process::geteuid().as_raw();
     let text = match owners.iter().find(|user| ![0, me].contains(user)) {
         Some(user) => format!(
-            "the port belongs to a process owned by untrusted user {user} (only root and the \
+            "refusing to connect: the port is owned by untrusted user {user} (only root and the \
              current user are trusted); to connect to that user's node, use --node unix:PATH"
         ),
         // Reject the connection if the listener closed after accepting it, since its owner cannot

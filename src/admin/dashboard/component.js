@@ -174,7 +174,7 @@ function paths(name) {
   };
   return [
     h('div.halves.paths', list('Slowest paths', value.slowest), list('Top failing paths', value.failing)),
-    value.missing.length > 0 && h('p.note.bad', `Path metrics are missing from ${value.missing.join(', ')}.`),
+    value.missing.length > 0 && h('p.note.bad', `Path metrics are incomplete: no response from ${value.missing.join(', ')}.`),
   ];
 }
 

@@ -39,7 +39,7 @@ impl Translator<'_, '_> {
                 return unsupported(
                     &at,
                     format!(
-                        "middleware {name} is not defined in this project, and may enforce authentication{hint}"
+                        "middleware {name} is not defined in this project, and skipping it could bypass authentication{hint}"
                     ),
                 );
             }
@@ -152,7 +152,9 @@ impl Translator<'_, '_> {
             }
             _ => unsupported(
                 at,
-                format!("cannot convert unsupported {kind} middleware, which may restrict access"),
+                format!(
+                    "cannot convert unsupported {kind} middleware; skipping it could bypass access restrictions"
+                ),
             ),
         }
     }
@@ -304,7 +306,7 @@ fn headers(service: &Service<'_>, options: &Labels, http: &mut Json) -> Result<(
                 return unsupported(
                     at,
                     format!(
-                        "cannot convert unsupported middleware option headers.{key}, which may restrict access"
+                        "cannot convert unsupported middleware option headers.{key}; skipping it could bypass access restrictions"
                     ),
                 );
             }

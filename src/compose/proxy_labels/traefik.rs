@@ -236,7 +236,7 @@ impl Translator<'_, '_> {
         if let Some(mount) = &self.config.opaque {
             return unsupported(
                 mount,
-                "cannot check the Traefik configuration for access restrictions: not a YAML file in the project",
+                "cannot check the Traefik configuration for access restrictions: it must be a YAML file in the project directory",
             );
         }
         if let Some(at) = settings
@@ -408,7 +408,7 @@ impl Translator<'_, '_> {
             Some(name) if public.is_empty() => unsupported(
                 at,
                 format!(
-                    "cannot create a public route: Traefik entry point {name} may be private (not known to be published on port 80 or 443 on all interfaces)"
+                    "cannot create a public route: Traefik entry point {name} may be private (cannot verify that it is published on port 80 or 443 on all interfaces)"
                 ),
             ),
             _ => Ok(public),
@@ -425,7 +425,7 @@ impl Translator<'_, '_> {
                     return unsupported(
                         at,
                         format!(
-                            "cannot convert unsupported label traefik.{key}, which may restrict access"
+                            "cannot convert unsupported label traefik.{key}; skipping it could bypass access restrictions"
                         ),
                     );
                 }

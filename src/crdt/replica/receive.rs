@@ -285,7 +285,7 @@ impl Replica {
     /// Decodes a row, or counts it as rejected.
     fn decode_row(&mut self, from: NodeId, key: &[u8], register: &[u8]) -> Option<(Key, Register)> {
         let key = Key::from_bytes(key)
-            .map_err(|error| self.reject(from, "cluster state key", &error))
+            .map_err(|error| self.reject(from, "cluster state entry name", &error))
             .ok()?;
         let decoded = Register::decode(register);
         decoded

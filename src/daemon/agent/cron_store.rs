@@ -69,7 +69,7 @@ impl CronStore {
         match self.registry_writer.edit(edit).await {
             Ok(_) => Input::Recorded(is_current.await.unwrap_or(false)),
             Err(error) => {
-                tracing::warn!(%source, %error, "cannot save the run history of the schedule; retrying");
+                tracing::warn!(%source, %error, "cannot save the run history of the cron schedule; retrying");
                 Input::NotRecorded
             }
         }

@@ -139,7 +139,7 @@ impl FencingWatchdogs {
             if let Err(error) = send_time_left(input, until, now) {
                 tracing::warn!(
                     instance = %id, %error,
-                    "cannot reach the fencing watchdog of a strict singleton"
+                    "cannot send the lease renewal to the fencing watchdog of a strict singleton"
                 );
             }
         }

@@ -195,12 +195,12 @@ pub(crate) async fn follow_runtime(
             RuntimeEvent::Disconnected(reason) => {
                 tracing::warn!(
                     reason,
-                    "the instance runtime is not responding; instances may still be running"
+                    "the runtime (such as Docker) is not responding; instances may still be running"
                 );
                 set_lost(&worker_context, true).await;
             }
             RuntimeEvent::Reconnected => {
-                tracing::info!("the instance runtime is responding again");
+                tracing::info!("the runtime (such as Docker) is responding again");
                 set_lost(&worker_context, false).await;
                 telemetry::spawn("adopt again", adopt_again(Arc::clone(&worker_context)));
             }

@@ -495,7 +495,7 @@ impl ApiContext {
             format!("remove the old node with `maelctl node rm {old}`")
         };
         Some(format!(
-            "the component is pinned to a previous node named {name}; {advice}"
+            "the component is pinned to node {name}, which was replaced by a new node with the same name; {advice}"
         ))
     }
 
@@ -505,8 +505,8 @@ impl ApiContext {
             new.min_instances > 0 && workers::infer_worker(&definitions, new).is_some();
         let worker = may_be_worker.then(|| {
             format!(
-                "if the command does not listen on a port, use --kind worker; automatic worker \
-                 detection takes {}",
+                "if the command does not listen on a port, use --kind worker; otherwise it is \
+                 detected as a worker only after the start timeout ({})",
                 format_duration(new.start_timeout)
             )
         });
@@ -523,10 +523,7 @@ impl ApiContext {
         let mut notes = Vec::new();
         if !gone.is_empty() {
             let text = "`maelctl comp put` replaces the whole definition; `maelctl comp set` changes individual fields";
-            notes.push(format!(
-                "fields no longer set: {} ({text})",
-                gone.join(", ")
-            ));
+            notes.push(format!("removed fields: {} ({text})", gone.join(", ")));
         }
         if is_dry_run {
             let changed = if changed.is_empty() {

@@ -66,8 +66,8 @@ async fn check_nodes(context: &ApiContext, nodes: &[NodeView]) -> Vec<CheckResul
             None if is_isolated && node.state != NodeState::Left => Finding::failed(
                 format!("unreachable from {me}, which cannot reach a majority of the nodes"),
                 &format!(
-                    "check the network and firewall of {me} first (UDP port 8374 by default), and compare \
-                     with `maelctl doctor` on another node; if that fails too, {}",
+                    "check the network and firewall of {me} first (UDP port 8374 by default), then run \
+                     `maelctl doctor` on another node; if the same check fails there, {}",
                     remedy(ProblemKind::Node)
                 ),
             ),

@@ -239,7 +239,7 @@ async fn set_mode(
         |node: &NodeView| node.state == MemberState::Alive && node.mode == NodeMode::Active;
     if !force && mode != NodeMode::Active && node.mode != mode && !others.iter().any(is_active) {
         let message = format!(
-            "no other node is schedulable; without node {}, no new instances can start",
+            "no other node is schedulable; cordoning or draining node {} would prevent new instances from starting",
             node.name
         );
         return Err(

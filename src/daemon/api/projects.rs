@@ -215,7 +215,7 @@ pub(super) async fn undo_project(
     let number = project.release.number;
     if matches!(project.release.stage, Stage::Failed(_)) && query.to.is_none() {
         plan.warnings.push(format!(
-            "release {number} failed and was already rolled back; this command also rolls back the last successful release"
+            "release {number} failed and was already rolled back; this command goes back one step further, undoing the last successful release"
         ));
     }
     Ok(Json(plan))

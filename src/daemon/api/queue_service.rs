@@ -210,7 +210,7 @@ pub(super) async fn queue_client(
         .iter()
         .any(|(_, other)| inspect::location(other) != location)
     {
-        let message = format!("several regions or endpoints have a queue named {name}");
+        let message = format!("queue {name} is configured in multiple regions or endpoints");
         return Err(ApiError::new(ErrorCode::Conflict, message)
             .hint("select the event source with --source"));
     }
@@ -268,7 +268,7 @@ pub(super) async fn queue_advice(
         Ok(Ok(warnings)) => return (warnings, Vec::new()),
         Ok(Err(error)) if error.cause == SqsErrorKind::NoQueue => {
             let warning = format!(
-                "queue {name} does not exist or is not visible to this node; create it with `maelctl queue create {name}`"
+                "queue {name} not found; check the SQS region and credentials, or create it with `maelctl queue create {name}`"
             );
             return (vec![warning], Vec::new());
         }

@@ -61,7 +61,9 @@ pub(super) async fn start_restore(
     let step: RestoreStep = document.read()?;
     let names = BTreeSet::from_iter(step.volumes.iter().map(|volume| &volume.name));
     if names.is_empty() || names.len() != step.volumes.len() {
-        return Err(ApiError::invalid("volumes: must be unique and not empty"));
+        return Err(ApiError::invalid(
+            "volumes: list is empty or has duplicates",
+        ));
     }
     authorize_force(options.force)?;
     authorize_step(&context, &step)?;

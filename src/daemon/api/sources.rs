@@ -178,7 +178,9 @@ fn path_lost(catalog: &Catalog, source: &Source) -> Option<String> {
     let component = &definitions.component(&source.component)?.value;
     (component.kind == Kind::Function && path != "/").then(|| {
         let name = &source.component;
-        format!("component {name} is a function and receives only the body, not the path {path}")
+        format!(
+            "component {name} is a function and receives only the request body, not the path {path}"
+        )
     })
 }
 

@@ -91,7 +91,7 @@ pub(super) async fn remove_volume(
     let user = volume.components.iter().find_map(existing);
     if volume.recreated && user.is_some() {
         let message = format!(
-            "cannot remove volume {name}: the volume was recreated and may contain restored data"
+            "cannot remove volume {name}: it was recreated outside Maelstrom and may contain manually restored data"
         );
         let hint = format!(
             "to use the volume's current contents, run `maelctl volume accept {name} --on {}`",

@@ -107,7 +107,7 @@ impl BindingResolver {
 /// An error from binding a component to a node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BindError {
-    #[error("volumes: must all be on one node, but are on nodes {}", .0.join(" and "))]
+    #[error("volumes: a component's volumes must be on the same node, but are on nodes {}", .0.join(" and "))]
     VolumeNodeConflict(Vec<String>),
     #[error("constraints: node={name} is ambiguous, because {} nodes have this name", .nodes.len())]
     AmbiguousNode { name: String, nodes: Vec<NodeId> },

@@ -77,7 +77,7 @@ impl Controller for DiskPressureController {
             self.is_draining = should_drain;
             if should_drain {
                 tracing::warn!(
-                    "the disk of the data directory is full; moving instances to other nodes"
+                    "the disk that holds the data directory is full; moving instances to other nodes"
                 );
             }
             let _ = self

@@ -142,7 +142,7 @@ impl Daemon {
         self.wait_for_queued_requests(FINAL_GRACE_PERIOD).await;
         self.end(OnShutdown::Leave, true).await;
         if let Err(error) = self.node.services.cluster.transport.release_port() {
-            tracing::warn!(%error, "packets from peers may be dropped until this process exits");
+            tracing::warn!(%error, "cannot release the peer UDP port for the new daemon; packets from peers may be dropped until this process exits");
         }
         DrainingDaemon {
             drain_timeout: self.config.drain_timeout,

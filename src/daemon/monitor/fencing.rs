@@ -39,8 +39,8 @@ impl Monitor {
         }));
         if let Some(first) = diverged.first() {
             let text = format!(
-                "The diverged copy of volume {} may contain writes that the restored volume \
-                 lacks. Export the copy with `maelctl volume export {first} FILE --on {node}`, \
+                "This node's diverged copy of volume {} may contain writes missing from the volume \
+                 restored on another node. Export the copy with `maelctl volume export {first} FILE --on {node}`, \
                  then run `maelctl volume rm {first} --on {node}`.",
                 diverged.join(", ")
             );

@@ -96,7 +96,7 @@ impl QueueHealthTracker {
         let dead = dead.map(|_| {
             (
                 ProblemKind::DeadLetter,
-                format!("Processing of messages from queue {name} failed permanently."),
+                format!("One or more messages from queue {name} failed permanently."),
             )
         });
         stuck

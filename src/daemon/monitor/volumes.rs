@@ -167,7 +167,7 @@ impl VolumeStatus {
             (Some(_), _) if self.snapshot.is_some() => return (State::Restorable, None),
             (Some(_), _) => (
                 State::Unprotected,
-                format!("no snapshot is stored outside node {node}"),
+                format!("node {node} is unavailable, and no snapshot is available elsewhere"),
             ),
             (None, Protection::Protected) => return (State::Protected, None),
             (None, Protection::Pending) => return (State::Pending, None),
@@ -193,7 +193,7 @@ impl VolumeStatus {
             (None, Protection::Overdue(cause)) => (
                 State::Overdue,
                 cause.clone().unwrap_or_else(|| {
-                    format!("node {node} has not completed a snapshot in the last three scheduled intervals")
+                    format!("node {node} has not completed a snapshot for three consecutive snapshot intervals")
                 }),
             ),
         };

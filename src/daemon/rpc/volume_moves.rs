@@ -179,7 +179,7 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, N
 #[derive(Debug, thiserror::Error)]
 enum HostPathError {
     #[error(
-        "component {0} shares a host path with the volume's components but is not included in the move"
+        "component {0} shares a host path with a component being moved, but would remain on the source node"
     )]
     Shared(ComponentName),
     #[error(

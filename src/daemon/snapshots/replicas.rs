@@ -158,7 +158,7 @@ pub(crate) async fn download(
             }
             for failure in failures {
                 progress.warn(format!(
-                    "used another snapshot replica of volume {volume} after a failure on {failure}"
+                    "used another snapshot replica of volume {volume} after failing to read from {failure}"
                 ));
             }
             return Ok(());

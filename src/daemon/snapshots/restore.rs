@@ -91,7 +91,7 @@ pub(crate) fn start(
         // Fail fast if the node is busy, but wait for the volumes without the move lock. Otherwise a
         // slow dump or export would block the restores of all other volumes.
         drop(services.moves.acquire_lock().await.map_err(busy)?);
-        progress.phase("waiting for running snapshots and exports", None);
+        progress.phase("waiting for snapshots and exports to finish", None);
         let lock = services.snapshots.lock(names.clone()).await;
         let _move_lock = services.moves.acquire_lock().await.map_err(busy)?;
         let result = Box::pin(execute(

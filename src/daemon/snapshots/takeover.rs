@@ -36,7 +36,7 @@ pub(crate) enum TakeoverError {
     NoQuorum(usize),
     #[error(
         "the restore is committed on this node, but a majority of the nodes has not acknowledged \
-         the restore; the volume's previous node is not fenced until the nodes reconnect"
+         the restore; the volume's previous node may keep writing to its copy until the nodes reconnect"
     )]
     Unacknowledged,
     #[error("volume {0} is being moved; try again after the move")]

@@ -250,7 +250,7 @@ fn read_names(field: &Field<'_>, e: &mut Errors, max: usize) -> Vec<ServiceDepen
     let all = Vec::from_iter(all);
     if let Some(pair) = all.windows(2).find(|pair| pair[0].name == pair[1].name) {
         let problem = format!("contains the duplicate name {}", pair[0].name);
-        field.reject(e, problem, "one component for each name");
+        field.reject(e, problem, "unique names");
     }
     if all.len() > max {
         field.reject(e, "has too many entries", format!("at most {max}"));

@@ -45,7 +45,7 @@ impl FromStr for User {
             }
             _ => Err(ValueError::new(
                 "is not a valid user",
-                "auto (the working directory's owner, unless root), own (a dedicated user for the component), USER or USER:GROUP",
+                "auto (the working directory's owner, or a dedicated user if the owner is root), own (a dedicated user for the component), USER or USER:GROUP",
             )),
         }
     }
@@ -94,10 +94,10 @@ impl PrivilegeKind {
             Self::Capability => "cap_add",
             Self::Device => "devices",
             Self::SecurityOption => "security_opt",
-            Self::Ulimit => "the ulimit rtprio or nice",
+            Self::Ulimit => "an rtprio or nice ulimit",
             Self::Logging => "a custom log driver or log options",
             Self::HostNamespace => "a host namespace",
-            Self::Priority => "a raised CPU or OOM priority",
+            Self::Priority => "raised CPU priority or OOM killer protection",
             Self::Runtime => "runtime",
             Self::VolumeDriver => "a volume driver or driver options",
         }

@@ -145,7 +145,7 @@ impl Component {
                 ("expose", !self.expose.is_empty()),
                 ("protocol", self.protocol == Some(Protocol::Tcp)),
             ];
-            let problem = "is not supported for jobs and functions, which only receive requests";
+            let problem = "is not supported for jobs and functions, which do not listen on a port";
             reject(&unsupported_fields, problem, "service");
         }
         match self.kind {
@@ -282,7 +282,7 @@ impl Component {
             if is_process && path.starts_with('/') {
                 let name = path.rsplit('/').next().unwrap_or_default();
                 let problem = format!(
-                    "cannot be mounted at {path}: file mounts are not supported for host processes"
+                    "cannot be mounted at {path}: absolute paths are not supported for host processes"
                 );
                 let allowed = format!(
                     "file: {name} (created in the $MAELSTROM_CFG directory; set env to get the \

@@ -138,7 +138,7 @@ impl ToDocValue for Volume {
             FieldSpec::new("read_only", FieldType::Boolean)
                 .with_help("Mount the volume read-only [default: false]"),
             FieldSpec::scalar("options").with_help(
-                "Mount options of a tmpfs mount. For a bind mount, the option `create` creates the host directory if it does not exist, and `unpinned` lets the component run on any node, for example with a network file system. Propagation modes such as `rslave`, and `z` and `Z`, work as in Docker. For a volume, `nocopy` does not populate it from the image, and `file` mounts only its file `content`",
+                "Mount options, such as `size=64m` for tmpfs. For a bind mount, the option `create` creates the host directory if it does not exist, and `unpinned` lets the component run on any node, for example with a network file system. Propagation modes such as `rslave`, and `z` and `Z`, work as in Docker. For a volume, `nocopy` does not populate it from the image, and `file` mounts only the file named `content` in the volume",
             ),
             FieldSpec::scalar("seed").with_help("Uploaded files that a release merges into the volume. Set by `maelctl apply`"),
         ])

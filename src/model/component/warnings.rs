@@ -46,7 +46,7 @@ impl Component {
             && let Some(user @ ("own" | "auto")) = image.container.user.as_deref()
         {
             warnings.push(format!(
-                "user: {user} (an automatically assigned user) applies only to host processes; a container requires a UID or a user that \
+                "`user: {user}` applies only to host processes; a container requires a UID or a user that \
                  exists in its image"
             ));
         }

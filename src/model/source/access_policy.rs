@@ -110,7 +110,7 @@ pub struct ForwardAuth {
 impl ForwardAuth {
     fn parse(text: &str) -> Result<Self, ValueError> {
         let allowed = "COMPONENT[:PORT]/PATH without a scheme, such as auth:9091/verify";
-        let invalid = || ValueError::new("is not a valid component endpoint", allowed);
+        let invalid = || ValueError::new("is not a valid forward auth address", allowed);
         // The path has no default, because `/` is often a login page with status 200.
         let (authority, path) = text.split_at(text.find('/').ok_or_else(invalid)?);
         let (name, port) = match authority.split_once(':') {

@@ -167,8 +167,8 @@ impl TriggerSection for Cron {
         {
             object.get("retries").reject(
                 e,
-                "conflicts with cron.delivery at-most-once, which never repeats a run",
-                "0, or cron.delivery at-least-once",
+                "conflicts with `cron.delivery: at-most-once`, which never repeats a run",
+                "0, or set `cron.delivery: at-least-once` to allow retries",
             );
         }
     }

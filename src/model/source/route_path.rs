@@ -70,7 +70,9 @@ pub(super) fn parse(text: &str) -> Result<String, ValueError> {
         }
     }
     if path.contains("+}/") {
-        return reject("must not have path segments after a greedy parameter".to_owned());
+        return reject(
+            "must not have path segments after a greedy parameter such as {path+}".to_owned(),
+        );
     }
     if names.len() > PARAMETERS_MAX {
         return reject(format!("has more than {PARAMETERS_MAX} parameters"));

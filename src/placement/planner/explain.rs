@@ -101,7 +101,7 @@ impl fmt::Display for UnschedulableReason {
             ),
             Self::Bound { load, limit } => write!(
                 f,
-                "has reached its load limit: {} of {} memory reserved (the limit is 1.25 times its fair share)",
+                "has reached its load limit: {} of {} memory reserved (to balance load, the limit is 1.25 times the node's proportional share of all reservations)",
                 round_bytes(*load),
                 round_bytes(*limit)
             ),

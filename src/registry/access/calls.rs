@@ -119,7 +119,7 @@ impl CallingInstance {
                 message: format!(
                     "preview environment {preview} is isolated, so {caller} may not invoke {name}"
                 ),
-                hint: "refer to a function in the same preview environment as ${COMPOSE_PROJECT_NAME}-SERVICE"
+                hint: "to invoke a function in the same preview environment, use the name ${COMPOSE_PROJECT_NAME}-SERVICE"
                     .to_owned(),
             });
         }
@@ -132,7 +132,7 @@ impl CallingInstance {
             })?;
         let explain = |denied: Denied| Denied {
             message: format!(
-                "component {caller} has the permissions of the token that deployed it: {}",
+                "component {caller} is limited to the permissions of the token that deployed it: {}",
                 denied.message
             ),
             hint: format!(

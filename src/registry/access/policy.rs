@@ -236,7 +236,7 @@ impl Change<'_> {
             return Ok(());
         };
         Err(token.deny(
-            &format!("use the shared setting {name}, which none of the token's components uses"),
+            &format!("use the shared setting {name}, because no component in the token's scope already uses it"),
             &hint,
         ))
     }

@@ -40,7 +40,7 @@ impl Change<'_> {
                 {
                     return Err(Denied {
                         message: format!(
-                            "volume {volume} will be deleted with preview environment {}",
+                            "cannot use volume {volume}, which will be deleted with preview environment {}",
                             preview.name
                         ),
                         hint: format!("use a different volume for component {}", new.name),

@@ -61,7 +61,7 @@ pub(crate) fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> E
                 &keyring,
                 EventKind::RolledOut,
                 &keyring.live()[0],
-                "all previous keys have expired",
+                "cluster key rotation completed; all previous keys have expired",
             ),
             None => Ok(EditOutcome::default()),
         }

@@ -204,7 +204,7 @@ pub(crate) fn rollback_target(
             .collect();
         return Err(nothing(match to {
             None => format!(
-                "has no successful revision with a different definition before revision {}; choose a revision with --to N",
+                "has no earlier successful revision that differs from revision {}; choose a revision with --to N",
                 now.number
             ),
             Some(number) => format!("has no revision {number}; available: {}", kept.join(", ")),

@@ -37,7 +37,8 @@ pub(crate) fn redeem(ticket: JoinTicket) -> Edit {
         let problem = if ticket.expires <= now {
             format!("the join token expired at {}", ticket.expires)
         } else if ticket.issued < definitions.nodes.last_removal() {
-            "the join token was revoked because a node was removed after it was issued".to_owned()
+            "the join token was revoked because a node was removed after the token was issued"
+                .to_owned()
         } else if used.contains_key(&ticket.id) {
             "the single-use join token has already been used".to_owned()
         } else {

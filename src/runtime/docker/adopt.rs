@@ -31,7 +31,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
         let Some(id) = instance_of(&listed) else {
             tracing::info!(
                 container,
-                "ignoring a copied container that has this node's labels but a different name"
+                "ignoring a container that has this node's Docker labels but an unexpected name (probably a copy of an instance)"
             );
             continue;
         };

@@ -44,7 +44,7 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         Ok(found) => match found.descriptor.digest.filter(|digest| is_digest(digest)) {
             Some(digest) => return Ok(of_registry(digest)),
             None => format!(
-                "registry {} has no digest for the image",
+                "registry {} did not return a valid digest for the image",
                 reference.registry
             ),
         },

@@ -257,7 +257,7 @@ async fn thaw_for_termination(instance: Arc<Instance>) {
         match freezer.thaw() {
             Ok(()) => *frozen = FreezeState::Thawed,
             Err(error) => {
-                tracing::debug!(instance = %instance.id, %error, "cannot thaw a container")
+                tracing::debug!(instance = %instance.id, %error, "cannot unpause a frozen container")
             }
         }
     }

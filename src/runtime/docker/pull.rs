@@ -79,7 +79,7 @@ impl ImagePuller {
         let missing = || {
             RuntimeError::new(
                 Phase::Pull,
-                "the artifact store is not available on this node".to_owned(),
+                "storage for uploaded images and files is not available on this node".to_owned(),
             )
         };
         self.blobs.get().and_then(Weak::upgrade).ok_or_else(missing)

@@ -228,7 +228,7 @@ impl Quiescence {
             if let Err(error) = freezer.thaw()
                 && freezer.is_frozen()
             {
-                tracing::warn!(%error, ?freezer, "cannot thaw a container after a snapshot");
+                tracing::warn!(%error, ?freezer, "cannot unpause a frozen container after a snapshot");
             }
         }
         if let Some(mut watchdog) = self.watchdog.take() {

@@ -240,7 +240,7 @@ fn make_home(home: &Path, hash: u64) -> io::Result<u32> {
         ids.find(|id| !taken.contains(id) && !is_other("passwd", *id) && !is_other("group", *id));
     let uid = uid.ok_or_else(|| {
         io::Error::other(
-            "all user IDs are in use; remove the home directories of deleted components",
+            "all UIDs reserved for components are in use; remove the home directories of deleted components",
         )
     })?;
     chown(ensure_dir(home, 0o700)?, Some(uid), Some(uid))?;

@@ -20,12 +20,12 @@ pub enum CopyError {
     )]
     RemoteEngine,
     #[error(
-        "no space left to copy the volume (some space is reserved for applications); free up disk \
+        "no space left to copy the volume (any remaining space is reserved for applications); free up disk \
          space"
     )]
     NoSpace,
     #[error(
-        "no space left to snapshot volume {0} (some space is reserved for applications); free up \
+        "no space left to snapshot volume {0} (any remaining space is reserved for applications); free up \
          disk space, or disable snapshots with `maelctl volume set {0} --every off`"
     )]
     NoStagingSpace(String),
@@ -43,7 +43,7 @@ pub enum CopyError {
     Freeze { volume: String, cause: io::Error },
     #[error("volume {volume} is in use by container {container}; stop the container and try again")]
     InUse { volume: String, container: String },
-    #[error("another operation is using the volume's staging directory; try again")]
+    #[error("another operation on this volume is in progress; try again")]
     Busy,
     #[error("files changed while the volume was being copied; try again")]
     Changed,

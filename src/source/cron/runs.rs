@@ -229,7 +229,7 @@ impl SchedulePolicy {
         let text = outcome.describe(first.id(), first.attempt);
         Some(match lost.len() - 1 {
             0 => text,
-            more => format!("{text}; {more} more runs were also lost"),
+            more => format!("{text}; additional runs lost: {more}"),
         })
     }
 

@@ -31,7 +31,7 @@ pub fn advice(
             if redrive.max_receives < RECEIVES_MIN {
                 warnings.push(format!(
                     "queue {queue} has a low maxReceiveCount ({}), so node restarts or rollouts \
-                     may move messages that never failed to {}; set maxReceiveCount to at least \
+                     may move unprocessed messages to dead-letter queue {}; set maxReceiveCount to at least \
                      {RECEIVES_MIN}",
                     redrive.max_receives,
                     redrive.name()

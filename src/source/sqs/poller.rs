@@ -390,7 +390,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
                     if self.problem.take().as_ref().is_some_and(is_persistent) {
                         self.partition
                             .reporter
-                            .recovered("SQS queues can be listed again");
+                            .recovered("SQS queue discovery has recovered");
                     }
                 } else {
                     self.problem = errors.into_values().find(|error| !is_persistent(error));
@@ -419,7 +419,7 @@ event_sender.send_again(event, event::RESPONSE_MAX).await
         if self.problem.as_ref() != Some(&error) {
             tracing::warn!(
                 source = %self.name, %error, hint = error.hint(),
-                "cannot find the SQS queues of an event source"
+                "SQS queue discovery failed for an event source"
             );
             self.partition.reporter.failed(&error.with_hint());
         }

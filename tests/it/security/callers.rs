@@ -117,7 +117,7 @@ fn view_role_cannot_read_headers_or_bodies_of_schedules() {
 }
 
 const EXEC: &str = r#"{"command": ["id"]}"#;
-const REVISION_DENIED: &str = "not authorized for the instance's revision";
+const REVISION_DENIED: &str = "the instance runs a privileged revision";
 
 /// Builds an exec, an invoke and a port-forward request for the component `shop`.
 fn run_requests(node: &Daemon) -> [String; 3] {

@@ -419,11 +419,7 @@ async fn a_put_warns_about_problems_of_its_queue_and_is_never_refused() {
             &server.endpoint(),
             "warning: queue bare has no redrive policy",
         ),
-        (
-            "gone",
-            &server.endpoint(),
-            "warning: queue gone does not exist",
-        ),
+        ("gone", &server.endpoint(), "warning: queue gone not found"),
         ("far", &nowhere, "note: could not check queue far"),
     ] {
         let reported = put_source(&daemon, "tried", queue, endpoint);

@@ -26,11 +26,12 @@ Examples:
 ";
 
 const AFTER_HELP: &str = "\
-    A Compose file or Dockerfile is used as it is. Otherwise, --handler runs the code as an AWS \
+    If the directory contains a Compose file or Dockerfile, maelctl uses it by default. \
+    Otherwise, --handler runs the code as an AWS \
     Lambda function, and --command runs it as a host process. Env files, .git and the entries of \
     .gitignore and .maelignore are not uploaded as code. Without a Compose file, --env-file sets the \
     application's environment variables. Each deployment replaces the previous definition, so \
-    repeat all flags, or save them with --print.";
+    pass all flags every time, or generate a Compose file with --print.";
 
 #[derive(Debug, clap::Args)]
 #[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
@@ -121,7 +122,7 @@ pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Fa
     if let Some(file) = which.files.first().or(found.as_ref()) {
         if service != ServiceArgs::default() {
             return Err(
-                Failure::usage(format!("cannot define a service with flags: {} already defines the project", file.display()))
+                Failure::usage(format!("cannot use service flags with a Compose file: {} already defines the project", file.display()))
                     .hint("edit the Compose file instead of passing flags such as --handler, --command and --env"),
             );
         }

@@ -244,7 +244,7 @@ impl LocalArtifacts {
         if !missing.is_empty() {
             let (count, of) = (missing.len(), all.blobs.len());
             context.print_status(&format!(
-                "uploading {}: {count} of {of} layers and files",
+                "uploading {}: {count} of {of} layers and files are not yet in the cluster",
                 round_bytes(total)
             ));
         }

@@ -39,7 +39,7 @@ pub(crate) async fn hold(args: &Args, is_held: bool, context: &Context) -> Resul
         let Some(http) = source.definition.get_mut("http") else {
             return Err(
                 Failure::usage(format!("event source {name} is not an HTTP route")).hint(format!(
-                    "to pause the event source, run `maelctl es disable {name}`"
+                    "`es pause` and `es resume` apply only to HTTP routes; use `maelctl es disable {name}` or `maelctl es enable {name}`"
                 )),
             );
         };

@@ -194,7 +194,7 @@ async fn warn_bound_components(node: &NodeView, force: bool, context: &Context) 
     for component in &node.bound {
         let what = if force {
             format!(
-                "the component will be stopped last, and will remain stopped until you run `maelctl node uncordon {name}`"
+                "the component will be stopped at the end of the drain, and will remain stopped until you run `maelctl node uncordon {name}`"
             )
         } else {
             format!(
@@ -239,8 +239,9 @@ async fn poll_drained(
 /// Error for a drain that leaves pinned components behind.
 fn partial_drain_error(node: &NodeView) -> Failure {
     let (name, bound) = (&node.name, node.bound.join(", "));
-    let text =
-        format!("drain incomplete: node {name} still runs {bound}: no other node is eligible");
+    let text = format!(
+        "drain incomplete: node {name} still runs {bound}: no other node can run these components"
+    );
     let remedy = if node.proposed_moves.iter().any(|one| one.to.is_some()) {
         format!("move the volumes with `maelctl node drain {name} --move-volumes`, or ")
     } else {

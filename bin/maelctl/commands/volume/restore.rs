@@ -109,7 +109,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         return context.show(
             &plan,
             "",
-            "nothing was restored: none of the selected volumes is missing or on an unavailable node",
+            "nothing to restore: all selected volumes exist and their nodes are available",
         );
     }
     if args.dry_run {

@@ -125,7 +125,11 @@ pub(super) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure>
         .client
         .set_snapshot_policy(&args.volume, &update)
         .await?;
-    let text = format!("snapshots of volume {}: {}", args.volume, describe(&policy));
+    let text = format!(
+        "volume {} snapshot policy: {}",
+        args.volume,
+        describe(&policy)
+    );
     context.show(&policy, &args.volume, text)
 }
 

@@ -25,7 +25,7 @@ pub(crate) enum MoveError {
     )]
     InUse { name: String, node: String },
     #[error(
-        "a stale copy of volume {name} exists; remove the copy with `maelctl volume rm {name} --on {node}`"
+        "a stale copy of volume {name} exists (left by an earlier move or restore); remove the copy with `maelctl volume rm {name} --on {node}`"
     )]
     StaleCopy { name: String, node: String },
     #[error(

@@ -125,7 +125,7 @@ impl Services {
         let stream = offer.send(&self.cluster.transport, to).await;
         let mut stream = stream.map_err(MoveError::Io).map_err(at_target)?;
         let prepared = read_response(&mut stream.receive);
-        let prepared = within(STEP_TIMEOUT, "fetching the images", prepared).await;
+        let prepared = within(STEP_TIMEOUT, "pulling the images", prepared).await;
         prepared.map_err(at_target)?;
 
         self.advance(numbers.clone(), Stage::Preparing, target)

@@ -293,7 +293,7 @@ impl NodeTask {
                  network partition; rescheduling is paused until the nodes are back online"
             ),
             Event::Frozen(false) => tracing::info!(
-                "the unreachable nodes are back online or considered lost; resuming rescheduling"
+                "the unreachable nodes have recovered or are presumed lost; resuming rescheduling"
             ),
         }
     }

@@ -72,7 +72,10 @@ pub(super) async fn select(
         let message = match (is_known, missing) {
             (true, _) => format!("run {id} has not started, so it has no logs"),
             (false, None) => format!("run {id} does not exist, or its logs have expired"),
-            (false, Some(note)) => format!("run {id} was not found, but {}", note.text),
+            (false, Some(note)) => format!(
+                "run {id} was not found in the available logs ({})",
+                note.text
+            ),
         };
         let error = ApiError::new(ErrorCode::NotFound, message);
         return Err(

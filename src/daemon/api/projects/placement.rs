@@ -79,7 +79,7 @@ impl ApiContext {
         if !unreachable.is_empty() && plan.volumes.iter().any(|volume| volume.new) {
             let names = self.cluster.names(&unreachable).join(", ");
             plan.warnings.push(format!(
-                "unreachable nodes were not searched for existing data: {names}"
+                "cannot check for existing volume data on these unreachable nodes: {names}"
             ));
         }
         if let Some(node) = default_node {

@@ -225,7 +225,7 @@ impl ApiContext {
         for label in new.engine_constraints() {
             if !engines.is_empty() && !engines.iter().any(|node| label.is_met(&node.labels)) {
                 let message = format!(
-                    "component {} requests a GPU or container runtime, but no node has the label {label}",
+                    "component {} requests a GPU or a custom container runtime, but no node has the label {label}",
                     new.name
                 );
                 let hint = format!(
@@ -280,7 +280,9 @@ impl ApiContext {
             }
             1 => "replaces the instance; the new one starts first".to_owned(),
             count if new.update_order == UpdateOrder::StopFirst && new.max_per_node.get() > 1 => {
-                format!("replaces {count} instances; stop-first on each node")
+                format!(
+                    "replaces {count} instances; on each node, old instances stop before new ones start"
+                )
             }
             count => format!("replaces {count} instances, one at a time"),
         };

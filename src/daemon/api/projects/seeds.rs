@@ -118,7 +118,7 @@ impl ApiContext {
                     plan.warnings.push(format!("volume {volume}: deleting files that were deleted locally (a rollback restores them): {deleted}"));
                 }
                 if !retained.is_empty() {
-                    plan.warnings.push(format!("volume {volume} keeps files that are missing locally, because they may be application data: {retained}"));
+                    plan.warnings.push(format!("volume {volume}: keeping files that are not in the local directory, because they may be application data: {retained}"));
                 }
                 let resolution = Resolution {
                     answer,

@@ -90,7 +90,7 @@ impl ApiContext {
                 .is_none_or(|wanted| wanted.doc.get("kind").is_some_and(|kind| kind == "worker"))
             {
                 return Err(ApiError::invalid(format!(
-                    "event source {name}: invalid target: {} is a worker or is not a component of the project",
+                    "event source {name}: invalid target: {} must be a service, job or function in this project",
                     source.component
                 )));
             }

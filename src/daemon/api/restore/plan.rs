@@ -55,7 +55,7 @@ pub(super) async fn plan(
                 .seed(&volume.name)
                 .is_some_and(|one| !one.seed.is_empty)
         {
-            planner.warnings.push(format!("volume {} will still contain the file changes that the current release synced from the project directory; revert those changes with `maelctl rollback`", volume.name));
+            planner.warnings.push(format!("restoring volume {} does not revert files synced from the project directory by the current release; to revert them, run `maelctl rollback`", volume.name));
         }
     }
     Ok(RestorePlan {
@@ -535,11 +535,11 @@ impl<'a> Planner<'a> {
         let node = self.owner_name(names.first().map_or("", String::as_str), owner);
         let warning = if self.available.contains(&owner) {
             format!(
-                "node {node} keeps the current data as a stale copy that is no longer mounted; `maelctl volume move` relocates a volume without data loss"
+                "the current data will remain on node {node} as an unmounted stale copy; to move a volume with its current data, use `maelctl volume move` instead"
             )
         } else {
             format!(
-                "if node {node} is partitioned but still running, any new writes there will be lost; power off the node first"
+                "if node {node} is unreachable but still running, any new writes there will be lost; power off the node first"
             )
         };
         if !self.warnings.contains(&warning) {

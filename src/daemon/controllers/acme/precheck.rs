@@ -72,7 +72,7 @@ pub(crate) async fn probe(
             SelfCheck::Passed
         } else {
             SelfCheck::Failed(format!(
-                "{name} resolves to {address}, which is not a node of this cluster with --https enabled (status {})",
+                "{name} resolves to {address}, which did not serve the ACME challenge (HTTP {}); point the DNS record to a cluster node that has --https enabled",
                 status.as_u16()
             ))
         })

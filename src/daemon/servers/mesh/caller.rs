@@ -42,7 +42,7 @@ const REDIRECTED: &str = "redirected";
 const HOLDER_EXIT_GRACE: Duration = Duration::from_secs(10);
 
 const HOLDER_KILLED_MESSAGE: &str = "the instance's service mesh helper (maelstrom-keeper) was killed. Only the \
-                         names in `uses` resolve, and calls to other components will \
+                         component names listed in `uses` still resolve, and calls to other components will \
                          fail after the next restart or upgrade of maelstromd. To \
                          recover, run `maelctl restart`";
 
@@ -200,7 +200,7 @@ impl CallerSockets {
             if let Some(name) = self.names.hostname.clone()
                 && let Err(error) = redirect::set_hostname(pid, name).await
             {
-                self.log_once(format!("maelstromd cannot set the instance's hostname, so only `hostname -f` includes the domain: {error}"));
+                self.log_once(format!("maelstromd cannot set the instance's hostname, so `hostname` returns the short name (use `hostname -f` for the FQDN): {error}"));
             }
             let added = async { Namespace::open(pid, "net")?.add_rules().await };
             match added.await {
@@ -210,7 +210,7 @@ impl CallerSockets {
                 }
                 Err(error) => self.log_once(format!(
                     "maelstromd cannot add NAT rules (requires root), so this instance can reach \
-                     only the known ports of components that were in `uses` when it started: \
+                     only the components listed in `uses` at startup, on their declared ports: \
                      {error}"
                 )),
             }

@@ -105,7 +105,7 @@ impl Offsite<'_> {
         });
         for name in existing.iter().filter(|name| !selected.contains_key(*name)) {
             progress.warn(format!(
-                "skipped volume {name}, which is not covered by snapshots; see `maelctl volume ls`"
+                "skipped volume {name}: snapshots are disabled or unavailable for this volume; see `maelctl volume ls`"
             ));
         }
         (selected, errors)
