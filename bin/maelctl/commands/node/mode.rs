@@ -87,6 +87,8 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
             let mut node = context.client.set_mode(name, mode, force).await?;
             offer_moves(&mut node, args, context).await?;
             warn_bound_components(&node, force, context).await;
+            // Only the response to the drain request proposes moves.
+            let can_move = node.proposed_moves.iter().any(|one| one.to.is_some());
             if args.wait {
                 let problem = format!("node {} still has running instances", node.name);
                 let hint = "the drain continues in the background; list the remaining instances with `maelctl ps`";
@@ -98,7 +100,7 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
                     .await?;
             }
             if args.wait && node.instances > 0 {
-                return Err(partial_drain_error(&node));
+                return Err(partial_drain_error(&node, can_move));
             }
             show(&node, context)
         })
@@ -237,12 +239,12 @@ async fn poll_drained(
 }
 
 /// Error for a drain that leaves pinned components behind.
-fn partial_drain_error(node: &NodeView) -> Failure {
+fn partial_drain_error(node: &NodeView, can_move: bool) -> Failure {
     let (name, bound) = (&node.name, node.bound.join(", "));
     let text = format!(
         "drain incomplete: node {name} still runs {bound}: no other node can run these components"
     );
-    let remedy = if node.proposed_moves.iter().any(|one| one.to.is_some()) {
+    let remedy = if can_move {
         format!("move the volumes with `maelctl node drain {name} --move-volumes`, or ")
     } else {
         String::new()
