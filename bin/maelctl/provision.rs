@@ -29,7 +29,7 @@ fn ssh_targets(context: &Context) -> Vec<&Target> {
 /// Finds a running member of the context's cluster. Prefers one with peers, because a host that lost
 /// its data directory runs a new cluster of its own.
 async fn find_member(targets: &[&Target]) -> Result<Host, Failure> {
-    let mut found = Err(Failure::usage("the current context has no SSH address of a running node")
+    let mut found = Err(Failure::usage("the current context has no running node that is reachable over SSH")
         .hint("create a cluster with `maelctl cluster init`, or select one with --context or `--node ssh://USER@HOST`"));
     for target in targets {
         match Host::probe(target).await {

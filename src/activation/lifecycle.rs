@@ -343,7 +343,7 @@ impl Activation {
                 out.push(Effect::Log(
                     Some(id.clone()),
                     None,
-                    format!("failed to freeze; the instance keeps running: {reason}"),
+                    format!("cannot freeze (pause) the instance, so it keeps running: {reason}"),
                 ));
             }
         }

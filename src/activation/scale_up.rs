@@ -139,7 +139,7 @@ impl Activation {
                 .any(|instance| self.needs_replacement(instance));
             let mut reason = match self.queue.len() {
                 0 if replaces => "starting: replacing an older instance".to_owned(),
-                0 => format!("starting: scaling up to {want} on this node"),
+                0 => format!("starting: scaling up (desired instances on this node: {want})"),
                 1 => "starting: 1 request queued".to_owned(),
                 count => format!("starting: {count} requests queued"),
             };

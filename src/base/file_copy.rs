@@ -123,7 +123,11 @@ impl Destination<'_> {
 
     /// Maps a name in the archive to a path under `root` whose parents are real directories.
     fn resolve(&self, root: &Path, name: &Path) -> io::Result<PathBuf> {
-        let outside = || at(name)(io::Error::other("is outside the copied path"));
+        let outside = || {
+            at(name)(io::Error::other(
+                "the archive entry points outside the destination",
+            ))
+        };
         let relative = name.strip_prefix(".").unwrap_or(name);
         let mut path = root.to_owned();
         for part in relative
@@ -170,7 +174,7 @@ impl Destination<'_> {
                 let redirects = self.is_local && target == root && staged.is_dir();
                 ensure(
                     !redirects,
-                    "would be a symlink to a local directory; add -L to copy its target",
+                    "is a symlink that would point to a local directory; add -L to follow the symlink",
                 )?;
                 self.set_owner(&staged, entry.header())?;
             } else {

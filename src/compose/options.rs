@@ -151,7 +151,7 @@ impl Service<'_> {
             return;
         }
         let text = format!(
-            "snapshots and moves between nodes are not supported for volume {name} because it sets `driver` or `driver_opts`"
+            "volume {name} cannot be snapshotted or moved to another node because it sets `driver` or `driver_opts`"
         );
         self.diagnostics.note(declared, text);
         for (key, value) in options.into_iter().flat_map(Node::entries) {

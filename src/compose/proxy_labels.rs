@@ -290,7 +290,7 @@ impl Proxies {
                 return true;
             }
             let text = format!(
-                "the built-in ingress replaces service {}, which is not deployed. Proxy labels \
+                "service {} is skipped, because the built-in ingress replaces it. Proxy labels \
                  are converted to routes (on ports 80 and 443 if `https` is enabled on the \
                  nodes). The proxy's dashboard and file-based routes are not available",
                 service.name

@@ -315,7 +315,7 @@ fn unknown_path(path: &str, known: &[String]) -> ApiError {
     let near = nearest(path, known.iter().map(String::as_str));
     let hint = match near {
         Some(near) => format!("did you mean {near}?"),
-        None => "see /v1/openapi.json for all paths".to_owned(),
+        None => "see /v1/openapi.json for the list of API endpoints".to_owned(),
     };
     ApiError {
         suggestion: near.map(str::to_owned),

@@ -47,7 +47,7 @@ pub enum DaemonError {
     #[error(
         "the node at {by} reports that the cluster key was rotated while this node was offline. \
          To rejoin, run `maelstromd token` on that node, then `maelstromd join` on this node. To \
-         inspect the data, use --isolated"
+         inspect this node's data without rejoining, use --isolated"
     )]
     SecretExpired {
         /// Address of the peer that rejected this node.

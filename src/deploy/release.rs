@@ -109,7 +109,9 @@ pub struct Release {
 pub enum RollbackSkipReason {
     #[strum(to_string = "the job has already run, and its effects are not reverted")]
     Migration,
-    #[strum(to_string = "the new image is kept because it may have migrated the volume data")]
+    #[strum(
+        to_string = "the new image is kept because it may have upgraded the volume's data format"
+    )]
     Data,
     #[strum(to_string = "the component was changed after the release")]
     Modified,

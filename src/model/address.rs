@@ -62,7 +62,9 @@ pub fn parse_host(text: &str) -> Result<String, ValueError> {
     let last = domain.rsplit('.').next().unwrap_or_default();
     let numeric = last.bytes().all(|b| b.is_ascii_digit());
     if numeric && (domain != host || domain.parse::<Ipv4Addr>().is_err()) {
-        return reject("ends with a numeric label but is not a valid IPv4 address");
+        return reject(
+            "is not a valid IPv4 address or hostname (the top-level domain cannot be numeric)",
+        );
     }
     Ok(host)
 }

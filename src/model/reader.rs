@@ -152,7 +152,7 @@ impl<'a> Object<'a> {
         }
         for (name, alias) in ALIASES.iter().filter(|(name, _)| known.contains(name)) {
             if self.at(name).is_given() && self.at(alias).is_given() {
-                let problem = format!("is a duplicate of field {name}");
+                let problem = format!("is an alias of `{name}`, which is also set");
                 e.add(
                     alias,
                     String::new(),

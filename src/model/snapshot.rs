@@ -177,7 +177,7 @@ pub enum SnapshotSupport {
     NoRestic,
     #[strum(to_string = "maelstromd is not running as root")]
     NotRoot,
-    #[strum(to_string = "maelstromd does not use a local Docker engine")]
+    #[strum(to_string = "maelstromd is not connected to a Docker engine on the same host")]
     NoLocalEngine,
 }
 

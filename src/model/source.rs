@@ -102,7 +102,7 @@ impl Source {
                 [] => format!("must specify one of {rest} or {last}"),
                 _ => format!("must not combine {}", given.join(" and ")),
             };
-            let allowed = format!("exactly one of {rest} and {last}");
+            let allowed = format!("exactly one of {rest} or {last}");
             e.add("document", String::new(), ValueError::new(problem, allowed));
         }
         let trigger = Trigger::read(top, e);

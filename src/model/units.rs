@@ -48,7 +48,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
         let millis = scale(number, 1_000).ok_or_else(|| reject("is not a valid duration"))?;
         return exact(millis)
             .map(Duration::from_millis)
-            .ok_or_else(|| reject("has sub-millisecond precision"));
+            .ok_or_else(|| reject("is not a whole number of milliseconds"));
     }
     let mut total: u64 = 0;
     let mut units = DURATION_UNITS.as_slice();
@@ -66,7 +66,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
         let at = units.iter().position(|&(name, _)| name == unit);
         let at = at.ok_or_else(|| reject("has repeated or out-of-order units"))?;
         let millis = scale(number, units[at].1).ok_or_else(|| reject("is too long"))?;
-        let millis = exact(millis).ok_or_else(|| reject("has sub-millisecond precision"))?;
+        let millis =
+            exact(millis).ok_or_else(|| reject("is not a whole number of milliseconds"))?;
         total = total
             .checked_add(millis)
             .ok_or_else(|| reject("is too long"))?;

@@ -166,7 +166,7 @@ impl fmt::Display for ScaleReason {
             Self::Maximum { need } => {
                 write!(
                     f,
-                    "the configured maximum; the load would need {need} instances"
+                    "capped at the configured maximum; the load would need {need} instances"
                 )
             }
             Self::Demand { events, target } => {

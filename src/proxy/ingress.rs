@@ -309,7 +309,7 @@ impl Server {
             .slots
             .take(address.into(), is_proxy, usage);
         if let Some(client) = slot.displaced {
-            self.limited(client, "has the most open connections, and the node's connection limit was reached; closing the client's longest-idle connections");
+            self.limited(client, "has the most open connections, and the node is at its connection limit; closing this client's oldest idle connections");
         }
         Some(slot)
     }

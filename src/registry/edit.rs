@@ -135,7 +135,7 @@ pub(crate) enum EditError {
         key: CfgKey,
         users: Vec<ComponentName>,
     },
-    #[error("{key} is in use as the credentials of event source {user}")]
+    #[error("{key} is in use: event source {user} reads its credentials from it")]
     CredentialsInUse { key: CfgKey, user: SourceName },
     #[error("the component is in use as the pre-deploy job of {}", names(.users))]
     RunsBefore { users: Vec<ComponentName> },

@@ -450,7 +450,7 @@ impl WriterThread {
         runs::grant(&mut self.store, &history, claim, Clock::wall()).unwrap_or_else(|error| {
             tracing::warn!(
                 %error, source = %claim.source,
-                "cannot write the lock for a scheduled run to disk; denying the lock request"
+                "cannot persist the lock for a scheduled run; denying the lock request"
             );
             false
         })

@@ -645,7 +645,7 @@ async fn thaw(shared: &Shared, container: &str, frozen: &mut FreezeState) -> Res
             // Nothing to thaw: the cgroup was removed when the container's last process exited.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => {
-                let message = format!("cannot thaw container {container}: {error}");
+                let message = format!("cannot unpause container {container}: {error}");
                 return Err(CallError {
                     status: None,
                     message,

@@ -364,7 +364,7 @@ impl Inner {
             self.note(
                 &spec.id,
                 format!(
-                    "cannot create a private hosts file (/etc/hosts), so this instance can discover other \
+                    "cannot mount a per-instance /etc/hosts, so this instance can discover other \
                      components only through environment variables such as DB_HOST and DB_PORT: \
                      {why}"
                 ),

@@ -34,7 +34,7 @@ pub(super) enum FrameError {
     #[error("timed out after {} s writing to the peer", MESSAGE_TIMEOUT.as_secs())]
     Stalled,
     /// The stream or its connection was closed. The connection's close reason has the details.
-    #[error("the peer stream ended")]
+    #[error("the stream to the peer was closed")]
     Ended,
 }
 

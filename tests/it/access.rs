@@ -202,8 +202,8 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         ),
         ("GET components/bank", Value::Null, "component bank"),
         ("GET components/bank/paths", Value::Null, "component bank"),
-        ("GET logs?components=shop,bank", Value::Null, "logs of bank"),
-        ("GET logs", Value::Null, "logs of"),
+        ("GET logs?components=shop,bank", Value::Null, "API for bank"),
+        ("GET logs", Value::Null, "logs API for"),
         ("POST exec/shop-root", Value::Null, "the root user"),
         ("DELETE cfg/SHARED", Value::Null, "use a shared setting"),
         (

@@ -288,7 +288,7 @@ fn a_node_without_instances_shows_the_logs_of_all_nodes_and_names_those_that_are
     assert!(
         code == 9
             && error.contains(&format!("node n{node_index} "))
-            && error.contains("logs are missing"),
+            && error.contains("logs are unavailable"),
         "{code} {error}"
     );
     cluster.start_again(node_index, data);

@@ -84,7 +84,7 @@ fn compose_project_is_taken_over_with_its_data_and_handed_back() {
     shell(0, "docker compose stop");
     assert_has(
         &laptop.expect(6, node, "apply"),
-        &["run the first `maelctl apply` in"],
+        &["run `maelctl apply` from directory"],
     );
     shell(6, "maelctl apply");
     shell(5, "maelctl project show shop");

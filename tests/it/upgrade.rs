@@ -185,7 +185,7 @@ fn nodes_that_reload_at_once_take_turns() {
         cluster.all_alive();
     });
     all_served(&cluster, &responses);
-    let has_waited = |node: &Daemon| node.log().contains("until another node has restarted");
+    let has_waited = |node: &Daemon| node.log().contains("while another node is restarting");
     assert!(cluster.nodes.iter().any(has_waited));
 }
 

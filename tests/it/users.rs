@@ -59,7 +59,7 @@ fn process_is_isolated_from_node_other_processes_and_api() {
             "writes",
             "token: Permission denied",
             "users-bank': Permission denied",
-            "accepts only root",
+            "unless the client runs as root",
             "curl: (7)",
         ],
     );

@@ -265,7 +265,7 @@ impl PlanArgs {
                 }
                 if let Err(error) = consent::remember(&files.dir, &project.permissions) {
                     context.print_status(&format!(
-                        "warning: failed to save the granted permissions: {error}"
+                        "warning: cannot save the permissions that you granted to this project, so you may be asked again: {error}"
                     ));
                 }
                 !self.no_build
@@ -273,7 +273,7 @@ impl PlanArgs {
             Mode::Diff { build } => {
                 let mut local = project.permissions.iter().filter(|one| one.kind.is_local());
                 if local.any(|one| !files.consent.covers(one)) {
-                    context.print_status("warning: the plan omits local paths and builds for which you have not granted permission; add --allow to include them");
+                    context.print_status("warning: the plan is incomplete: some local paths or builds need your permission; add --allow to include them");
                 }
                 if !build && !self.no_build && !project.builds.is_empty() {
                     context.print_status(

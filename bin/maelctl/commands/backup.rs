@@ -66,7 +66,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         )
     };
     context.print_status(&format!(
-        "backed up components ({}), event sources, settings and secrets{without}",
+        "backed up the component definitions ({} total), event sources, settings and secrets{without}",
         components.items.len()
     ));
     Ok(())

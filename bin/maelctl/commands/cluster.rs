@@ -69,9 +69,9 @@ pub(crate) async fn run(command: ClusterCommand, context: &Context) -> Result<()
                 }
             }
             context.print_status(
-                "note: take a new backup and recreate the API tokens (`maelctl token ls`), \
-                because existing backups depend on the old cluster key, and clients with old tokens \
-                still trust TLS certificates signed with it",
+                "note: take a new backup and recreate the API tokens (`maelctl token ls`). \
+                Existing backups depend on the old cluster key, and clients with old tokens \
+                still trust TLS certificates signed with that key",
             );
             view
         }

@@ -126,7 +126,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         }
         (Some(_), Some(_)) | (None, None) => {
             return Err(Failure::usage(
-                "either the source or the destination must be NAME:PATH, but not both",
+                "one path must be local and the other must be remote (NAME:PATH)",
             ));
         }
     };

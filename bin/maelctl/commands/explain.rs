@@ -93,7 +93,7 @@ async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
         .field("component", &plan.component)
         .field("desired", format!("{}: {}", plan.wanted, plan.why));
     if plan.unplaced > 0 {
-        let text = format!("{}: no node can run more instances", plan.unplaced);
+        let text = format!("{} (no node can run more instances)", plan.unplaced);
         details.field("unschedulable", text);
     }
     details.field("autoscaler node", optional(plan.counted_by.as_ref()));

@@ -183,7 +183,7 @@ async fn accept(args: &VolumeSelector, context: &Context) -> Result<(), Failure>
                 .accept_volume(name, args.on.as_deref())
                 .await?;
             let text = format!(
-                "volume {name} on node {} accepted and will be used as is; instances that failed to start will be retried within 30s",
+                "accepted the current contents of volume {name} on node {}; instances that failed to start will be retried within 30s",
                 volume.node
             );
             context.show(&volume, &volume.name, text)?;

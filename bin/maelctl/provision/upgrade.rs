@@ -56,7 +56,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         let call = ["is_downgrade", package.version.as_str()];
         if !args.force && !host.run("compare versions", &call, &[]).await?.is_empty() {
             let message = format!(
-                "{}: version {} is older than the installed version",
+                "{}: package version {} is older than the installed version",
                 host.target, package.version
             );
             return Err(Failure::new(Exit::Conflict, message).hint("add --force to downgrade"));

@@ -133,7 +133,9 @@ impl Frame {
         if is_valid {
             Ok(())
         } else {
-            Err(FrameError::Invalid("a list has an invalid length or order"))
+            Err(FrameError::Invalid(
+                "a list in the message has an invalid length or sort order",
+            ))
         }
     }
 }

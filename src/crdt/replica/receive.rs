@@ -85,7 +85,7 @@ impl Replica {
             } => {
                 let items = pairs(&items);
                 if !items.is_sorted() {
-                    return Err(FrameError::Invalid("items are not sorted"));
+                    return Err(FrameError::Invalid("the requested entries are not sorted"));
                 }
                 let chunk = self.options.chunk;
                 if self.out_bytes + chunk > self.options.queue {

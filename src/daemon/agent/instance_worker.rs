@@ -927,7 +927,7 @@ impl InstanceTask {
             // For a function, a closed port means that it has not polled for an event, since its
             // supervisor listens only after the first poll.
             return PortDiagnosis::Warn(
-                "the function is running but has not polled for an event; use a Lambda runtime \
+                "the function is running but has not polled for an event from the Lambda Runtime API; use a Lambda runtime \
                  client as the entrypoint, or remove `kind: function`"
                     .to_owned(),
             );

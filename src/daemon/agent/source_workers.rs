@@ -294,7 +294,7 @@ async fn supervise(
                 tracing::warn!(
                     source = %name, partition, after = ?HANDOVER_TIMEOUT,
                     "timed out waiting for an event source worker to stop; another node will take \
-                     over the partition"
+                     over its work"
                 );
                 break;
             }

@@ -200,7 +200,7 @@ fn identify(
             .hint(get_one)),
             Origin::Tcp { .. } if !is_ours => {
                 let message = format!(
-                    "access denied for {from}: this port accepts only root, the daemon's user and API tokens"
+                    "access denied for {from}: this port requires an API token unless the client runs as root or as the daemon's user"
                 );
                 Err(reject(message)
                     .hint("use sudo or an API token, or connect to the admin socket as a member of the socket's group"))

@@ -46,8 +46,8 @@ pub(super) async fn put_certificate(
     Caller::current()?.require("certificate", &name)?;
     let spec: CertificateSpec = document.read()?;
     let key = PrivateKeyDer::from_pem_slice(spec.key.as_bytes());
-    let key =
-        key.map_err(|_| ApiError::invalid("key must be an unencrypted private key in PEM format"))?;
+    let key = key
+        .map_err(|_| ApiError::invalid("`key` must be an unencrypted private key in PEM format"))?;
     let certificate = acme::chain::parse(&context.catalog, &name, &spec.chain, key, None)
         .map_err(|error| ApiError::invalid(error.to_string()))?;
     if !(certificate.not_before..certificate.not_after).contains(&Clock::wall()) {

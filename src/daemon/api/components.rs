@@ -318,7 +318,7 @@ pub(super) fn require_job(job: &ComponentName, kind: Option<Kind>) -> Result<(),
         Some(_) => "is not a job",
         None => "does not exist",
     };
-    let message = format!("before: pre-deploy job {job} {problem}");
+    let message = format!("invalid `before` field: component {job} {problem}");
     Err(ApiError::invalid(message).hint(format!(
         "create the job with `maelctl comp put {job} --kind job ...`"
     )))
@@ -527,11 +527,11 @@ impl ApiContext {
         }
         if is_dry_run {
             let changed = if changed.is_empty() {
-                "nothing".to_owned()
+                "none".to_owned()
             } else {
                 changed.join(", ")
             };
-            notes.push(format!("new or changed: {changed}"));
+            notes.push(format!("added or changed fields: {changed}"));
             let is_replaced = definitions.fingerprint(&old) != definitions.fingerprint(new);
             let effect = if is_replaced {
                 "running instances will be replaced"

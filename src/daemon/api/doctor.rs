@@ -64,7 +64,7 @@ async fn check_nodes(context: &ApiContext, nodes: &[NodeView]) -> Vec<CheckResul
             }
             // The others may be healthy, so do not suggest removing them.
             None if is_isolated && node.state != NodeState::Left => Finding::failed(
-                format!("unreachable from {me}, which cannot reach a majority of the nodes"),
+                format!("unreachable from {me}; {me} itself cannot reach a majority of the nodes"),
                 &format!(
                     "check the network and firewall of {me} first (UDP port 8374 by default), then run \
                      `maelctl doctor` on another node; if the same check fails there, {}",

@@ -12,7 +12,7 @@ use crate::registry::rows::node_bindings::VolumeGroup;
 
 #[derive(Debug, thiserror::Error)]
 enum NoDestination {
-    #[error("host path {0} pins a component to the node")]
+    #[error("a component is pinned to the node because it mounts host path {0}")]
     HostPath(String),
     #[error(
         "every eligible node already has a conflicting copy of a volume; see `maelctl volume ls`"

@@ -60,7 +60,7 @@ pub(super) async fn invoke(
     let method = query.method.as_deref().unwrap_or("POST");
     let method: Method = method.parse().map_err(|_| {
         ApiError::invalid(format!(
-            "query parameter method: {method:?} is invalid; use GET, POST, ..."
+            "query parameter method: {method:?} is invalid; use an HTTP method, such as GET or POST"
         ))
     })?;
     let path = query.path.unwrap_or_else(|| "/".to_owned());
@@ -80,7 +80,8 @@ pub(super) async fn invoke(
     event_headers.insert(EVENT, HeaderValue::from_static("call"));
     if let Some(arguments) = headers.get(ARGUMENTS_HEADER) {
         if definition.kind != Kind::Job {
-            let message = format!("component {component} is not a job, and only jobs can be run");
+            let message =
+                format!("component {component} is not a job; `maelctl run` supports only jobs");
             let hint =
                 "send a request with `maelctl invoke`, or redeploy the component with --kind job";
             return Err(ApiError::invalid(message).hint(hint));
@@ -167,7 +168,7 @@ fn check_function_event(
         None => return Ok(()),
     };
     let message = format!(
-        "cannot send {lost}: component {component} is a function and receives only the request body"
+        "cannot send HTTP {lost}: component {component} is a function and receives only the request body"
     );
     let hint = "send an HTTP request to a route listed by `maelctl es ls`, or pass the whole \
                 event in the body";

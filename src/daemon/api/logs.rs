@@ -117,7 +117,7 @@ fn retired_nodes(context: &ApiContext, since: Option<Wall>) -> Vec<LogLine> {
     let mut notes = Vec::from_iter(stopped.iter().map(|name| {
         logs::missing(
             name,
-            format!("node {name} is stopped; its logs are missing"),
+            format!("node {name} is stopped; its logs are unavailable"),
         )
     }));
     let removal = context.catalog.read().nodes.last_removal();
@@ -241,13 +241,13 @@ pub(super) async fn gather(context: &ApiContext, selection: LogFilter, follow: b
             }
             Err(problem) => {
                 tracing::debug!(node = name, %problem, "failed to fetch logs from a node");
-                let text = format!("node {name} did not respond; its logs are missing");
+                let text = format!("node {name} did not respond; its logs are unavailable");
                 notes.push(logs::missing(&name, text));
             }
         }
     }
     notes.extend(down.into_iter().map(|name| {
-        let text = format!("node {name} is down; its logs are missing");
+        let text = format!("node {name} is down; its logs are unavailable");
         logs::missing(&name, text)
     }));
     for tail in &mut tails {

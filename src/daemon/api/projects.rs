@@ -215,7 +215,7 @@ pub(super) async fn undo_project(
     let number = project.release.number;
     if matches!(project.release.stage, Stage::Failed(_)) && query.to.is_none() {
         plan.warnings.push(format!(
-            "release {number} failed and was already rolled back; this command goes back one step further, undoing the last successful release"
+            "release {number} failed and was already rolled back; this command rolls back the last successful release as well"
         ));
     }
     Ok(Json(plan))
@@ -284,7 +284,8 @@ fn undo_target(
     let found = release
         .and_then(|one| content(one, SnapshotKind::Target).zip(content(one, SnapshotKind::Before)));
     let (target, before) = found.ok_or_else(|| {
-        let message = format!("project {name} has no successful release {number}");
+        let message =
+            format!("release {number} of project {name} was not found or did not succeed");
         let hint = format!("`maelctl project history {name}` lists its releases");
         ApiError::new(ErrorCode::NotFound, message).hint(hint)
     })?;

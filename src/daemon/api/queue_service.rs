@@ -210,7 +210,9 @@ pub(super) async fn queue_client(
         .iter()
         .any(|(_, other)| inspect::location(other) != location)
     {
-        let message = format!("queue {name} is configured in multiple regions or endpoints");
+        let message = format!(
+            "queue name {name} is ambiguous: it is configured in multiple regions or endpoints"
+        );
         return Err(ApiError::new(ErrorCode::Conflict, message)
             .hint("select the event source with --source"));
     }

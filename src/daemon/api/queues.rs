@@ -58,7 +58,7 @@ pub(super) async fn create_queue(
         queue_client(&context.catalog, &context.queues, &name, query.source).await?;
     if sources.iter().all(|sqs| sqs.queue.contains("://")) {
         let message = format!(
-            "cannot create queue {name}: a queue specified by URL may belong to another account"
+            "cannot create queue {name}: the event source specifies it by URL, which could refer to another AWS account"
         );
         return Err(
             ApiError::invalid(message).hint("set sqs.queue to the queue name instead of the URL")

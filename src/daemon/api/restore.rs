@@ -62,7 +62,7 @@ pub(super) async fn start_restore(
     let names = BTreeSet::from_iter(step.volumes.iter().map(|volume| &volume.name));
     if names.is_empty() || names.len() != step.volumes.len() {
         return Err(ApiError::invalid(
-            "volumes: list is empty or has duplicates",
+            "`volumes` must be a non-empty list without duplicates",
         ));
     }
     authorize_force(options.force)?;

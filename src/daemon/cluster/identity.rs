@@ -53,7 +53,7 @@ pub enum IdentityError {
     NoToken,
     /// The advertised address cannot be used.
     #[error(
-        "advertise = {address:?}: {problem}; expected this host's address or its NAT address as HOST:PORT"
+        "cannot use advertise address {address:?}: {problem}; expected this host's address or its NAT address as HOST:PORT"
     )]
     Advertise { address: String, problem: String },
     /// The stored secret has a wrong length.

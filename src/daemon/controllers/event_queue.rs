@@ -117,7 +117,7 @@ impl EventQueueController {
         {
             let subject = Subject::Queue(format!("{name}{QUEUE_SUFFIX}"));
             let text = format!(
-                "has messages in the dead-letter queue: {}",
+                "has messages in the dead-letter queue; delivery error: {}",
                 event.last_error
             );
             self.services

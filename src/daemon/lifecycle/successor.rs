@@ -169,7 +169,7 @@ impl Daemon {
                 Some(peer) if !is_announced || peer > services.me.node => {
                     if !std::mem::replace(&mut is_logged, true) {
                         let node = services.cluster.name(peer);
-                        tracing::info!(%node, "delaying the upgrade until another node has restarted");
+                        tracing::info!(%node, "delaying the upgrade while another node is restarting");
                     }
                     tokio::time::sleep(TURN_POLL_INTERVAL).await;
                 }

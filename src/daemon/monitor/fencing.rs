@@ -55,7 +55,7 @@ impl Monitor {
             problem.kind,
             ProblemKind::Fenced | ProblemKind::DivergedVolume
         ) {
-            tracing::warn!(kind = %problem.kind, detail = problem.text, "this node is fenced or has a diverged volume copy");
+            tracing::warn!(kind = %problem.kind, detail = problem.text, "this node is fenced or its copy of a volume has diverged from the active copy");
             let (subject, text) = (
                 Subject::Node(problem.subject.clone()),
                 problem.text.trim_end_matches('.'),

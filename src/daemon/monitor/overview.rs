@@ -134,7 +134,7 @@ impl Monitor {
         let (name, _) = faults.iter().find(|(name, (since, _))| {
             is_visible(name.as_str()) && now.mono.since(since.mono) >= SCHEDULING_DELAY
         })?;
-        Some(format!("{name} is waiting for an instance"))
+        Some(format!("{name} is waiting for an instance to start"))
     }
 
     fn node_name(&self, node: NodeId) -> String {

@@ -476,7 +476,7 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
         ProblemKind::DeadLetter => ("source", "{} has dead-lettered messages", &[QUEUES, LOGS]),
         ProblemKind::Listener => (
             "source",
-            "The TCP port for {} is unavailable",
+            "{} cannot listen on its TCP port",
             &[["maelctl es ls", "list event sources and ports"]],
         ),
         ProblemKind::OomKill => (
@@ -492,19 +492,19 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
         ),
         ProblemKind::Snapshot => (
             "volume",
-            "Snapshots of volume {} need attention",
+            "Snapshots of volume {} are failing, overdue or corrupt",
             &[
                 ["maelctl volume snapshots {}", "list snapshots"],
                 ["maelctl volume snapshot {}", "retry after fixing the error"],
                 [
                     "maelctl volume set {} --every off",
-                    "only if the data is disposable",
+                    "disable snapshots (only if the data is disposable)",
                 ],
             ],
         ),
         ProblemKind::Offsite => (
             "backup",
-            "The off-site backup needs attention",
+            "The off-site backup is failing, overdue or paused",
             &[["maelctl offsite show", "show backup age and errors"]],
         ),
         ProblemKind::Certificate => (
@@ -519,7 +519,7 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
                 NODES,
                 [
                     "maelctl node unfence {}",
-                    "only if its volumes were not restored elsewhere",
+                    "unsafe if the node's volumes were restored on another node",
                 ],
             ],
         ),

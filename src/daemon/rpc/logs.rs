@@ -116,7 +116,7 @@ pub(crate) async fn read_local(
         .ok()
         .flatten();
     read.unwrap_or_else(|| {
-        let text = format!("the disk on node {node} is not responding; its logs are missing");
+        let text = format!("the disk on node {node} is not responding; its logs are unavailable");
         (vec![missing(node.as_str(), text)], None)
     })
 }

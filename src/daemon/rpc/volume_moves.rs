@@ -169,7 +169,7 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, N
                 services.node_bindings.name(one),
                 services.node_bindings.name(other)
             ),
-            "only a uniquely named volume can be moved; see `maelctl volume ls`",
+            "a volume can be moved only if its name is unique in the cluster; see `maelctl volume ls`",
         ),
     };
     Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))

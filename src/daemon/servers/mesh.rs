@@ -283,7 +283,9 @@ impl MeshState {
         };
         // A request would run the job, such as a migration.
         if live.0.kind == Kind::Job && !is_dependency {
-            let reason = format!("cannot invoke job {callee}; add the job to the caller's `uses`");
+            let reason = format!(
+                "cannot invoke job {callee}; add the job to the `uses` field of the calling component"
+            );
             return self.failed(&stream, connection_info.local, caller, &reason);
         }
         let instance = instance.clone();

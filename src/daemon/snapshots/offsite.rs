@@ -77,7 +77,7 @@ pub(crate) enum OffsiteError {
     )]
     ReadOnly,
     #[error(
-        "wrong key for the existing backup repository; use the repository's original recovery file"
+        "cannot decrypt the existing backup repository: wrong key; use the repository's original recovery file"
     )]
     WrongKey,
     #[error("cannot open the backup repository (check the URL and credentials): {0}")]

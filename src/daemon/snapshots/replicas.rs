@@ -158,7 +158,7 @@ pub(crate) async fn download(
             }
             for failure in failures {
                 progress.warn(format!(
-                    "used another snapshot replica of volume {volume} after failing to read from {failure}"
+                    "fell back to another snapshot replica of volume {volume}; could not read from {failure}"
                 ));
             }
             return Ok(());

@@ -41,7 +41,7 @@ pub(crate) enum TakeoverError {
     Unacknowledged,
     #[error("volume {0} is being moved; try again after the move")]
     Moving(String),
-    #[error("a volume has moved to another node during the restore; try again")]
+    #[error("a volume was moved to another node during the restore; try again")]
     OwnerChanged,
     #[error(
         "volume name conflict: several nodes use a volume named {0}; restore under a new name with --as"

@@ -313,7 +313,7 @@ pub fn ulimit(text: &str) -> Result<(i64, i64), ValueError> {
     match (soft.parse(), hard.parse()) {
         (Ok(soft @ -1..), Ok(hard)) if hard == -1 || (0..=hard).contains(&soft) => Ok((soft, hard)),
         _ => Err(ValueError::new(
-            "is not a valid limit",
+            "is not a valid ulimit value",
             "LIMIT or SOFT:HARD, where SOFT must not exceed HARD; -1 for unlimited",
         )),
     }
@@ -326,7 +326,7 @@ fn host_line(text: &str) -> Result<String, ValueError> {
         let name = volumes::check_name(name).ok().filter(|_| is_address)?;
         Some(format!("{name}:{address}"))
     });
-    let allowed = "NAME:ADDRESS, or NAME:host-gateway for the node";
+    let allowed = "NAME:ADDRESS, or NAME:host-gateway for the node's address";
     line.ok_or_else(|| ValueError::new("is not a valid /etc/hosts entry", allowed))
 }
 

@@ -111,19 +111,19 @@ impl Component {
         let (problem, allowed) = if matches!(self.kind, Kind::Job | Kind::Function) {
             (
                 "is not supported for jobs and functions",
-                "kind: service or worker",
+                "`kind: service` or `kind: worker`",
             )
         } else if self.uses_host_network() {
             (
                 "has no effect with host networking",
-                "either publish or network: host",
+                "either `publish` or `network: host`",
             )
         } else if self.kind == Kind::Service
             && (self.min_instances == 0 || self.freeze_after.is_some())
         {
             (
                 "cannot be combined with scale-to-zero or freezing, because traffic to a published port does not start or resume an instance",
-                "instances.min of 1 or more without idle.freeze, or a tcp event source instead",
+                "instances.min of at least 1 with freezing (idle.freeze) disabled, or a tcp event source instead",
             )
         } else if self.spans_nodes() && !self.is_global && self.has_shared_writes() {
             (

@@ -61,9 +61,12 @@ impl Component {
             && image.container.internal
             && (self.network.is_some() || !image.container.publish.is_empty())
         {
-            let problem = "cannot be combined with network or publish";
-            top.get("internal")
-                .reject(e, problem, "false, or remove network and publish");
+            let problem = "cannot be combined with `network` or `publish`";
+            top.get("internal").reject(
+                e,
+                problem,
+                "false, or remove the `network` and `publish` fields",
+            );
         }
         let health = &self.health;
         for (field, is_given) in [
@@ -235,11 +238,11 @@ impl Component {
         if self.freeze_after.is_some_and(|freeze| freeze >= stop) {
             let stop = format_duration(stop);
             let problem = format!("must be less than idle.stop ({stop})");
-            (top.get("idle.freeze")).reject(e, problem, format!("less than {stop}, or never"));
+            (top.get("idle.freeze")).reject(e, problem, format!("less than {stop}, or `never`"));
         }
         if self.queue_limit == 0 && min == 0 {
             let problem = "is too small to queue a request during a cold start";
-            let allowed = "1 or more, or instances.min of 1 or more";
+            let allowed = "at least 1, or set instances.min to at least 1";
             top.get("queue").reject(e, problem, allowed);
         }
     }
@@ -252,7 +255,7 @@ impl Component {
             let size = name.len() + value.len() + 1;
             if size > ENV_ENTRY_MAX {
                 let error = ValueError::new(
-                    format!("is {size} bytes long including its name"),
+                    format!("is too large ({size} bytes, including the variable name)"),
                     format!("at most {ENV_ENTRY_MAX} bytes, the kernel's limit"),
                 );
                 e.add(&format!("env.{name:.60}"), String::new(), error);
@@ -277,7 +280,7 @@ impl Component {
             };
             if !paths.insert(path) {
                 let problem = format!("uses the path {path} more than once");
-                field.reject(e, problem, "one setting or volume for each path");
+                field.reject(e, problem, "a unique mount path for each setting or volume");
             }
             if is_process && path.starts_with('/') {
                 let name = path.rsplit('/').next().unwrap_or_default();
@@ -285,7 +288,7 @@ impl Component {
                     "cannot be mounted at {path}: absolute paths are not supported for host processes"
                 );
                 let allowed = format!(
-                    "file: {name} (created in the $MAELSTROM_CFG directory; set env to get the \
+                    "file: {name} (created in the $MAELSTROM_CFG directory; set `env` to get the \
                      file path in an environment variable)"
                 );
                 field.reject(e, problem, allowed);

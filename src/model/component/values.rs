@@ -159,7 +159,7 @@ pub(super) fn label(text: &str) -> Result<String, ValueError> {
 pub(super) fn key(key: &str, what: &str) -> Result<String, ValueError> {
     let fits =
         (1..=255).contains(&key.len()) && key.bytes().all(|b| b.is_ascii_graphic() && b != b'=');
-    let form = || format!("{what} of 1 to 255 visible ASCII characters without =");
+    let form = || format!("{what} of 1 to 255 visible ASCII characters, excluding `=`");
     fits.then(|| key.to_owned())
         .ok_or_else(|| ValueError::new("is not a valid key", form()))
 }

@@ -37,7 +37,7 @@ impl Component {
             && self.update_order == UpdateOrder::StartFirst
         {
             warnings.push(
-                "during a rollout, two instances run briefly despite max: 1; set update_order: \
+                "during a rollout, two instances run briefly even though instances.max is 1; set update_order: \
                  stop-first to prevent the overlap"
                     .to_owned(),
             );
@@ -52,7 +52,7 @@ impl Component {
         }
         if self.kind == Kind::Service && self.min_instances == 0 {
             warnings.push(format!(
-                "an instance stops after being idle for {}; set min: 1 if the application relies on timers \
+                "an instance stops after being idle for {}; set instances.min: 1 if the application relies on timers \
                  or in-memory state",
                 format_duration(self.idle_timeout)
             ));

@@ -180,7 +180,7 @@ impl TriggerSection for Http {
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
         let host = object.get("host");
         if !host.is_given() && !object.get("path").is_given() {
-            let allowed = "a hostname, a path or both; path / matches every request";
+            let allowed = "a hostname, a path or both; use `path: /` to match every request";
             host.reject(e, "is required unless path is set", allowed);
         }
         let auth = object.get("forward_auth");

@@ -63,8 +63,8 @@ impl Tcp {
             return Some(Self::LOCAL_ONLY);
         }
         (!self.appear_local && self.proxy_protocol.is_none()).then_some(
-            "client IP addresses are not preserved: the application sees the node's address and \
-             must not trust the local subnet; to preserve client addresses, set \
+            "client IP addresses are not preserved: the application sees the node's address, so it \
+             must not grant access based on a local source IP; to preserve client addresses, set \
              tcp.proxy_protocol or use the component's `publish` field",
         )
     }

@@ -162,7 +162,7 @@ impl OutageDetector {
                 }
                 Some(error) => format!("failed. Last error: {error}"),
                 None => {
-                    format!("hung for at least {OVERDUE_TICKS} s or until the client disconnected")
+                    format!("got no response within {OVERDUE_TICKS} s or before the client gave up")
                 }
             };
             let percent = (episode.failures * 100)

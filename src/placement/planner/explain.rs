@@ -101,7 +101,7 @@ impl fmt::Display for UnschedulableReason {
             ),
             Self::Bound { load, limit } => write!(
                 f,
-                "has reached its load limit: {} of {} memory reserved (to balance load, the limit is 1.25 times the node's proportional share of all reservations)",
+                "has reached its load limit: {} of {} memory reserved (to spread load, each node is limited to 125% of its fair share of the cluster's reserved memory)",
                 round_bytes(*load),
                 round_bytes(*limit)
             ),
@@ -213,7 +213,7 @@ impl fmt::Display for NodeVerdict {
             f.write_str(", above the node's load limit because no other node has capacity")?;
         }
         match &self.refusal {
-            Some(rejection) => write!(f, "; cannot run more because the node {rejection}"),
+            Some(rejection) => write!(f, "; no additional instances, because the node {rejection}"),
             None => Ok(()),
         }
     }

@@ -504,9 +504,9 @@ fn every_unschedulable_reason_has_a_message() {
         "no instances, because the node runs only containers: host processes require a node with `--runtime process`",
         "no instances, because the node does not match the constraint zone!=c",
         "no instances, because the node has only 100MiB of allocatable memory, and an instance needs 200MiB",
-        "1 instance; cannot run more because the node has insufficient memory: 100MiB of 300MiB \
+        "1 instance; no additional instances, because the node has insufficient memory: 100MiB of 300MiB \
          available, and an instance needs 200MiB",
-        "2 instances; cannot run more because the node has reached the per-node instance limit of 2",
+        "2 instances; no additional instances, because the node has reached the per-node instance limit of 2",
     ] {
         assert!(text.contains(sentence), "{sentence}\nis not in\n{text}");
     }

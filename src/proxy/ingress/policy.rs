@@ -126,7 +126,7 @@ pub(super) async fn check_credentials(
             Err(LoginError::Busy) => return Err(RequestRejection::RateLimited(htpasswd::WAIT_MAX)),
             Err(LoginError::UnsupportedHash) => server.limited(
                 address.into(),
-                "cannot log in: unsupported password hash (expected bcrypt with a cost of at most \
+                "failed basic auth: unsupported password hash (expected bcrypt with a cost of at most \
                  14); generate a new hash with `htpasswd -nB USER`",
             ),
         }

@@ -21,7 +21,7 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 const RESERVED_PORTS: [u16; 2] = [8374, CALL_PORT];
 
 const ASK_ADMIN: &str =
-    "ask an admin to deploy the definition once; this token can then update the definition";
+    "ask an admin to deploy this change first; this token can then deploy later updates";
 
 impl Token {
     pub(super) fn has(&self, name: &str) -> bool {
@@ -79,7 +79,7 @@ impl Token {
         let name = &component.name;
         let hint = match component.workload {
             Workload::Command(_) => format!(
-                "this operation requires the admin role; an admin can also give the component a dedicated user with `maelctl comp set {name} --user own`"
+                "this operation requires the admin role; alternatively, ask an admin to give the component a dedicated OS user with `maelctl comp set {name} --user own`"
             ),
             Workload::Image(_) => "this operation requires the admin role".to_owned(),
         };
@@ -227,7 +227,7 @@ impl Change<'_> {
         }
         // Shadowing a shared secret is not enough: deleting the override would expose the secret.
         let hint = if is_new && settings.get(&shared).is_some_and(|one| one.is_secret()) {
-            "use another name, or ask an admin to deploy the component once".to_owned()
+            "use a different secret name, or ask an admin to deploy the component with this secret first".to_owned()
         } else if self.resolve(component, name) == shared {
             format!(
                 "set a component-specific value first: `maelctl cfg put {name}=VALUE --component {component}`"
@@ -236,7 +236,7 @@ impl Change<'_> {
             return Ok(());
         };
         Err(token.deny(
-            &format!("use the shared setting {name}, because no component in the token's scope already uses it"),
+            &format!("use the shared setting {name}: a scoped token is limited to the shared settings that its components already use"),
             &hint,
         ))
     }

@@ -222,7 +222,7 @@ fn require_none(
             shared.join(", ")
         ),
         hint:
-            "replace or `!reset` the listed fields in a Compose override file for previews, and pass that file with -f"
+            "for previews, pass a Compose override file with -f that replaces these fields or removes them with `!reset`"
                 .to_owned(),
     })
 }

@@ -59,7 +59,8 @@ impl Input {
             Self::Setting(key) => format!("cfg put {}", key.flags()),
             Self::Source(name) => format!("es put {name}"),
             Self::DumpCommand(_) => {
-                return "an admin must first remove or replace the dump command".to_owned();
+                return "an admin must first remove or replace the volume's database dump command"
+                    .to_owned();
             }
             Self::Volume(name) => {
                 return format!(

@@ -57,7 +57,7 @@ pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) ->
         let component = definitions.require_component(&name)?;
         let paths: Vec<&str> = volumes.keys().map(String::as_str).collect();
         let text = format!(
-            "the image declares a volume at {}; the component now owns this volume and is limited \
+            "the image declares a volume at {}; the component now has a persistent volume, so it is limited \
              to one instance unless a maximum instance count (`max`) is set",
             paths.join(", ")
         );

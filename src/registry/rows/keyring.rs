@@ -45,7 +45,7 @@ pub(crate) fn rotate(catalog: Arc<Catalog>, secret: Secret, grace: Duration) -> 
         let keyring = catalog.cluster_key.keyring_with(&definitions.keyring.0);
         let keyring = keyring.rotated(*secret.as_bytes(), now, grace);
         let text = format!(
-            "cluster key rotated; previous keys expire once all nodes have the new key, and no later than {}",
+            "cluster key rotated; previous keys expire once all nodes have the new key, or at {}, whichever comes first",
             now.after(grace)
         );
         save(&keyring, EventKind::Put, keyring.newest(), &text)

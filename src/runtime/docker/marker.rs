@@ -40,7 +40,7 @@ pub(super) async fn mark(client: &Client, name: &str) -> Result<VolumeState, Cal
     inspect(client, name, |path| {
         path.exists()
             || create(path)
-                .inspect_err(|error| tracing::debug!(%error, ?path, "cannot write the marker file of a volume"))
+                .inspect_err(|error| tracing::debug!(%error, ?path, "cannot write a volume's ownership marker file"))
                 .is_ok()
     })
     .await

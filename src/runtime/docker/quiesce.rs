@@ -216,7 +216,7 @@ impl Quiescence {
         for Writer { name, freezer, .. } in &self.writers {
             if !freezer.is_fully_frozen().unwrap_or(false) {
                 return Err(io::Error::other(format!(
-                    "container {name} resumed before the snapshot finished"
+                    "container {name} was unpaused before the snapshot finished"
                 )));
             }
         }

@@ -52,7 +52,7 @@ pub(super) enum AccountError {
         "cannot run component {0} as a separate user: maelstromd is not running as root or lacks the Linux capability SYS_PTRACE"
     )]
     Unprivileged(ComponentName),
-    #[error("cannot create a user in {HOMES}: {0}")]
+    #[error("cannot create the component's user (home directory under {HOMES}): {0}")]
     Create(io::Error),
 }
 
@@ -217,7 +217,7 @@ fn own(component: &ComponentName, may_create: bool) -> io::Result<ProcessUser> {
         groups: Vec::new(),
     };
     if may_create && let Err(error) = publish(&account, &home) {
-        tracing::warn!(%error, user = account.name, "cannot write a user record to {USER_RECORDS}");
+        tracing::warn!(%error, user = account.name, "cannot write a systemd user record to {USER_RECORDS}");
     }
     Ok(ProcessUser { account, home })
 }

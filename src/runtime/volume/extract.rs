@@ -114,7 +114,7 @@ impl Member {
             header.set_cksum();
             if checksum != header.cksum().ok() {
                 return Err(invalid(
-                    "a header is corrupt; if the archive is compressed, decompress it first",
+                    "a tar header is corrupt; if the archive is compressed, decompress it first",
                 ));
             }
             let flag = header.entry_type().as_byte();
@@ -340,7 +340,7 @@ fn create_parents(path: &Path, child: &Attributes, writer: &mut Writer<'_>) -> i
             Some(inode) if inode.stat.kind == FileType::Directory => {}
             Some(_) => {
                 return Err(invalid(
-                    "a parent path component is a symbolic link or a file",
+                    "a parent directory in the path is a symbolic link or a file",
                 ));
             }
             None => {

@@ -412,7 +412,7 @@ impl SchedulePolicy {
                     }
                     OverlapPolicy::Queue if waits => {
                         let problem = format!(
-                            "previous run {} has not finished, and another run is queued",
+                            "previous run {} has not finished, and another run is already queued",
                             other.id()
                         );
                         history.end(&run, now, Outcome::with_problem(Status::Skipped, problem));

@@ -187,7 +187,7 @@ impl PollerTask {
         // The name of a secret is resolved for the component.
         let is_other_secret = new.credentials.is_some() && source.component != self.component;
         if is_other_secret || !self.poller.handle_settings(new) {
-            return self.begin_stop("the event source has changed");
+            return self.begin_stop("the event source's configuration has changed");
         }
         self.component = source.component.clone();
     }

@@ -101,7 +101,7 @@ fn a_restore_survives_bit_rot_and_the_damaged_repository_is_replaced() {
     // A node tries its own replica first.
     let clone = format!("volume restore data --as clone --on n{damaged} --yes");
     let output = fleet.ok(damaged, &clone);
-    assert!(output.contains("used another snapshot replica"), "{output}");
+    assert!(output.contains("to another snapshot replica"), "{output}");
     let row = std::fs::read(fleet.volume_dir(damaged, "clone").join("row"));
     assert_eq!(row.expect("a file"), b"first");
 

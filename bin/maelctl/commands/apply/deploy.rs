@@ -122,7 +122,7 @@ pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Fa
     if let Some(file) = which.files.first().or(found.as_ref()) {
         if service != ServiceArgs::default() {
             return Err(
-                Failure::usage(format!("cannot use service flags with a Compose file: {} already defines the project", file.display()))
+                Failure::usage(format!("cannot configure the service with flags: {} already defines the project", file.display()))
                     .hint("edit the Compose file instead of passing flags such as --handler, --command and --env"),
             );
         }

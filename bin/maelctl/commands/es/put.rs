@@ -313,7 +313,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
     let kind = kinds.next();
     if let (Some((first, ..)), Some((second, ..))) = (&kind, kinds.next()) {
         return Err(
-            Failure::usage(format!("flags for {first} and {second} cannot be combined")).hint(
+            Failure::usage(format!("{first} flags and {second} flags cannot be combined")).hint(
                 "an event source has exactly one type; see `maelctl es put --help` for the flags of each type",
             ),
         );

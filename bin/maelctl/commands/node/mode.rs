@@ -172,7 +172,7 @@ async fn remove_stale_copies(
         names.join(", ")
     );
     let prompt =
-        format!("The move is blocked: {problem}. Permanently delete the stale copy? [y/N] ");
+        format!("The volume move is blocked: {problem}. Permanently delete the stale copy? [y/N] ");
     if !(yes || (context.is_interactive() && context.confirm(&sanitized(&prompt))?)) {
         context.print_status(&format!(
             "{problem}; delete the stale copy with `maelctl volume rm {} --on {node}`, then retry the drain",
@@ -183,7 +183,7 @@ async fn remove_stale_copies(
     for name in names {
         context.client.remove_volume(name, Some(node)).await?;
         context.print_status(&format!(
-            "stale copy of volume {name} on node {node} removed"
+            "removed the stale copy of volume {name} on node {node}"
         ));
     }
     Ok(true)

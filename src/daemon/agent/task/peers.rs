@@ -102,7 +102,7 @@ impl NodeTask {
             TransportEvent::DuplicateNodeId { by } => {
                 let reason = format!(
                     "duplicate node ID: the node at {by} reports another running process with \
-                     this node's ID: the data directory was copied, or this node was replaced \
+                     this node's ID. Either the data directory was copied, or this node was replaced \
                      while it was unreachable"
                 );
                 self.context.fatal.send_replace(Some(reason));
@@ -260,7 +260,10 @@ impl NodeTask {
                 tracing::info!(node = name(&peer), "node is suspected to be down")
             }
             Event::Trusted(peer) => {
-                tracing::info!(node = name(&peer), "node marked suspect is reachable again")
+                tracing::info!(
+                    node = name(&peer),
+                    "node is reachable again after a suspected failure"
+                )
             }
             Event::Down(peer) => {
                 tracing::warn!(node = name(&peer), address = %peer.address, "node is down");

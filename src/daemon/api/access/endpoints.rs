@@ -211,7 +211,7 @@ pub(super) fn authorize(
                 let hint =
                     |error: ApiError| error.hint("specify components within the token's scope");
                 all.split(',')
-                    .try_for_each(|one| caller.require("the logs of", one))
+                    .try_for_each(|one| caller.require("the logs API for", one))
                     .map_err(hint)?;
             }
             // There is no component to authorize here. The handler rejects invalid names and
@@ -252,11 +252,13 @@ pub(super) fn authorize(
         "volumes/{name}/snapshots" => (Subject::Volume(name), "a snapshot was requested"),
         "volumes/{name}/accept" => (
             Subject::Volume(name),
-            "current contents were accepted as valid",
+            "current data was marked as valid with `maelctl volume accept`",
         ),
         "volumes/{name}/export" => (Subject::Volume(name), "an export was started"),
         "volumes/{name}/import" => (Subject::Volume(name), "an import was started"),
-        "volumes/{name}/move" if role != View => (Subject::Volume(name), "a move was started"),
+        "volumes/{name}/move" if role != View => {
+            (Subject::Volume(name), "a move to another node was started")
+        }
         _ => return Ok(None),
     };
     Ok(Some(AuditEntry(subject, component, text)))

@@ -160,7 +160,7 @@ impl<'a> ComponentRelease<'a> {
                     format!("component {name} was not changed: {text}")
                 } else {
                     format!(
-                        "component {name} was not changed, although its pre-deploy job has run: {text}{restore}"
+                        "component {name} was not changed, but its pre-deploy job already ran: {text}{restore}"
                     )
                 };
                 ApiError::conflict(

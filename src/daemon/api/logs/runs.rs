@@ -73,7 +73,7 @@ pub(super) async fn select(
             (true, _) => format!("run {id} has not started, so it has no logs"),
             (false, None) => format!("run {id} does not exist, or its logs have expired"),
             (false, Some(note)) => format!(
-                "run {id} was not found in the available logs ({})",
+                "run {id} was not found, but some logs could not be searched ({})",
                 note.text
             ),
         };

@@ -80,7 +80,7 @@ impl ApiContext {
             };
             for network in token.restricted_networks(&definitions, &new) {
                 warnings.push(format!(
-                    "service discovery for {name} on network {network} is limited to components within the token's scope, until an admin updates the component"
+                    "service discovery for {name} on network {network} is limited to components within the API token's scope until an admin updates {name}"
                 ));
             }
             if let Some(old) = definitions.component(name).map(|entry| &entry.value)
@@ -96,7 +96,7 @@ impl ApiContext {
                             .map(|value| (field.to_owned(), value.clone())),
                     );
                 }
-                warnings.push(format!("{name} is privileged, so this token cannot update it; it cannot resolve the DNS names of new services until an admin applies the project"));
+                warnings.push(format!("{name} is privileged, so this token may not update it; {name} cannot resolve the DNS names of new services until an admin applies the project"));
             }
         }
         Ok(warnings)

@@ -51,7 +51,7 @@ impl ApiContext {
                 && !target.bindings.contains_key(&component.name)
             {
                 plan.warnings.push(format!(
-                    "{}: the per-node instance limit spreads replicas across nodes, so each node has separate data",
+                    "{}: the per-node instance limit spreads replicas across nodes, and volume data is not shared between nodes",
                     component.name
                 ));
             }
@@ -128,7 +128,7 @@ impl ApiContext {
             let names = Vec::from_iter(nodes.into_iter().map(|node| self.node_bindings.name(node)))
                 .join(" and ");
             ApiError::invalid(format!(
-                "volumes: volumes that are mounted together are on different nodes: {names}"
+                "volumes: volumes that must be on the same node are on different nodes: {names}"
             ))
             .hint("move the data to one node, or choose a node with the constraint node=NAME")
         })

@@ -229,7 +229,7 @@ impl ApiContext {
                     new.name
                 );
                 let hint = format!(
-                    "configure the GPU or runtime in Docker on a node and run `maelctl node label NODE {label}`, or remove the requirement"
+                    "configure the GPU or OCI runtime in Docker on a node and run `maelctl node label NODE {label}`, or remove the requirement"
                 );
                 return Err(ApiError::invalid(message).hint(hint));
             }
@@ -362,7 +362,7 @@ fn starts(component: &Component, runs: bool) -> String {
     match (component.kind, component.min_instances) {
         (Kind::Job, _) if component.is_global => "runs once on each node".to_owned(),
         (Kind::Job, _) if runs => JOB_RUN_EFFECT.to_owned(),
-        (Kind::Job, _) => "not run in this release".to_owned(),
+        (Kind::Job, _) => "does not run during this release".to_owned(),
         _ if component.is_global => "starts one instance on each node".to_owned(),
         (Kind::Worker, 0) => "starts no instances".to_owned(),
         (_, 0) => "starts 1 instance; scales to zero when idle".to_owned(),
@@ -414,7 +414,7 @@ fn migrations(
     if let Some(names) = find_cycle(&order) {
         let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
         return Err(ApiError::invalid(format!(
-            "before: dependency cycle between {names}"
+            "the `before` field creates a dependency cycle between {names}"
         )));
     }
     Ok(migrations)

@@ -165,7 +165,9 @@ impl ApiContext {
         let mut planned = BTreeMap::new();
         for (volume, node) in self.existing_volumes_at_risk(owner, target) {
             match impossible(&snapshots::protection(&self.services, &volume, node)) {
-                Some(reason) => notes.push(format!("volume {volume} is unprotected: {reason}")),
+                Some(reason) => {
+                    notes.push(format!("volume {volume} cannot be snapshotted: {reason}"))
+                }
                 None => _ = planned.insert(volume, SnapshotState::Pending),
             }
         }

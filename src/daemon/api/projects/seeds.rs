@@ -135,8 +135,8 @@ impl ApiContext {
                 let (cause, hint) = explain(obstacle);
                 let problem = format!("volume {volume}: {cause}: {conflicts}");
                 let outcome = match (answer, obstacle) {
-                    (Some(OnConflict::Overwrite), None) => "overwriting the volume's version",
-                    (Some(OnConflict::Keep), None) => "keeping the volume's version",
+                    (Some(OnConflict::Overwrite), None) => "overwriting the files in the volume",
+                    (Some(OnConflict::Keep), None) => "keeping the files in the volume",
                     (
                         Some(OnConflict::Keep),
                         Some(Obstacle::BinaryFiles | Obstacle::Directory | Obstacle::NoAccess),
@@ -162,7 +162,7 @@ impl ApiContext {
                         "unmounting volume {} would hide files that a container has written: {}",
                         request.volume, found.conflicts
                     ));
-                    hints.insert("copy any needed files to the local directory with `maelctl cp`, then add `--on-conflict overwrite` to unmount the volume without deleting it");
+                    hints.insert("copy the files that you want to keep to the local directory with `maelctl cp`, then add `--on-conflict overwrite` to unmount the volume without deleting it");
                 }
             }
         }

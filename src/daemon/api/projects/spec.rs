@@ -71,13 +71,13 @@ impl ApiContext {
             .find(|one| !after.contains_key(*one))
         {
             return Err(ApiError::invalid(format!(
-                "after: {other} is not a component of the project"
+                "`after` refers to {other}, which is not a component of the project"
             )));
         }
         if let Some(names) = find_cycle(&after) {
             let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
             return Err(ApiError::invalid(format!(
-                "after: dependency cycle between {names}"
+                "`after` forms a dependency cycle between {names}"
             )));
         }
         for (name, doc) in spec.sources {
@@ -135,7 +135,7 @@ impl ApiContext {
         self.complete(&mut component)?;
         if spec.runs && component.kind != Kind::Job {
             return Err(ApiError::invalid(format!(
-                "runs: component {name} is not a job"
+                "the `runs` field is set, but component {name} is not a job"
             )));
         }
         let mut canonical = component.to_doc();
@@ -188,7 +188,7 @@ impl ApiContext {
                     key.flags()
                 );
                 ApiError::invalid(format!(
-                    "{key} has no value in the project or in the cluster"
+                    "{key} has no value: the project does not provide one, and none is stored in the cluster"
                 ))
                 .hint(hint)
             };

@@ -76,14 +76,14 @@ impl ApiContext {
             let discard =
                 format!("to start without the container's data, run `docker rm {container}`");
             if mount.is_running {
-                conflicts.insert(format!("{subject} can still write to its volumes; run `docker compose stop` in {origin} on that node"));
+                conflicts.insert(format!("{subject} is running and can still write to its volumes; run `docker compose stop` in {origin} on that node"));
             } else if let Some(source) = &mount.source {
                 let mut volumes = component.volumes.iter();
                 let is_uploaded = source.starts_with('/')
                     && volumes.any(|one| one.target == *path && one.kind != VolumeKind::Bind);
                 if is_uploaded && directory != Some(origin.as_str()) {
                     conflicts.insert(format!(
-                        "{subject} has data in {source}; run the first `maelctl apply` in {origin} on that node to import the data; {discard}"
+                        "{subject} has data in {source}; to import the data, run `maelctl apply` from directory {origin} on that node; {discard}"
                     ));
                 }
             } else if let Some(volume) = self.volume_at(component, path) {

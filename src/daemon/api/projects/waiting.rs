@@ -77,7 +77,7 @@ fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Opt
         format!("failing to start: {problem}")
     } else if status.awaits_verdict(name) {
         format!(
-            "requests to revision {} are failing; it may be rolled back",
+            "requests to revision {} are failing; the revision may be rolled back",
             revision.number
         )
     } else if has(InstanceState::Pulling) {

@@ -370,7 +370,7 @@ impl<'a> Planner<'a> {
         })?;
         if let Some(newest) = history.first().filter(|newest| newest.id != chosen.id) {
             self.warnings.push(format!(
-                "the newer snapshot {} of volume {source} is corrupt or unreachable",
+                "snapshot {} of volume {source} is corrupt or unreachable; using an older snapshot",
                 newest.id
             ));
         }
@@ -555,7 +555,7 @@ impl<'a> Planner<'a> {
             .host_paths();
         for path in paths {
             self.warnings.push(format!(
-                "host path {path} has no snapshots, so its data stays on node {node}"
+                "host path {path} is not included in snapshots, so its data stays on node {node}"
             ));
         }
     }

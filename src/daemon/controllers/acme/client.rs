@@ -205,7 +205,7 @@ async fn order_error(order: &mut Order, self_check: &SelfCheck) -> AcmeError {
         SelfCheck::Redirected => (
             OrderErrorKind::Rejected,
             format!(
-                "another server redirects {CHALLENGE} (exclude that path from the redirect); {reason}"
+                "another server redirects the ACME challenge path {CHALLENGE} (exclude that path from the redirect); {reason}"
             ),
         ),
         SelfCheck::Failed(cause) => (OrderErrorKind::ForcedRejected, format!("{cause}; {reason}")),

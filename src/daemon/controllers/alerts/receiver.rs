@@ -68,7 +68,7 @@ impl Receiver {
             (_, true) => {
                 return Err("must be mailto:ADDRESS[,ADDRESS...] for the mail format");
             }
-            (Some(_), false) => return Err("begins with mailto:, so the format must be mail"),
+            (Some(_), false) => return Err("is a mailto: URL, which requires the `mail` format"),
         }
         let mut url: Url = url.parse().map_err(|_| NO_URL)?;
         if !matches!(url.scheme(), "http" | "https") {

@@ -63,7 +63,7 @@ impl LogController {
             "the disk is nearly full"
         };
         let text = format!(
-            "{reason}, so {} of old logs were removed early; this node may be missing logs from before {}",
+            "{reason}, so {} of old logs were deleted to free disk space; this node may be missing logs from before {}",
             round_bytes(pruned.bytes),
             pruned.complete_since
         );

@@ -210,7 +210,7 @@ impl CallerSockets {
                 }
                 Err(error) => self.log_once(format!(
                     "maelstromd cannot add NAT rules (requires root), so this instance can reach \
-                     only the components listed in `uses` at startup, on their declared ports: \
+                     only the components that were listed in `uses` when it started, on their declared ports: \
                      {error}"
                 )),
             }

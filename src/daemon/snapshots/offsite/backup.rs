@@ -159,7 +159,9 @@ impl Offsite<'_> {
         tokio::time::timeout(REPLICATION_TIMEOUT, recorded)
             .await
             .err()?;
-        let mut reasons = vec![format!("volume {volumes} was not uploaded")];
+        let mut reasons = vec![format!(
+            "volume {volumes} was not uploaded to the backup repository"
+        )];
         reasons.extend_from_slice(&done.warnings);
         Some(reasons.join(": "))
     }

@@ -125,7 +125,10 @@ pub(crate) fn record_outcome(
                 if let Err(denied) =
                     Change::of_writes(definitions, &Principal::System, &writes)?.check()
                 {
-                    let problem = format!("not rolled back, because {}: {problem}", denied.message);
+                    let problem = format!(
+                        "not rolled back, because {}; rollout failure: {problem}",
+                        denied.message
+                    );
                     return record_outcome(name, number, Outcome::Failed { problem }, None)
                         .check(definitions, now);
                 }
