@@ -91,7 +91,7 @@ pub struct Activation {
     /// Earliest time of the next on-demand usage sample.
     next_usage_sample: Mono,
     starts: StartBackoff,
-    trial: BakeState,
+    bake: BakeState,
     /// Retry time of a start that was deferred until other starts finish.
     next_start: Option<Mono>,
     /// See [`ActivationInput::ReserveId`].
@@ -125,7 +125,7 @@ impl Activation {
         endpoints: Arc<EndpointSet>,
     ) -> Self {
         Self {
-            trial: BakeState::new(endpoints.meter(&fingerprint)),
+            bake: BakeState::new(endpoints.meter(&fingerprint)),
             component,
             fingerprint,
             endpoints,
@@ -239,7 +239,7 @@ impl Activation {
 
     fn is_leaving(&self, instance: &Instance, now: Mono) -> bool {
         let is_new = matches!(instance.state, State::Draining { since, .. } if now.since(since) < MEMORY_WAIT);
-        instance.state == State::Stopping || (is_new && !self.trial.is_standby(&instance.id))
+        instance.state == State::Stopping || (is_new && !self.bake.is_standby(&instance.id))
     }
 
     fn reserved_by(&self, is_match: impl Fn(&Instance) -> bool) -> u64 {
@@ -360,7 +360,7 @@ impl Activation {
         let standby = self
             .instances
             .values()
-            .find(|i| self.trial.is_standby(&i.id));
+            .find(|i| self.bake.is_standby(&i.id));
         idle.extend(standby.map(|i| (Mono(0), i.id.clone(), i.component.memory_reserve)));
         idle
     }
@@ -642,8 +642,8 @@ impl Activation {
     }
 
     fn evict(&mut self, id: &InstanceId, by: &ComponentName, now: Now, out: &mut Vec<Effect>) {
-        if self.trial.is_standby(id) {
-            return self.trial.release();
+        if self.bake.is_standby(id) {
+            return self.bake.release();
         }
         let Some(instance) = self.instances.get_mut(id) else {
             return;

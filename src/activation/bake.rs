@@ -105,14 +105,14 @@ impl BakeState {
 impl Activation {
     /// The bake report for the component's owner node. `None` before the first response.
     pub fn bake_report(&self) -> Option<BakeReport> {
-        let tally = self.trial.tally(self.last_reconciled);
+        let tally = self.bake.tally(self.last_reconciled);
         let is_enabled = !self.component.rollout.bake_time.is_zero() && !self.removed;
         (is_enabled && tally.responses() > 0).then(|| BakeReport {
             version: self.fingerprint.clone(),
-            stage: self.trial.stage,
+            stage: self.bake.stage,
             tally,
-            before: self.trial.before.0.clone(),
-            usual: self.trial.before.1,
+            before: self.bake.before.0.clone(),
+            usual: self.bake.before.1,
         })
     }
 
@@ -121,9 +121,9 @@ impl Activation {
     /// this duration.
     pub fn bake_age(&self, now: Mono) -> Option<Duration> {
         let first = self
-            .trial
+            .bake
             .first_response_at
-            .filter(|_| self.trial.stage != BakeStage::Over)?;
+            .filter(|_| self.bake.stage != BakeStage::Over)?;
         (self.count(|one| one.state == State::Ready) > 0).then(|| now.since(first))
     }
 
@@ -131,7 +131,7 @@ impl Activation {
     /// standby returns to service.
     pub(super) fn begin_bake(&mut self, fingerprint: &str, out: &mut Vec<Effect>) {
         let next = BakeState::new(self.endpoints.meter(fingerprint));
-        let last = std::mem::replace(&mut self.trial, next);
+        let last = std::mem::replace(&mut self.bake, next);
         let (tally, (before, baseline)) = (last.tally(self.last_reconciled), last.before);
         // A restored revision is its own baseline, so its errors indicate an outage.
         let is_suspect = last.stage != BakeStage::Over
@@ -141,13 +141,13 @@ impl Activation {
         if is_suspect && !before.is_empty() {
             // The outgoing revision is failing, so it cannot serve as the error baseline or the
             // standby. Carry over the baseline and standby that it was compared against.
-            (self.trial.before, self.trial.may_keep_standby) = ((before, baseline), false);
-            self.trial.standby.clone_from(&last.standby);
-            self.trial.hang_timeout = last.hang_timeout;
+            (self.bake.before, self.bake.may_keep_standby) = ((before, baseline), false);
+            self.bake.standby.clone_from(&last.standby);
+            self.bake.hang_timeout = last.hang_timeout;
         } else {
-            self.trial.before = (last.meter.fingerprint.clone(), last.meter.baseline());
+            self.bake.before = (last.meter.fingerprint.clone(), last.meter.baseline());
             let mean_seconds = last.meter.slow_requests().seconds.checked_div(tally.good);
-            self.trial.hang_timeout = mean_seconds
+            self.bake.hang_timeout = mean_seconds
                 .map(|mean| HANG_TIMEOUT + Duration::from_secs(mean * HANG_LATENCY_FACTOR));
         }
         let standby = last.standby.and_then(|(id, _)| self.instances.get_mut(&id));
@@ -168,15 +168,15 @@ impl Activation {
 
     /// Advances the bake stage and keeps or releases the standby.
     pub(super) fn advance_bake(&mut self, now: Mono, out: &mut Vec<Effect>) {
-        let (bake_time, baseline) = (self.component.rollout.bake_time, self.trial.before.1);
-        let tally = self.trial.tally(now);
+        let (bake_time, baseline) = (self.component.rollout.bake_time, self.bake.before.1);
+        let tally = self.bake.tally(now);
         let BakeState {
             meter,
             stage,
             first_response_at,
             standby,
             ..
-        } = &mut self.trial;
+        } = &mut self.bake;
         if *stage != BakeStage::Over && tally.responses() > 0 {
             let age = now.since(*first_response_at.get_or_insert(now));
             let (failed, all, baseline_rate) = (tally.failed, tally.responses(), baseline.share());
@@ -207,15 +207,15 @@ impl Activation {
             self.unused_standby_lifetime()
         };
         let may_keep_standby = self.may_have_standby();
-        self.trial.standby.take_if(|(id, since)| {
+        self.bake.standby.take_if(|(id, since)| {
             let is_over = now.since(*since) >= standby_lifetime;
             !may_keep_standby || is_over || !self.instances.get(id).is_some_and(is_replaced)
         });
-        if may_keep_standby && self.trial.may_keep_standby {
+        if may_keep_standby && self.bake.may_keep_standby {
             self.choose_standby(now, out);
         }
         let standby = self
-            .trial
+            .bake
             .standby
             .as_ref()
             .and_then(|(id, _)| self.instances.get(id));
@@ -273,7 +273,7 @@ impl Activation {
                 "kept as a standby for {lifetime} to retry GET requests that fail on the new revision"
             );
             out.push(Effect::Log(Some(id.clone()), Some(EventKind::Kept), text));
-            (self.trial.standby, self.trial.may_keep_standby) = (Some((id, now)), false);
+            (self.bake.standby, self.bake.may_keep_standby) = (Some((id, now)), false);
         }
     }
 }

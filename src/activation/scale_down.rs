@@ -224,7 +224,7 @@ impl Activation {
             let State::Draining { until, .. } = instance.state else {
                 continue;
             };
-            if self.trial.is_standby(&instance.id) {
+            if self.bake.is_standby(&instance.id) {
                 continue;
             }
             let held = instance.in_flight().saturating_add(instance.connections());

@@ -112,7 +112,7 @@ impl fmt::Display for Kind {
             Self::KEYRING => f.pad("keyring"),
             Self::RESTORE_PROPOSAL => f.pad("restore proposal"),
             Self::DEMAND => f.pad("demand"),
-            Self::BAKE => f.pad("trial"),
+            Self::BAKE => f.pad("bake"),
             Self::QUEUED_EVENT => f.pad("queued event"),
             Self(other) => write!(f, "kind-{other}"),
         }

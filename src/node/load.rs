@@ -33,7 +33,7 @@ pub(super) struct ReportedLoad {
     /// Time at which saturation or connections rose above the broadcast value.
     rising_since: Option<Mono>,
     events: UnicastRows<u32>,
-    trial: UnicastRows<BakeReport>,
+    bake: UnicastRows<BakeReport>,
 }
 
 impl ReportedLoad {
@@ -91,7 +91,7 @@ impl Node {
         let Some(LoadSample {
             mut load,
             events,
-            trial: bake_report,
+            bake: bake_report,
         }) = sample
         else {
             if self.reported.contains_key(name) {
@@ -184,7 +184,7 @@ impl Node {
             .events
             .update(sync, (Kind::DEMAND, name), counts, now);
         reported
-            .trial
+            .bake
             .update(sync, (Kind::BAKE, name), bake_reports, now);
     }
 }

@@ -172,7 +172,7 @@ pub struct ComponentLoad {
     /// Whether the current revision has served responses, so that the node sends the owner a
     /// [`BakeReport`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_trial: bool,
+    pub is_baking: bool,
     /// The current revision fails requests here and may be rolled back: see [`BakeAnalysis::awaits_verdict`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_verdict: bool,
@@ -197,7 +197,7 @@ pub struct ComponentCounters {
     /// Events in flight and waiting.
     pub events: u32,
     /// The current revision's bake report, available after its first response.
-    pub trial: Option<BakeReport>,
+    pub bake: Option<BakeReport>,
 }
 
 /// A point-in-time sample of a component's local load.
@@ -205,7 +205,7 @@ pub(super) struct LoadSample {
     /// The load report, with saturation not filled in.
     pub(super) load: ComponentLoad,
     pub(super) events: u32,
-    pub(super) trial: Option<BakeReport>,
+    pub(super) bake: Option<BakeReport>,
 }
 
 impl LoadSample {
@@ -230,7 +230,7 @@ impl LoadSample {
             used_memory: activation.used_memory(),
             measured_concurrency: activation.measured_concurrency().and_then(NonZeroU32::new),
             waits_for,
-            has_trial: bake_report.is_some(),
+            is_baking: bake_report.is_some(),
             awaits_verdict: activation
                 .bake_age(now)
                 .is_some_and(|age| BakeAnalysis::of(bake_report.iter()).awaits_verdict(age)),
@@ -270,7 +270,7 @@ impl LoadSample {
         Some(Self {
             load,
             events,
-            trial: bake_report,
+            bake: bake_report,
         })
     }
 }
@@ -284,7 +284,7 @@ impl ComponentLoad {
             || self.instances != now.instances
             || self.waits_for.is_some() != now.waits_for.is_some()
             || self.failure != now.failure
-            || self.has_trial != now.has_trial
+            || self.is_baking != now.is_baking
             || self.awaits_verdict != now.awaits_verdict
             || self.used_memory.abs_diff(now.used_memory) > self.used_memory / 8
     }
@@ -478,7 +478,7 @@ impl StatusView {
     pub fn counters(&self, component: &ComponentName, node: NodeId) -> ComponentCounters {
         ComponentCounters {
             events: self.events(component, node),
-            trial: self.bake_report(component, node).cloned(),
+            bake: self.bake_report(component, node).cloned(),
         }
     }
 
@@ -749,7 +749,7 @@ impl StatusView {
     /// that a new owner does not evaluate partial data.
     pub fn evidence(&self, name: &ComponentName, fingerprint: &str) -> BakeAnalysis {
         let loads = self.loads.get(name).into_iter().flatten();
-        let baking = loads.filter(|(_, load)| load.has_trial);
+        let baking = loads.filter(|(_, load)| load.is_baking);
         let bake_reports: Option<Vec<_>> = baking
             .map(|(node, _)| self.bake_report(name, *node))
             .collect();
@@ -915,7 +915,7 @@ mod tests {
         let nodes = [NodeId(1), NodeId(2)];
         for node in nodes {
             let load = ComponentLoad {
-                has_trial: true,
+                is_baking: true,
                 ..ComponentLoad::default()
             };
             status.set_load(&name, node, Some(load));

@@ -38,13 +38,13 @@ pub(crate) fn status(
     };
     drop(definitions);
     let view = cluster.status();
-    let bake_reports = counters.values().filter_map(|one| one.trial.as_ref());
+    let bake_reports = counters.values().filter_map(|one| one.bake.as_ref());
     let analysis =
         BakeAnalysis::of(bake_reports.filter(|report| report.version == revision.fingerprint));
     // Detect missing bake reports, so that an unresponsive node cannot make a failed revision look
     // recovered.
     let is_partial = counters.iter().any(|(node, one)| {
-        one.trial.is_none() && view.load(name, *node).is_some_and(|load| load.has_trial)
+        one.bake.is_none() && view.load(name, *node).is_some_and(|load| load.is_baking)
     });
     let (mut state, nodes) = progress(
         &revision,

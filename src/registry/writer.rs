@@ -34,7 +34,7 @@ const SLOW_WRITE: Duration = Duration::from_secs(2);
 const LAGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Metadata entry written to probe the disk. Larger than any row the node writes on its own.
-const DISK_PROBE: (&str, [u8; 16 * 1024]) = ("trial", [0; 16 * 1024]);
+const DISK_PROBE: (&str, [u8; 16 * 1024]) = ("disk-probe", [0; 16 * 1024]);
 
 /// Queue slots reserved for requests that must not be dropped. Unavailable to peer frames.
 const RESERVED_QUEUE_SLOTS: usize = QUEUE_CAPACITY / 4;

@@ -164,7 +164,7 @@ class Play:
     async def bad_release(self):
         # Only a revision that has worked is gone back to.
         await until(self.checkout_has_worked, PATIENCE, 'checkout is healthy')
-        failing = self.see('a wave of 500s', '[data-component=checkout] .number.bad', 'overview',
+        failing = self.see('an error spike', '[data-component=checkout] .number.bad', 'overview',
                            lambda overview: error_share(overview, 'checkout') >= 0.01)
         going_back = self.see('its rollback', '[data-component=checkout][data-revision="3"]',
                               'components/checkout/rollout', lambda rollout: rollout['revision'] == 3)

@@ -59,7 +59,7 @@ fn problems(node: &Daemon) -> Value {
 
 #[test]
 fn release_returning_500_is_rolled_back_while_the_standby_serves() {
-    let cluster = start("trial-bad", 3, json!({}));
+    let cluster = start("bake-bad", 3, json!({}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
     let ingresses: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
@@ -96,7 +96,7 @@ fn release_returning_500_is_rolled_back_while_the_standby_serves() {
 
 #[test]
 fn single_instance_with_past_errors_is_rolled_back_after_a_few_rescued_requests() {
-    let cluster = start("trial-single", 1, json!({"max": 1}));
+    let cluster = start("bake-single", 1, json!({"max": 1}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
     (0..60).for_each(|_| assert_eq!(send_request(node, "GET", "/status/500", 1), 500));
@@ -111,7 +111,7 @@ fn single_instance_with_past_errors_is_rolled_back_after_a_few_rescued_requests(
 
 #[test]
 fn every_node_shows_the_counters_that_only_the_owner_is_sent() {
-    let cluster = start("trial-shown", 3, json!({"max": 1}));
+    let cluster = start("bake-shown", 3, json!({"max": 1}));
     let first = &cluster.nodes[0];
     until_replaced(first, 1);
     put(first, 500, json!({"max": 1}));
@@ -134,7 +134,7 @@ fn every_node_shows_the_counters_that_only_the_owner_is_sent() {
 
 #[test]
 fn release_without_standby_is_rolled_back_when_several_clients_get_errors() {
-    let cluster = start("trial-alone", 1, json!({"max": 1}));
+    let cluster = start("bake-alone", 1, json!({"max": 1}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
     put(node, 500, json!({"max": 1}));
@@ -160,7 +160,7 @@ fn release_without_standby_is_rolled_back_when_several_clients_get_errors() {
 
 #[test]
 fn consecutive_bad_releases_roll_back_to_the_good_one() {
-    let cluster = start("trial-twice", 1, json!({}));
+    let cluster = start("bake-twice", 1, json!({}));
     let node = &cluster.nodes[0];
     let until_back = || {
         node.until("it is rolled back", || {
@@ -251,7 +251,7 @@ fn job_with_failing_runs_is_rolled_back() {
 
 #[test]
 fn preexisting_errors_cause_no_rollback() {
-    let cluster = start("trial-outage", 1, json!({}));
+    let cluster = start("bake-outage", 1, json!({}));
     let node = &cluster.nodes[0];
     assert_eq!(send_request(node, "GET", "/release", 1), 200);
     put(node, 201, json!({}));

@@ -60,9 +60,9 @@ impl Simulation {
     ) {
         let is_erring = self.erring.as_ref() == Some(&current.fingerprint);
         let property = match decision.outcome {
-            Outcome::Errors { .. } if !is_erring => "a revision that answers well passes its trial",
+            Outcome::Errors { .. } if !is_erring => "a revision that answers well passes its bake",
             Outcome::Proven if is_erring => {
-                "a revision that fails every request does not pass its trial"
+                "a revision that fails every request does not pass its bake"
             }
             Outcome::Errors { .. }
             | Outcome::Proven

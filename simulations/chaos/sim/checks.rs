@@ -417,7 +417,7 @@ impl Simulation {
                     if process.node.owner(name) != Some(process.id) {
                         // Ignore the bake time counters on this node, because only the component's
                         // owner receives them. All other counters must match.
-                        reported.trial.clone_from(&own.trial);
+                        reported.bake.clone_from(&own.bake);
                     }
                     if own != reported {
                         return Err(format!(

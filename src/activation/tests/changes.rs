@@ -257,7 +257,7 @@ fn an_old_instance_becomes_the_standby_unless_it_is_frozen() {
         let new = harness.starts().pop().expect("a start");
         harness.up(&new);
         assert_eq!(
-            harness.activation.trial.is_standby(&old),
+            harness.activation.bake.is_standby(&old),
             !is_frozen,
             "{:?}",
             harness.notes
@@ -279,7 +279,7 @@ fn a_single_instance_that_has_recovered_is_the_standby_while_it_is_needed() {
         harness.wait(1);
         let new = harness.starts().pop().expect("a start");
         harness.up(&new);
-        assert!(harness.activation.trial.is_standby(&old));
+        assert!(harness.activation.bake.is_standby(&old));
         if fails {
             harness
                 .activation
@@ -290,7 +290,7 @@ fn a_single_instance_that_has_recovered_is_the_standby_while_it_is_needed() {
         // The permit keeps the new instance from being frozen.
         let _held = harness.activation.endpoints().try_acquire(0);
         harness.pass(Duration::from_secs(31));
-        assert_eq!(harness.activation.trial.is_standby(&old), fails);
+        assert_eq!(harness.activation.bake.is_standby(&old), fails);
     }
 }
 

@@ -332,7 +332,7 @@ impl Services {
             missed: inbox.missed,
             stop_serving: shutdown.sources.clone(),
             fatal: joining.fatal,
-            is_alone: config.isolated,
+            is_isolated: config.isolated,
         };
         let task = telemetry::spawn_critical("node", NodeTask::new(node, context, planned).run());
         let peer_requests = self.cluster.transport.peer_streams();

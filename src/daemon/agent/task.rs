@@ -215,7 +215,7 @@ pub(crate) struct NodeContext {
     pub(crate) fatal: watch::Sender<Option<String>>,
     /// Whether the node is in standalone mode for inspecting data, in which it runs no event
     /// sources.
-    pub(crate) is_alone: bool,
+    pub(crate) is_isolated: bool,
 }
 
 /// The event loop that feeds inputs to the `Node` state machine and executes its outputs.
@@ -354,7 +354,7 @@ impl NodeTask {
         }
         if self.sources_due.take_if(|due| *due <= now.mono).is_some() {
             let sources = self.context.source_workers.update_sources();
-            if !self.context.is_alone {
+            if !self.context.is_isolated {
                 self.node.handle_sources(sources);
             }
         }
