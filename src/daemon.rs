@@ -64,6 +64,7 @@ pub struct Daemon {
     shutdown: Shutdown,
     registry: cluster::replica::RegistryHandle,
     node: agent::AgentHandle,
+    monitor: Arc<monitor::Monitor>,
     servers: Servers,
     calls: MeshServer,
     admin_api: Server,
@@ -164,7 +165,13 @@ impl Daemon {
         if is_joining {
             registry.wait_for_initial_sync(&services.cluster).await;
         }
-        let (servers, mesh) = servers::start(&config, ports, &services, monitor, &shutdown.servers);
+        let (servers, mesh) = servers::start(
+            &config,
+            ports,
+            &services,
+            Arc::clone(&monitor),
+            &shutdown.servers,
+        );
         let api = api.map_or_else(|| "none".to_owned(), |address| address.to_string());
         let (me, runtime) = (services.me, services.runtime.name());
         tracing::info!(
@@ -176,6 +183,7 @@ impl Daemon {
             shutdown,
             registry,
             node,
+            monitor,
             servers,
             calls: mesh,
             admin_api,
@@ -265,6 +273,7 @@ impl Daemon {
                 .tcp()
                 .close(FINAL_DRAIN_TIMEOUT)
                 .await;
+            self.monitor.archive_if_drained().await;
         }
         // A successor removes the remaining ones, and must not be kept waiting.
         if let Some(parked) = parked.filter(|_| !has_successor) {

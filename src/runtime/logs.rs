@@ -30,6 +30,9 @@ use search::Follower;
 pub use search::{FollowEvent, LogFilter, LogSubscription, LogTimeRange, Search, SearchResult};
 use segments::Segments;
 
+/// Location of the logs in a data directory.
+pub const DIRECTORY: &str = "logs";
+
 /// The longest line in bytes; a longer one is stored as several.
 pub const LINE_MAX: usize = 1 << 20;
 
@@ -262,7 +265,7 @@ impl LogStore {
     /// # Errors
     /// The directory cannot be created.
     pub fn open_with(data_dir: &Path, retention: Retention) -> io::Result<Self> {
-        let dir = data_dir.join("logs");
+        let dir = data_dir.join(DIRECTORY);
         std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)

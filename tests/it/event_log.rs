@@ -316,3 +316,69 @@ fn logs_and_metrics_say_that_a_retired_node_is_not_included() {
     assert_eq!(maelctl(node, &["node", "rm", "n1"]).0, 0);
     reports(0, "a node was removed");
 }
+
+#[test]
+fn logs_and_metrics_outlive_drained_nodes_exactly_once() {
+    let mut cluster = Cluster::start("archived-logs", 3);
+    let run = |node: &Daemon, args: &[&str]| {
+        let (code, output, error) = maelctl(node, args);
+        assert_eq!(code, 0, "{args:?}: {error}");
+        output
+    };
+    let set_mode = |cluster: &Cluster, verb, name| {
+        run(cluster.nodes.last().expect("a node"), &["node", verb, name]);
+    };
+    set_mode(&cluster, "cordon", "n0");
+    set_mode(&cluster, "cordon", "n1");
+    deploy(&cluster, "api", json!({}));
+    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
+    cluster.nodes[0].put("sources", "web", &source.to_string());
+    cluster.routed_everywhere("web");
+    assert_eq!(cluster.nodes[2].ask("api.localhost", "/first").0, 200);
+    let is_complete = |node: &Daemon| {
+        node.until("the request is logged and counted once", || {
+            let (code, lines, _) = maelctl(node, &["logs", "api", "--grep", "/first"]);
+            let history = node.get_json("/v1/history?component=api");
+            let points = history["points"].as_array().into_iter().flatten();
+            let requests: u64 = points
+                .filter_map(|point| point["statuses"][0].as_u64())
+                .sum();
+            (code, lines.lines().count(), requests) == (0, 1, 1) && lines.starts_with("n2 ")
+        });
+    };
+    let stop_last = |cluster: &mut Cluster| {
+        let node = cluster.nodes.pop().expect("a node");
+        let site = node.site.clone();
+        (node.stop(), site)
+    };
+    let archives = |node: &Daemon| {
+        node.dir
+            .join("archive")
+            .read_dir()
+            .map_or(0, Iterator::count)
+    };
+
+    // A reboot: the node serves its own data again.
+    set_mode(&cluster, "uncordon", "n1");
+    set_mode(&cluster, "drain", "n2");
+    let data = stop_last(&mut cluster);
+    assert_eq!(archives(&cluster.nodes[1]), 1);
+    cluster.start_again(2, data);
+    cluster.all_alive();
+    cluster.until("the archive is deleted", || {
+        archives(&cluster.nodes[1]) == 0
+    });
+    is_complete(&cluster.nodes[0]);
+
+    // Retire the node, and then the holder of its archive.
+    for name in ["n2", "n1"] {
+        set_mode(&cluster, "drain", name);
+        std::fs::remove_dir_all(stop_last(&mut cluster).0).expect("removed");
+        let first = &cluster.nodes[0];
+        first.until("the node is removed", || {
+            maelctl(first, &["node", "rm", name]).0 == 0
+        });
+        cluster.nodes.iter().for_each(is_complete);
+        set_mode(&cluster, "uncordon", "n0");
+    }
+}

@@ -12,6 +12,7 @@ use super::sessions::ExecSessions;
 use crate::base::id::{NodeId, NodeName};
 use crate::base::telemetry;
 use crate::daemon::cluster::Cluster;
+use crate::daemon::monitor::node_archive::NodeArchives;
 use crate::daemon::rpc::logs;
 use crate::daemon::rpc::stream::StreamRequest;
 use crate::daemon::snapshots::store::RepositoryStore;
@@ -76,6 +77,7 @@ impl PeerStreamOpener for PeerConnector {
 /// block the writer's shutdown.
 #[derive(Debug)]
 pub(crate) struct PeerStreamServer {
+    pub(crate) archives: NodeArchives,
     pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) forwarder: Arc<Forwarder>,
@@ -134,7 +136,15 @@ async fn handle_stream_request(
     match StreamRequest::decode(&bytes) {
         Some(StreamRequest::Logs(request)) => {
             let (logs, name) = (Arc::clone(&server.logs), server.name.clone());
-            logs::serve(logs, name, request, stream.send, abandoned).await;
+            logs::serve(
+                logs,
+                &server.archives,
+                name,
+                request,
+                stream.send,
+                abandoned,
+            )
+            .await;
         }
         Some(StreamRequest::Exec(request)) => {
             let PeerStream { send, receive } = stream;
@@ -159,6 +169,7 @@ async fn handle_stream_request(
         Some(StreamRequest::Resume(id)) => server.forwarder.tcp().resume(id, stream).await,
         Some(StreamRequest::Blob(digest)) => server.blobs.serve(digest, stream).await,
         Some(StreamRequest::KeepBlobs(artifact)) => server.blobs.keep(artifact, stream).await,
+        Some(StreamRequest::NodeArchive(manifest)) => server.archives.serve(manifest, stream).await,
         None => tracing::debug!("cannot read a peer request"),
     }
 }

@@ -111,7 +111,7 @@ async fn send(
     Ok(permit.lines(receiver))
 }
 
-/// Notices about stopped and removed nodes, which took their logs with them.
+/// Notices about stopped and removed nodes, whose logs may be missing.
 fn retired_nodes(context: &ApiContext, since: Option<Wall>) -> Vec<LogLine> {
     let stopped = context.cluster.names(&context.cluster.stopped_nodes());
     let mut notes = Vec::from_iter(stopped.iter().map(|name| {
@@ -122,7 +122,9 @@ fn retired_nodes(context: &ApiContext, since: Option<Wall>) -> Vec<LogLine> {
     }));
     let removal = context.catalog.read().nodes.last_removal();
     if since.is_some_and(|since| since < removal) {
-        let text = format!("a node was removed at {removal}; its logs are not included");
+        let text = format!(
+            "a node was removed at {removal}; its logs are included only if it was drained and then shut down"
+        );
         notes.push(logs::diagnostic_line(context.name.as_str(), text));
     }
     notes
@@ -221,7 +223,7 @@ pub(super) async fn gather(context: &ApiContext, selection: LogFilter, follow: b
         .iter()
         .map(|(peer, _)| PeerLogStream::open(transport, *peer, &request));
     let ((own, follow), opened) = tokio::join!(
-        logs::read_local(&context.logs, &context.name, &request),
+        logs::read_local(&context.logs, &context.archives, &context.name, &request),
         futures_util::future::join_all(opened)
     );
     let mut follower = ClusterLogFollower {

@@ -64,6 +64,14 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
+    /// Measures the file system that contains `path`.
+    pub fn of(path: &Path) -> Option<Self> {
+        let disk = rustix::fs::statvfs(path).ok()?;
+        let total = disk.f_blocks.saturating_mul(disk.f_frsize);
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        (total > 0).then_some(Self { total, free })
+    }
+
     /// Returns the shortfall from the free-space target, in bytes.
     pub fn shortfall(&self) -> u64 {
         let wanted = (self.total / 100 * FREE_PERCENT).min(FREE_TARGET_MAX);
@@ -88,10 +96,12 @@ pub(super) fn stored_running_time(dir: &Path) -> Duration {
 impl LogStore {
     /// Returns the size and free space of the log file system, if available.
     pub fn disk_space(&self) -> Option<DiskSpace> {
-        let disk = rustix::fs::statvfs(&self.shared.dir).ok()?;
-        let total = disk.f_blocks.saturating_mul(disk.f_frsize);
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        (total > 0).then_some(DiskSpace { total, free })
+        DiskSpace::of(&self.shared.dir)
+    }
+
+    /// Cumulative daemon uptime as of the last sweep, which is the clock for retention.
+    pub fn uptime(&self) -> Duration {
+        *self.shared.running.lock()
     }
 
     /// Removes old lines, and the empty logs of components that are not `known`. `passed` is the running
