@@ -155,7 +155,14 @@ async fn capture(
     // Read the epochs first: if a restore elsewhere wins meanwhile, this snapshot must rank as stale.
     let mut epochs = BTreeMap::new();
     for volume in &lock.volumes {
-        epochs.insert(volume.clone(), observe(services, volume).await?);
+        let epoch = match observe(services, volume).await {
+            // Saves a stale copy that a restore replaces. Such a snapshot is only restored by its ID.
+            Err(SnapshotError::Stale(_)) if trigger == Trigger::Restore => {
+                super::epoch(&services.catalog.read(), volume)
+            }
+            epoch => epoch?,
+        };
+        epochs.insert(volume.clone(), epoch);
     }
     let staged = stage(services, lock, progress).await?;
     for (volume, staged) in &staged {

@@ -118,6 +118,7 @@ pub(crate) async fn check(
     };
     let mut incoming = volumes.clone();
     incoming.retain(|volume| owners.get(volume) != Some(&to) || is_stale(volume));
+    incoming.retain(|volume| !is_replaceable(services, volume, to));
     let node = services.node_bindings.name(to);
     match services
         .cluster
@@ -129,6 +130,17 @@ pub(crate) async fn check(
         Ok(Some(volume)) => Err(TakeoverError::Exists { volume, node }),
         Err(error) => Err(TakeoverError::Target(node, error)),
     }
+}
+
+/// Whether a restore may replace any copy of `volume` on `node`, after taking a snapshot of it. A
+/// rolling reboot leaves such copies on every node. A diverged copy needs an operator's decision.
+pub(crate) fn is_replaceable(services: &Services, volume: &str, node: NodeId) -> bool {
+    let definitions = services.catalog.read();
+    let last = definitions.volume_moves.get(volume);
+    let owners = volume_restores::owners(&definitions, volume);
+    !owners.is_empty()
+        && !owners.contains(&node)
+        && last.is_some_and(|last| last.stale.contains(&node) && !last.diverged.contains(&node))
 }
 
 impl Takeover {

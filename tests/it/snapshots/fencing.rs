@@ -163,3 +163,33 @@ fn peers_behind_a_relay_count_towards_the_majority_at_boot() {
     });
     assert_eq!(fleet.read(3, "db"), "saved");
 }
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn restore_saves_and_replaces_the_stale_copy_of_a_rolling_reboot() {
+    let mut fleet = Fleet::start("stale", 3);
+    let mut owner = fleet.deploy("db", "data");
+    for _ in 0..2 {
+        fleet.write(owner, "data", &format!("left on n{owner}"));
+        owner = (owner + 1) % 3;
+        fleet.ok(owner, &format!("volume move data n{owner}"));
+        assert_eq!(fleet.await_ready("db"), owner);
+    }
+    fleet.write(owner, "data", "saved");
+    fleet.ok(owner, "volume snapshot data");
+    fleet.power_off(owner);
+    fleet.await_membership();
+
+    let text = fleet.ok(
+        (owner + 1) % 3,
+        &format!("volume restore --from n{owner} --yes"),
+    );
+    let target = fleet.await_ready("db");
+    assert_eq!(fleet.read(target, "db"), "saved");
+    // The snapshot of the stale copy is never the default.
+    fleet.ok(target, "volume restore data --yes");
+    assert_eq!(fleet.read(target, "db"), "saved");
+    let id = &text.split_once("was saved as snapshot ").expect(&text).1[..8];
+    fleet.ok(target, &format!("volume restore data --at {id} --yes"));
+    assert_eq!(fleet.read(target, "db"), format!("left on n{target}"));
+}

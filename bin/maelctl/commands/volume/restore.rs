@@ -217,9 +217,14 @@ pub(super) async fn watch(
             .into_iter()
             .filter(|volume| !volume.lost && volume.from.as_ref() == Some(&finished.node));
         let names = Vec::from_iter(replaced.map(|volume| volume.name.as_str())).join(" ");
-        context.print_status(&format!(
-            "to undo the restore, run `maelctl volume restore {names} --at {id}`"
-        ));
+        context.print_status(&if names.is_empty() {
+            format!(
+                "the replaced data on node {} was saved as snapshot {id}",
+                finished.node
+            )
+        } else {
+            format!("to undo the restore, run `maelctl volume restore {names} --at {id}`")
+        });
     }
     Ok(())
 }

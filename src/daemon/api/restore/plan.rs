@@ -290,7 +290,7 @@ impl<'a> Planner<'a> {
             .first_eligible(candidates, &names, !chosen.is_empty())
             .await?;
         if let Some(owner) = owner.filter(|owner| *owner != node) {
-            self.warn_about_failover(&names, owner);
+            self.warn_about_failover(&names, owner, node);
         }
         self.add_step(node, names, volumes);
         Ok(())
@@ -433,7 +433,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Orders the available nodes by preference: with the project's other volumes, eligible for
-    /// its other lost volumes' components, with a replica, and with the fewest volumes.
+    /// its other lost volumes' components, without a stale copy, with a replica, and with the fewest volumes.
     fn rank_nodes(&self, names: &Volumes, snapshots: &[Snapshot]) -> Vec<NodeId> {
         let project = self.project_of(names).map_or(names, |(_, volumes)| volumes);
         let lost = project & &self.lost;
@@ -444,6 +444,7 @@ impl<'a> Planner<'a> {
                     .iter()
                     .all(|name| self.owners.get(name) != Some(node)),
                 restore::check_target(self.context, &lost, *node, true).is_err(),
+                names.iter().any(|name| self.has_stale_copy(name, *node)),
                 snapshots
                     .iter()
                     .any(|one| one.replica(Location::Node(*node)).is_none()),
@@ -451,6 +452,11 @@ impl<'a> Planner<'a> {
             )
         });
         nodes
+    }
+
+    fn has_stale_copy(&self, volume: &str, node: NodeId) -> bool {
+        takeover::is_replaceable(self.context, volume, node)
+            && self.context.nodes_with_volume(volume).contains(&node)
     }
 
     /// Rejects a new volume that would shadow an unmanaged one on another node.
@@ -531,7 +537,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn warn_about_failover(&mut self, names: &Volumes, owner: NodeId) {
+    fn warn_about_failover(&mut self, names: &Volumes, owner: NodeId, to: NodeId) {
         let node = self.owner_name(names.first().map_or("", String::as_str), owner);
         let warning = if self.available.contains(&owner) {
             format!(
@@ -545,8 +551,12 @@ impl<'a> Planner<'a> {
         if !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }
-        let newer = Vec::from_iter(names.iter().filter_map(|name| self.newer_copy(name)));
-        self.warnings.extend(newer);
+        for name in names {
+            if self.has_stale_copy(name, to) {
+                self.warnings.push(format!("the restore replaces the stale copy of volume {name} on node {}, after saving that copy as a snapshot", self.context.node_bindings.name(to)));
+            }
+            self.warnings.extend(self.newer_copy(name, to));
+        }
         let paths = self
             .context
             .catalog
@@ -561,7 +571,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Describes the copy that a move left behind, if no snapshot was taken after that move.
-    fn newer_copy(&self, volume: &str) -> Option<String> {
+    fn newer_copy(&self, volume: &str, to: NodeId) -> Option<String> {
         let source = {
             let definitions = self.context.catalog.read();
             let last = definitions.volume_moves.get(volume)?;
@@ -569,15 +579,20 @@ impl<'a> Planner<'a> {
             (last.holder() != last.from && snapshot.node != last.holder()).then_some(last.from)?
         };
         let node = self.context.node_bindings.name(source);
+        let advice = if source == to {
+            "restore its snapshot with --at".to_owned()
+        } else {
+            format!(
+                "run `maelctl volume export {volume} {volume}.tar --on {node}` and `maelctl volume import {volume} {volume}.tar`"
+            )
+        };
         self.context
             .nodes_with_volume(volume)
             .contains(&source)
             .then(|| {
                 format!(
                     "the stale copy of volume {volume} on node {node} is newer than the latest \
-                 snapshot; to recover that copy, run `maelctl volume export {volume} {volume}.tar \
-                 --on {node}` and `maelctl volume import {volume} {volume}.tar` after this \
-                 restore"
+                 snapshot; to recover that copy, {advice} after this restore"
                 )
             })
     }
