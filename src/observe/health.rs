@@ -41,6 +41,8 @@ pub enum Fault {
         node: String,
         since: Wall,
     },
+    /// The node to which the component is bound was removed. Another one may have its name.
+    NodeRemoved(String),
 }
 
 impl Fault {
@@ -50,7 +52,11 @@ impl Fault {
             Self::Failing => 0,
             Self::Overloaded => 1,
             Self::BelowMinimum { .. } => 2,
-            Self::Stopped | Self::Missing | Self::Unschedulable(_) | Self::NodeDown { .. } => 3,
+            Self::Stopped
+            | Self::Missing
+            | Self::Unschedulable(_)
+            | Self::NodeDown { .. }
+            | Self::NodeRemoved(_) => 3,
         }
     }
 
@@ -77,6 +83,9 @@ impl Fault {
             Self::Stopped => format!("{it} is stopped"),
             Self::Missing => format!("{it} does not exist"),
             Self::Unschedulable(reason) => format!("{it} cannot be scheduled: {reason}"),
+            Self::NodeRemoved(node) => {
+                format!("{its} former node {node} was removed from the cluster")
+            }
             Self::NodeDown { node, since } => {
                 let since = Timestamp::from(*since).strftime("%b %-d %H:%M UTC");
                 format!("{its} node {node} has been down since {since}")

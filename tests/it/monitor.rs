@@ -259,7 +259,7 @@ fn preexisting_errors_cause_no_rollback() {
     for client in 0..40 {
         assert_eq!(send_request(node, "GET", "/status/503", client), 503);
     }
-    node.until("the wave is a problem", || {
+    node.until("the error spike is a problem", || {
         problems(node)["errors/api"].is_object()
     });
     node.until("the revision is healthy", || {
@@ -291,6 +291,11 @@ fn shed_and_abandoned_requests_count_for_their_paths() {
         node.get_json("/v1/rates")["rates"]["api"]["in_flight"] == 1
     });
     assert_eq!(send_request(node, "GET", "/count", 1), 503);
+    node.until("status reports the failures before a problem opens", || {
+        (0..20).for_each(|_| assert_eq!(send_request(node, "GET", "/count", 1), 503));
+        let (code, text) = maelctl(node, &["status"]);
+        code == 11 && text.contains("of requests to api failed")
+    });
     // An earlier disconnect would be a cancellation.
     std::thread::sleep(std::time::Duration::from_millis(200));
     drop(hung);

@@ -142,6 +142,9 @@ impl Monitor {
             return None;
         }
         let node_down = component.home.as_ref().and_then(|binding| {
+            if self.catalog.removed.borrow().contains(&binding.node) {
+                return Some(Fault::NodeRemoved(binding.name.clone()));
+            }
             let since = self.down_since(binding.node)?;
             Some(Fault::NodeDown {
                 node: binding.name.clone(),
@@ -189,7 +192,8 @@ impl Monitor {
             return None;
         }
         let component = self.component_of(problem)?.parse().ok()?;
-        if let Some(own @ Fault::NodeDown { .. }) = self.fault(&component) {
+        if let Some(own @ (Fault::NodeDown { .. } | Fault::NodeRemoved(_))) = self.fault(&component)
+        {
             return Some(own.sentence());
         }
         let uses = |name: &ComponentName| {

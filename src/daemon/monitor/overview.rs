@@ -24,6 +24,9 @@ const RECENT_EVENTS_MAX: usize = 200;
 /// Time for the scheduler to react to a change, during which a fault does not affect the verdict.
 const SCHEDULING_DELAY: Duration = Duration::from_secs(3);
 
+/// Errors per second below which a majority of failed requests does not affect the verdict.
+const ERROR_RATE_MIN: f64 = 1.0;
+
 pub(crate) fn recent_rates(
     samples: &BTreeMap<NodeId, NodeSample>,
     span: MetricsWindow,
@@ -129,6 +132,16 @@ impl Monitor {
         }
         if overview.nodes.len() > 1 && self.view.current_since(now).is_none() {
             return Some(format!("node {me} is synchronizing with its peers"));
+        }
+        // A problem opens only once failures have lasted, but "healthy" would be wrong until then.
+        for (name, rates) in &overview.rates {
+            let is_stopped = overview.components.get(name).is_none_or(|one| one.stopped);
+            if !is_stopped && rates.errors >= ERROR_RATE_MIN.max(rates.requests / 2.0) {
+                let percent = rates.errors / rates.requests * 100.0;
+                return Some(format!(
+                    "{percent:.0}% of requests to {name} failed in the last 10 seconds"
+                ));
+            }
         }
         let faults = self.faults.lock();
         let (name, _) = faults.iter().find(|(name, (since, _))| {

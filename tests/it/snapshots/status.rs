@@ -89,7 +89,10 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
     fleet.ok(peer, &format!("node rm n{owner}"));
     await_output(&fleet, peer, "volume ls", &format!("n{owner} (removed)"));
     fleet.fails(peer, "comp set db --image next:2", "which is removed");
-    fleet.until("status is not green", || fleet.run(peer, "status").0 != 0);
+    fleet.until("status reports the removal", || {
+        let (code, text) = fleet.run(peer, "status");
+        code != 0 && text.contains(&format!("former node n{owner} was removed"))
+    });
     fleet.fails(peer, "volume rm data", "in use by component db");
     fleet.node(peer).api("DELETE", "/v1/components/db", "");
     assert!(
