@@ -371,9 +371,12 @@ impl Notifier {
             let is_lasting_outage =
                 matches!(problem.kind, Errors | Node | Overloaded | Unavailable)
                     && now.wall.since(problem.since) >= LASTING_OUTAGE;
-            // All nodes take the time of a failed rollout from the same event.
+            // All nodes take the time of a failed rollout from the same events. Those of a
+            // component and of its project are moments apart, and share a notification.
             let is_new_rollout = problem.kind == Rollback
-                && problem.since.since(entry.problem.since) >= self.alert.wait;
+                && problem.since > entry.problem.since
+                && (problem.since.since(entry.problem.since) >= self.alert.wait
+                    || Some(problem.since) > self.log.delivered);
             if entry.is_told && (is_new_rollout || (has_recurred && is_lasting_outage)) {
                 self.log.open(problem, now.wall);
             } else if !entry.is_told && self.sends.failures == 0 {

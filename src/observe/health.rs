@@ -209,7 +209,10 @@ pub fn suspected_change(
                 && matches!(&event.subject, Subject::Setting(name) if settings.contains(name))
         };
         let is_source = matches!(event.subject, Subject::Source(_));
-        event.what == EventKind::Put && !is_source && (is_own(event) || is_used())
+        event.what == EventKind::Put
+            && event.text != "rolled back"
+            && !is_source
+            && (is_own(event) || is_used())
     })?;
     let is_first_revision =
         matches!(change.subject, Subject::Component(_)) && change.text.starts_with("created");
@@ -317,6 +320,7 @@ mod tests {
             own(0, EventKind::Put, "created"),
             own(100, EventKind::Put, "changed image"),
             own(500, EventKind::Ready, ""),
+            own(505, EventKind::Put, "rolled back"),
             Entry::new(
                 Wall(890_000),
                 EventKind::Put,

@@ -156,6 +156,18 @@ fn every_failed_rollout_is_notified() {
 }
 
 #[test]
+fn failed_rollout_right_after_a_notification_is_notified() {
+    let rig = NotifierScenario {
+        kind: ProblemKind::Rollback,
+        ..rig(
+            AlertFormat::Ntfy,
+            &[("b", 100..200), ("a", 105..108), ("a", 112..200)],
+        )
+    };
+    assert_eq!(rig.titles(200)[1..], ["122 a crashes"]);
+}
+
+#[test]
 fn retry_after_is_honored_and_missed_notifications_are_sent() {
     let rig = NotifierScenario {
         busy_until: 450,

@@ -39,6 +39,7 @@ impl From<PutComponent> for Edit {
         Self::new(move |definitions, now| {
             let component = workers::checked(definitions, new.component, new.has_explicit_kind)?;
             let name = &component.name;
+            let is_undo = matches!(new.why, ChangeReason::Undo { .. });
             let mut writes = put(
                 definitions,
                 &component,
@@ -66,7 +67,11 @@ impl From<PutComponent> for Edit {
             let warnings = before.and_then(|before| component.orphaned_data_warning(before));
             let created = before.is_none();
             let fields = before.map(|before| changed_fields(&before.to_doc(), &component.to_doc()));
-            let text = format!("{}{}", verb(created), fields.unwrap_or_default());
+            let text = match fields.as_deref() {
+                // A project's rollback follows the component's own, which has restored the fields.
+                Some("") if is_undo => "rolled back".to_owned(),
+                fields => format!("{}{}", verb(created), fields.unwrap_or_default()),
+            };
             let entry = AuditEntry::put(definitions, name, text);
             Ok(EditOutcome {
                 created,
