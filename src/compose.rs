@@ -153,7 +153,8 @@ impl ComposeFiles {
                     .find(|path| escapes(path, boundary))
             {
                 diagnostics.fail(format!(
-                    "{} resolves outside the project directory; to allow this path, specify the Compose files with -f",
+                    "{} resolves outside the project directory, so it is not loaded automatically; \
+                     if you trust this path, specify the Compose files with -f",
                     path.display()
                 ));
                 return None;

@@ -186,10 +186,10 @@ Next steps:
     }
     let restored = daemon::restore(file, data_dir)?;
     println!(
-        "restored components ({}) and event sources ({}) to {dir}. The node gets a new ID in \
-         the original cluster. Volume data is not included. Start the node with `maelstromd serve --data-dir \
-         {dir}`; add --isolated to inspect the restored state first, with schedules and queues \
-         disabled",
+        "restored components ({}) and event sources ({}) to {dir}; the backup contains no volume \
+         data. To inspect the restored state with schedules and queues disabled, run \
+         `maelstromd serve --data-dir {dir} --isolated`. Without --isolated, the node starts as a \
+         new member of the original cluster",
         restored.components,
         restored.sources,
         dir = data_dir.display()

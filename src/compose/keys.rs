@@ -60,7 +60,7 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("post_start pre_stop", Unsupported("remove the hook, and run its command from `command` or `entrypoint`")),
     ("volumes[].volume.subpath volumes[].image", Unsupported("only whole volumes can be mounted; use a separate volume")),
     ("isolation credential_spec", Unsupported("this key applies only to Windows containers; remove the key")),
-    ("use_api_socket", Unsupported("registry credentials are not copied into containers; mount /var/run/docker.sock instead")),
+    ("use_api_socket", Unsupported("to use the Docker API, mount /var/run/docker.sock instead (registry credentials are not copied into containers)")),
     ("deploy.resources.reservations.generic_resources", Unsupported("this key applies only to Docker Swarm; request a GPU with `gpus: all` instead")),
     ("models provider", Unsupported("Docker Compose plugins do not run on the nodes; define the dependency as a regular service with an image")),
     ("pre_start", Unsupported("move each step into a separate service, and depend on it with `condition: service_completed_successfully`")),

@@ -542,7 +542,7 @@ impl MountTranslator<'_> {
     fn scan(&self, service: &mut Service<'_>, node: &Node, path: &Path, listing: &Listing) {
         let (files, env) = (listing.files(), path.join(".env"));
         if files.contains(env.as_path()) {
-            let text = "is uploaded and stored unencrypted; if the application does not need this file, add it to .maelignore";
+            let text = "is uploaded and stored unencrypted, including any secrets in it; if the application does not need this file, add it to .maelignore";
             service
                 .diagnostics
                 .warn(node, format!("{} {text}", env.display()));

@@ -53,7 +53,7 @@ impl Service<'_> {
     fn reject_shared_namespace(&self, key: &str, at: &Node, mode: &str) {
         // Removing `network_mode` is no remedy: traffic would bypass a VPN sidecar.
         let remedy = if key == "network_mode" {
-            "add `profiles: [local]` to the services that share the network, and start them on a node with \
+            "run both services outside Maelstrom: add `profiles: [local]` so that `maelctl apply` skips them, and start them on a node with \
              `docker compose up -d --no-deps SERVICE...`"
                 .to_owned()
         } else {
@@ -74,8 +74,9 @@ impl Service<'_> {
         self.set("network", at, mode);
         if mode == "host" {
             let text = format!(
-                "service {} uses the host network: on localhost, it can reach only ports \
-                 published on the same node, not HTTP routes or unpublished ports",
+                "service {} uses the host network: it can reach another service on localhost \
+                 only if Docker publishes that service's port on the same node (ports \
+                 routed as HTTP are not published)",
                 self.name
             );
             self.diagnostics.note(at, text);
@@ -176,8 +177,9 @@ impl Service<'_> {
         }
         if is_socket {
             let text = "the mounted Docker socket exposes only the local node's containers; \
-                        Maelstrom names its containers maelstrom-INSTANCE and replaces any that \
-                        are stopped";
+                        tools that find containers by name or stop them may not work, because \
+                        Maelstrom names its containers maelstrom-INSTANCE and replaces any \
+                        that are stopped";
             self.diagnostics.warn(mount, text);
         }
         let is_system = ["/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"]

@@ -94,7 +94,7 @@ impl Withheld {
                 .is_ok_and(|rules| rules.matched_path_or_any_parents(path, false).is_ignore())
             {
                 let text = format!(
-                    "the build could copy {} into the preview environment's image; add the file to .dockerignore",
+                    "the build could copy {} into the preview environment's image and leak any secrets that the file contains; add the file to .dockerignore",
                     path.display()
                 );
                 service.diagnostics.error(build, text);

@@ -372,7 +372,8 @@ impl Proxies {
                 {
                     let text = format!(
                         "the access policy would not cover paths such as {0}.php, because routes \
-                         match whole path segments; to protect only {0} and its subpaths, change \
+                         match whole path segments, unlike the original proxy; if only {0} and \
+                         its subpaths need protection, confirm this by changing \
                          the prefix to {0}/",
                         route.path
                     );

@@ -562,7 +562,7 @@ impl Service<'_> {
                 }
                 let text = format!(
                     "build argument {name} is visible in the process list during the build; to \
-                     hide the value, export the variable in your shell or add the suffix _SECRET \
+                     hide the value, export {name} with the same value in your shell, or add the suffix _SECRET \
                      to the argument name"
                 );
                 self.diagnostics.warn(build, text);

@@ -33,9 +33,10 @@ pub enum DaemonError {
     },
     /// Another process with the ID of this node is alive.
     #[error(
-        "this data directory is a copy: the node at {by} reports a duplicate node ID. To join as \
-         a new node, use --new-id. To inspect the data, use --isolated. If this directory is the \
-         original and the duplicate node is permanently shut down, remove {note}", note = .note.display()
+        "this data directory is a copy of another node's: the peer at {by} reports a duplicate \
+         node ID. To join as a new node, use --new-id. To inspect the data, use --isolated. \
+         If this directory is the original and the duplicate node is permanently shut down, \
+         remove {note}", note = .note.display()
     )]
     ClonedDataDir {
         /// Address of the peer that rejected this node.
@@ -56,8 +57,8 @@ pub enum DaemonError {
     /// A standalone (`--isolated`) node was started on a host that runs the listed containers of the
     /// original cluster.
     #[error(
-        "cannot use --isolated: this cluster has containers running on this host ({0}). A second \
-         node would write to the same volumes; inspect the data on another host"
+        "cannot use --isolated: this cluster has containers running on this host ({0}). The isolated \
+         node would write to the same volumes and could corrupt them; inspect the data on another host"
     )]
     Shared(String),
     /// An operation on the data directory or the system failed.

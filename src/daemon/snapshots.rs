@@ -71,9 +71,9 @@ pub(crate) enum SnapshotError {
     )]
     Dump { volume: String, cause: String },
     #[error(
-        "volume {volume} is too large to snapshot: with sparse files and hard links, its apparent size is {} \
-         (limit: {}); remove those files, or set a dump command with `maelctl volume set {volume} \
-         --command`",
+        "volume {volume} is too large to snapshot: sparse files and hard links inflate its apparent \
+         size to {} (limit: {}); snapshot a dump instead with `maelctl volume set {volume} \
+         --command`, or remove those files",
         round_bytes(*bytes),
         round_bytes(*limit)
     )]

@@ -34,8 +34,9 @@ pub enum BootGate {
 impl BootGate {
     /// The reason for a start that the gate has refused.
     pub const REASON: &str = "the node that stores the volume is fenced until it has synced with \
-        a majority of the nodes; start the offline nodes, or run `maelctl \
-        node unfence NODE`";
+        a majority of the nodes, because the volume may have been restored \
+        elsewhere; start the offline nodes or, if they are lost and the volume \
+        was not restored, run `maelctl node unfence NODE`";
 }
 
 /// The restore epochs of one volume in one node's replica.

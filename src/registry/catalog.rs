@@ -32,7 +32,7 @@ use crate::runtime::InstanceSpec;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SettingError {
     #[error("{key} does not exist but is required by component {component}; create the setting \
-         with `maelctl cfg put {}=VALUE` (add --component {component} to limit the scope)", key.name)]
+         with `maelctl cfg put {}=VALUE` (add --component {component} to set it for this component only)", key.name)]
     Missing {
         key: CfgKey,
         component: ComponentName,

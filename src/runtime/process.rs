@@ -891,7 +891,7 @@ impl Runtime for ProcessRuntime {
     fn confine(&self, confinement: IsolationConfig) {
         if rustix::process::geteuid().is_root() && !crate::supervisor::user::can_switch_user() {
             tracing::warn!(
-                "host processes run as root, because maelstromd lacks the Linux capability SYS_PTRACE, SETUID or SETGID"
+                "host processes will run as root because maelstromd cannot switch users; grant it the Linux capabilities SETUID, SETGID and SYS_PTRACE"
             );
         }
         _ = self.0.confinement.set(confinement);

@@ -120,7 +120,7 @@ pub enum DialError {
     /// The peer has this node on its list of removed nodes.
     #[error(
         "this node was removed from the cluster (`maelctl node rm`), and cannot rejoin with its \
-         old ID"
+         old ID; to join as a new node, use an empty data directory and a new join token"
     )]
     BannedLocally,
     /// This node has the peer on its list of removed nodes.

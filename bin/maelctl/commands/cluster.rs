@@ -69,9 +69,9 @@ pub(crate) async fn run(command: ClusterCommand, context: &Context) -> Result<()
                 }
             }
             context.print_status(
-                "note: take a new backup and recreate the API tokens (`maelctl token ls`). \
-                Existing backups depend on the old cluster key, and clients with old tokens \
-                still trust TLS certificates signed with that key",
+                "note: existing backups still use the old cluster key; take a new backup. Anyone \
+                with the old key can impersonate the cluster to clients that use existing API \
+                tokens; revoke and recreate the tokens (see `maelctl token ls`)",
             );
             view
         }
@@ -92,8 +92,8 @@ fn describe(view: &RotationView, context: &Context) -> String {
              join`"
         ),
         Some(deadline) => format!(
-            "cluster key version {number} is active; the previous key is still valid for up to {}\nwaiting for: \
-             {pending_nodes}; if a node is permanently lost, remove it with `maelctl node rm`",
+            "cluster key version {number} is active; the previous key is still valid for up to {}\nwaiting for \
+             nodes to receive the new key: {pending_nodes}; if a node is permanently lost, remove it with `maelctl node rm`",
             context.until(deadline)
         ),
     };

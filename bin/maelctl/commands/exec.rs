@@ -155,7 +155,7 @@ fn disconnected_error(name: &str) -> Failure {
         "the exec session in {name} was disconnected, and the remote command was terminated"
     );
     Failure::new(Exit::Failure, message).hint(
-        "the instance exited, or a node was stopped, was upgraded or became unreachable; check `maelctl events` for the cause",
+        "the instance exited, or a node stopped, restarted for an upgrade or became unreachable; check `maelctl events` for the cause",
     )
 }
 

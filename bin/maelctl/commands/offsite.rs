@@ -103,7 +103,8 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     let view = result?;
     if file.url != spec.url {
         context.print_status(&format!(
-            "warning: recovery file {path} refers to a different backup repository; update the `url` field in the file"
+            "warning: recovery file {path} names a different backup repository; set its `url` field \
+             to the new repository, so that you can find the backups after a disaster"
         ));
     }
     let text = format!(

@@ -192,7 +192,7 @@ fn volume_line(volume: &PlannedVolume) -> String {
         (false, Some(reason)) => format!("; its data is not backed up: {reason}"),
         (true, Some(reason)) => {
             format!(
-                "; a best-effort snapshot will be taken first, and the release continues even if it fails ({reason})"
+                "; a snapshot will be attempted first, but may fail ({reason}); the release continues either way"
             )
         }
     };

@@ -132,8 +132,11 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
                     format!("token {name} revoked{}", String::from_iter(others)),
                 )?;
                 if view.role == Role::Admin {
-                    context.print_status("note: the holder of an admin token may have copied the cluster \
-                        key or created join tokens; run `maelctl cluster rotate` to invalidate both");
+                    context.print_status(
+                        "note: the holder of this admin token may have copied the cluster \
+                        key or created join tokens, which still grant access; \
+                        run `maelctl cluster rotate` to invalidate both",
+                    );
                 }
                 Ok(())
             };

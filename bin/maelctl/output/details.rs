@@ -23,8 +23,8 @@ impl DetailView {
     /// shown below is in effect.
     pub(crate) fn conflict(&mut self, noun: &str, others: &str) -> &mut Self {
         let text = format!(
-            "modified concurrently on two nodes. The {noun} below is in effect; rerun the `put` command to resolve \
-             the conflict. {others}"
+            "modified concurrently on two nodes. The {noun} below is in effect; to resolve the \
+             conflict, run the `put` command with the version that you want to keep. {others}"
         );
         self.field("conflict", text)
     }

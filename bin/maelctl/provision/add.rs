@@ -54,8 +54,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
                 format!("{target} belongs to another cluster"),
             )
             .hint(
-                "nothing was changed. To reuse the host, run `sudo apt purge maelstrom` on the \
-                 host, which deletes its copy of the other cluster's state",
+                "nothing was changed. Check the address. If the other cluster no longer needs this \
+                 host, run `sudo apt purge maelstrom` on it and retry; purging deletes the node's \
+                 configuration, its data directory and the home directories of host processes",
             ));
         }
         hosts.push(host);

@@ -151,7 +151,7 @@ fn check_none_skipped(nodes: &[NodeView], exit: Exit) -> Result<(), Failure> {
         format!("cannot upgrade {names}: the node is down, or the current maelctl context has no reachable SSH address for the node"),
     )
     .hint(
-        "add the SSH address with `maelctl node add ssh://USER@HOST`, or remove a permanently \
-         failed node with `maelctl node rm`. To skip unreachable nodes, add --force",
+        "start the node, or save its SSH address with `maelctl node add ssh://USER@HOST`. To skip \
+         unreachable nodes, add --force. If a node is permanently lost, run `maelctl node rm`",
     ))
 }

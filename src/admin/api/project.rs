@@ -242,6 +242,7 @@ pub enum ReleaseState {
 /// Explains one of [`ProjectView::restore_commands`] to the user.
 pub fn restore_advice(command: &str) -> String {
     format!(
-        "volume data was not rolled back; to discard all writes since the pre-release snapshot, run `{command}`"
+        "volume data was not rolled back; if you also need to restore the pre-release snapshot, \
+         which discards all later writes, run `{command}`"
     )
 }

@@ -24,8 +24,9 @@ pub(super) fn check(address: SocketAddr) -> io::Result<()> {
     let me = rustix::process::geteuid().as_raw();
     let text = match owners.iter().find(|user| ![0, me].contains(user)) {
         Some(user) => format!(
-            "refusing to connect: the port is owned by untrusted user {user} (only root and the \
-             current user are trusted); to connect to that user's node, use --node unix:PATH"
+            "refusing to connect: the process on this port runs as untrusted user {user} (neither \
+             root nor you) and could capture secrets; if it is your node, connect to its Unix \
+             socket with --node unix:PATH"
         ),
         // Reject the connection if the listener closed after accepting it, since its owner cannot
         // be verified.

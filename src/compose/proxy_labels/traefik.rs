@@ -215,7 +215,7 @@ impl Translator<'_, '_> {
         if let [_, second, ..] = &self.config.proxies[..] {
             return unsupported(
                 second,
-                "multiple Traefik instances are not supported, because their routes would share one ingress",
+                "multiple Traefik instances are not supported, because their routes would share one ingress, which could expose internal routes",
             );
         }
         for (_, at) in settings
@@ -408,7 +408,7 @@ impl Translator<'_, '_> {
             Some(name) if public.is_empty() => unsupported(
                 at,
                 format!(
-                    "cannot create a public route: Traefik entry point {name} may be private (cannot verify that it is published on port 80 or 443 on all interfaces)"
+                    "cannot create a public route: Traefik entry point {name} may be private, so the route could expose an internal service (only entry points published on port 80 or 443 on all interfaces count as public)"
                 ),
             ),
             _ => Ok(public),

@@ -71,7 +71,7 @@ enum SessionError {
     #[error("{}", AllowedRevisions::DENIED)]
     RevisionDenied,
     #[error(
-        "the volumes declared by the image do not exist yet; create them with `maelctl start {0} --wait`"
+        "the volumes declared by the image do not exist yet; they are created when the component first starts, so run `maelctl start {0} --wait`"
     )]
     UndeclaredVolumes(ComponentName),
     #[error("the component was rescheduled to another node; try again")]

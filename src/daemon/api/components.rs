@@ -505,8 +505,8 @@ impl ApiContext {
             new.min_instances > 0 && workers::infer_worker(&definitions, new).is_some();
         let worker = may_be_worker.then(|| {
             format!(
-                "if the command does not listen on a port, use --kind worker; otherwise it is \
-                 detected as a worker only after the start timeout ({})",
+                "if the command does not listen on a port, use --kind worker; without that flag, \
+                 the component is detected as a worker only after the start timeout ({})",
                 format_duration(new.start_timeout)
             )
         });

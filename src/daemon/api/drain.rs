@@ -15,7 +15,7 @@ enum NoDestination {
     #[error("a component is pinned to the node because it mounts host path {0}")]
     HostPath(String),
     #[error(
-        "every eligible node already has a conflicting copy of a volume; see `maelctl volume ls`"
+        "every eligible node already has a conflicting copy of one of the volumes to move; see `maelctl volume ls`"
     )]
     Copies,
     #[error("no other schedulable node can run all of the components that use the volumes")]

@@ -170,8 +170,8 @@ fn check_function_event(
     let message = format!(
         "cannot send HTTP {lost}: component {component} is a function and receives only the request body"
     );
-    let hint = "send an HTTP request to a route listed by `maelctl es ls`, or pass the whole \
-                event in the body";
+    let hint = "send an HTTP request to a route listed by `maelctl es ls`, or pass the function's \
+                whole JSON event as the request body";
     Err(ApiError::invalid(message).hint(hint))
 }
 

@@ -123,7 +123,7 @@ fn retired_nodes(context: &ApiContext, since: Option<Wall>) -> Vec<LogLine> {
     let removal = context.catalog.read().nodes.last_removal();
     if since.is_some_and(|since| since < removal) {
         let text = format!(
-            "a node was removed at {removal}; its logs are included only if it was drained and then shut down"
+            "a node was removed at {removal}; its logs are missing from this output unless the node was drained and then shut down"
         );
         notes.push(logs::diagnostic_line(context.name.as_str(), text));
     }

@@ -215,7 +215,7 @@ pub(super) async fn undo_project(
     let number = project.release.number;
     if matches!(project.release.stage, Stage::Failed(_)) && query.to.is_none() {
         plan.warnings.push(format!(
-            "release {number} failed and was already rolled back; this command rolls back the last successful release as well"
+            "release {number} failed and was already rolled back; this command goes back further and also reverts the last successful release"
         ));
     }
     Ok(Json(plan))
@@ -423,7 +423,7 @@ impl ApiContext {
         let takeovers = self.find_takeovers(name.as_str(), &target).await;
         let origin = takeovers.first().map(|one| one.node);
         if let Some(node) = origin {
-            plan.warnings.push(format!("after the release, run `docker compose down` without -v on node {}; otherwise a reboot may restart the old containers", self.cluster.name(node)));
+            plan.warnings.push(format!("after the release, run `docker compose down` on node {} so that a reboot cannot restart the old containers; do not add -v, which deletes the volumes", self.cluster.name(node)));
         }
         self.place_volumes(&mut plan, &mut target, query.base.as_deref(), origin)
             .await?;

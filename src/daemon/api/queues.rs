@@ -145,7 +145,7 @@ pub(super) async fn peek_queue(
     let redrive = redrive.filter(|_| !messages.is_empty());
     let note = redrive.map(|redrive| {
         format!(
-            "peeking incremented the receive count of these messages; after {} receives, a message moves to {}",
+            "peeking incremented the receive count of these messages; after {} receives, a message moves to dead-letter queue {}",
             redrive.max_receives,
             redrive.name()
         )

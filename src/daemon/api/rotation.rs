@@ -83,7 +83,8 @@ async fn require_quorum(context: &ApiContext) -> Result<(), ApiError> {
         members.len()
     );
     let hint = "start the offline nodes, or remove lost nodes with `maelctl node rm`. Use --force \
-                only if the offline nodes are powered off";
+                only if the offline nodes are powered off; if they are still running, the cluster \
+                can split permanently";
     Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))
 }
 

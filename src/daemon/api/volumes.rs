@@ -111,7 +111,7 @@ pub(super) async fn remove_volume(
     {
         let node = &missing.node;
         let message = format!(
-            "volume {name} is missing on node {node}, so this stale copy may be the only one left"
+            "cannot remove the stale copy: volume {name} is missing on node {node}, so this copy may be the only one left"
         );
         let hint = format!(
             "run `maelctl volume restore {name}` first, or `maelctl volume accept {name} --on {node}` to continue without the missing data"

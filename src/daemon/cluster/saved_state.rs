@@ -63,8 +63,8 @@ impl SavedState {
                 .map_err(DaemonError::io(format!("write to {}", dir.display())))?;
             tracing::warn!(
                 kept = %kept.display(),
-                "this data directory is a copy; assigned a new node ID and quarantined the copied \
-                 cluster state"
+                "this data directory was copied from another node; joining with a new node ID. \
+                 The copied cluster state is kept only as a backup; no action is needed"
             );
         }
         let damage = match Self::read(config, rng).await {

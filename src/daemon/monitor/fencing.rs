@@ -29,7 +29,8 @@ impl Monitor {
         {
             let text = format!(
                 "The node will not start components with volumes until it has synced with a majority of \
-                 nodes. Start the other nodes, or run `maelctl node unfence {node}`."
+                 nodes, because its volumes may have been restored elsewhere. Start the other nodes. \
+                 If they are lost and no volume was restored, run `maelctl node unfence {node}`."
             );
             problems.push(problem(ProblemKind::Fenced, text));
         }

@@ -179,11 +179,13 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, N
 #[derive(Debug, thiserror::Error)]
 enum HostPathError {
     #[error(
-        "component {0} shares a host path with a component being moved, but would remain on the source node"
+        "component {0} shares a host path with a component being moved, but would remain on the source node, \
+         so the two would no longer see the same files; remove the shared bind mount from one of them"
     )]
     Shared(ComponentName),
     #[error(
-        "host path {0} is missing on the destination node; stop the components that mount the path, and copy it manually first"
+        "host path {0} is missing on the destination node, and a move does not copy bind mounts; \
+         stop the components that mount the path, copy it manually, then try again"
     )]
     Missing(String),
     #[error("cannot inspect the host paths: {0}")]

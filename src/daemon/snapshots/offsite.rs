@@ -72,8 +72,9 @@ pub(crate) enum OffsiteError {
     #[error("no off-site backup is configured; set one up with `maelctl offsite put`")]
     NotConfigured,
     #[error(
-        "the backup repository is read-only because this cluster was restored from a backup; \
-         unless this is a recovery drill, resume backups with `maelctl offsite put`"
+        "the backup repository is read-only because this cluster was restored from a backup, and \
+         the original cluster may still be using the repository; unless this is a recovery drill, \
+         resume backups with `maelctl offsite put`"
     )]
     ReadOnly,
     #[error(

@@ -57,7 +57,8 @@ pub(crate) enum RestoreError {
     #[error("cannot unpack the archive, so nothing was changed: {0}")]
     Archive(CopyError),
     #[error(
-        "cannot take a snapshot of the current data, so nothing was changed (use --no-snapshot to skip the snapshot): {0}"
+        "cannot take a snapshot of the current data before overwriting it, so nothing was changed: \
+         {0}. Fix the cause, or use --no-snapshot to overwrite the data with no way to undo"
     )]
     UndoSnapshot(SnapshotError),
     #[error(transparent)]

@@ -80,7 +80,8 @@ pub(crate) enum StoreError {
     #[error("snapshot not found in the snapshot repository")]
     NotFound,
     #[error(
-        "not enough disk space for snapshots; the remaining space is reserved for applications"
+        "not enough disk space for snapshots (the remaining space is reserved for applications); \
+         free up disk space"
     )]
     DiskFull,
     #[error(

@@ -36,7 +36,8 @@ pub(crate) enum TakeoverError {
     NoQuorum(usize),
     #[error(
         "the restore is committed on this node, but a majority of the nodes has not acknowledged \
-         the restore; the volume's previous node may keep writing to its copy until the nodes reconnect"
+         it; the volume's previous node may keep accepting writes that will be missing from the \
+         restored volume. Reconnect the nodes, or power off the previous node"
     )]
     Unacknowledged,
     #[error("volume {0} is being moved; try again after the move")]
@@ -50,13 +51,13 @@ pub(crate) enum TakeoverError {
     #[error("volumes {0} and {1} must be on the same node; restore them together")]
     SplitGroup(String, String),
     #[error(
-        "node {node} has a stale copy of volume {volume}; remove the copy with `maelctl volume rm \
-         {volume} --on {node}`, or choose another node"
+        "node {node} has a stale copy of volume {volume}, which the restore would overwrite; choose \
+         another node or, if the copy is not needed, run `maelctl volume rm {volume} --on {node}`"
     )]
     StaleCopy { volume: String, node: String },
     #[error(
-        "another volume named {volume} already exists on node {node}; run `docker volume rm \
-         {volume}` on that node, or choose another node"
+        "another volume named {volume} already exists on node {node}; choose another node or, if \
+         that volume's data is not needed, run `docker volume rm {volume}` on {node}"
     )]
     Exists { volume: String, node: String },
     #[error("cannot inspect the volumes of node {0}: {1}")]

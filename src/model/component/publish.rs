@@ -123,12 +123,12 @@ impl Component {
         {
             (
                 "cannot be combined with scale-to-zero or freezing, because traffic to a published port does not start or resume an instance",
-                "instances.min of at least 1 with freezing (idle.freeze) disabled, or a tcp event source instead",
+                "instances.min of at least 1 with idle.freeze disabled, or a tcp event source instead of `publish`",
             )
         } else if self.spans_nodes() && !self.is_global && self.has_shared_writes() {
             (
                 "cannot be combined with multiple replicas and writable volumes, because each replica would run on a different node with separate data",
-                "instances.max: 1, or a tcp event source instead",
+                "instances.max: 1, or a tcp event source instead of `publish`",
             )
         } else {
             return;

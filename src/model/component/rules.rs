@@ -288,8 +288,8 @@ impl Component {
                     "cannot be mounted at {path}: absolute paths are not supported for host processes"
                 );
                 let allowed = format!(
-                    "file: {name} (created in the $MAELSTROM_CFG directory; set `env` to get the \
-                     file path in an environment variable)"
+                    "a file name, such as `file: {name}`, which creates $MAELSTROM_CFG/{name}. To \
+                     pass that path in a variable, add `env: VARIABLE` to the same `cfg` entry"
                 );
                 field.reject(e, problem, allowed);
             }

@@ -27,7 +27,7 @@ impl Component {
         if self.has_shared_writes() && !is_single && !self.is_global {
             warnings.push(format!(
                 "up to {} instances may write to the volumes at the same time; for a database, \
-                 set max: 1 to prevent data corruption",
+                 set instances.max: 1 to prevent data corruption",
                 self.max_instances
             ));
         }

@@ -47,9 +47,9 @@ fields! { Tcp {
 impl Tcp {
     /// Explains [`Self::is_local_only`].
     pub const LOCAL_ONLY: &str = "remote clients are rejected because the component uses the host \
-        network, where they would appear to connect from localhost; if \
-        the application grants no special access to localhost, set \
-        tcp.appear_local (--appear-local)";
+        network, where they would appear to connect from localhost and \
+        could bypass authentication; if the application grants no special \
+        access to localhost, allow them with tcp.appear_local (--appear-local)";
 
     /// Whether only loopback clients are accepted. The PROXY protocol makes no difference, because
     /// a server that does not expect the header may skip it, as Redis does.

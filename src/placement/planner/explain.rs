@@ -101,7 +101,7 @@ impl fmt::Display for UnschedulableReason {
             ),
             Self::Bound { load, limit } => write!(
                 f,
-                "has reached its load limit: {} of {} memory reserved (to spread load, each node is limited to 125% of its fair share of the cluster's reserved memory)",
+                "has reached its load limit: {} of memory reserved, soft limit {} (to spread load, the scheduler prefers nodes below 125% of their proportional share of all memory reservations)",
                 round_bytes(*load),
                 round_bytes(*limit)
             ),

@@ -88,7 +88,7 @@ fn check_author(component: &Component, input: &Input, author: &Token) -> Result<
     };
     Err(Denied {
         message: format!(
-            "component {} with {privilege} is admin-only, so it may not depend on {what}, which was written by token {}",
+            "component {} may not depend on {what}, which was written by token {} (not an admin): that would let the token control an admin-only component (restricted option: {privilege})",
             component.name, author.name
         ),
         hint: input.remedy(),

@@ -175,7 +175,7 @@ impl Change<'_> {
                     "set `user: own` to run the component as a dedicated user, or ask an admin to set the user once: `maelctl comp set {name} --user USER`"
                 );
                 return Err(token.deny(
-                    "choose the user that a host process runs as (with `user: auto`, the working directory determines the user)",
+                    "choose the user that a host process runs as (`user: auto` counts as a choice, because it selects the owner of the working directory)",
                     &hint,
                 ));
             }

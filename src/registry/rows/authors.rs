@@ -64,12 +64,12 @@ impl Input {
             }
             Self::Volume(name) => {
                 return format!(
-                    "an admin must first remove the volume, or trust its data with `maelctl volume accept {name}`"
+                    "an admin must review the volume's data and mark it as trusted with `maelctl volume accept {name}`, or else remove the volume"
                 );
             }
         };
         format!(
-            "an admin must first remove that dependency, or recreate it with `maelctl {command} ...`"
+            "an admin must review that dependency and resubmit it with `maelctl {command} ...`, or else remove it"
         )
     }
 }

@@ -57,7 +57,7 @@ pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) ->
         let component = definitions.require_component(&name)?;
         let paths: Vec<&str> = volumes.keys().map(String::as_str).collect();
         let text = format!(
-            "the image declares a volume at {}; the component now has a persistent volume, so it is limited \
+            "the image declares a volume at {}, so a persistent volume was added; to prevent concurrent writes, the component is limited \
              to one instance unless a maximum instance count (`max`) is set",
             paths.join(", ")
         );

@@ -76,7 +76,7 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, binding: NodeBindi
                 format!("pinned to node {} by a host path mount", binding.name)
             }
             Some(from) => format!(
-                "pinned to node {}, which hosts the component's volume (this host was previously node {from}, which was removed)",
+                "pinned to node {}, which hosts the component's volume (the host of removed node {from} rejoined as this node)",
                 binding.name
             ),
             None => format!(

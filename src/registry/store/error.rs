@@ -45,7 +45,7 @@ pub enum StoreError {
     /// The database is corrupt. The file is left untouched.
     #[error(
         "{} is corrupt ({why}). Restore the node from a backup, or move the file elsewhere and \
-         restart with an empty state. To rejoin a cluster, add --join HOST:PORT --token-file FILE",
+         restart with an empty state. If the node was in a cluster, add --join HOST:PORT --token-file FILE to recover the state from a peer",
         path.display()
     )]
     Damaged {

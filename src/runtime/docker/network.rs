@@ -123,7 +123,7 @@ impl PrivateNetwork {
         if !firewall::can_filter(INTERFACE.1) {
             if !self.has_warned_of_metadata.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
-                    "containers can reach the cloud metadata service; to block access, run maelstromd as root on the Docker host"
+                    "containers can reach the cloud metadata service, which may expose this host's cloud credentials; to block access, run maelstromd as root on the Docker host"
                 );
             }
             return Ok(());
@@ -133,7 +133,7 @@ impl PrivateNetwork {
         blocked.map_err(|error| CallError {
             status: None,
             message: format!(
-                "cannot block the cloud metadata service: {error}; install iptables, or allow metadata access with `network: bridge` (in a Compose file, under x-maelstrom)"
+                "cannot block container access to the cloud metadata service: {error}; install iptables, or allow metadata access with `network: bridge` (in a Compose file, under x-maelstrom)"
             ),
             unavailable: false,
         })

@@ -49,7 +49,7 @@ pub(super) enum AccountError {
     #[error("group {0} does not exist on this node")]
     NoGroup(String),
     #[error(
-        "cannot run component {0} as a separate user: maelstromd is not running as root or lacks the Linux capability SYS_PTRACE"
+        "cannot run component {0} as a separate user: maelstromd cannot switch users; run maelstromd as root with the Linux capabilities SETUID, SETGID and SYS_PTRACE"
     )]
     Unprivileged(ComponentName),
     #[error("cannot create the component's user (home directory under {HOMES}): {0}")]

@@ -290,7 +290,7 @@ pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Accou
         .map(|part| account.permission_error(&part));
     let read_only = (wanted.cwd.is_some() && is_read_only(account, cwd)).then(|| {
         format!(
-            "this user cannot write to {} (the working directory); if write access is needed, `chown -R` the directory to a non-root user",
+            "the component's user cannot write to {} (the working directory); if write access is needed, `chown -R` the directory to a non-root user",
             cwd.display()
         )
     });

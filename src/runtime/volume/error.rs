@@ -30,7 +30,7 @@ pub enum CopyError {
     )]
     NoStagingSpace(String),
     #[error(
-        "cannot snapshot volume {volume} within the maximum freeze time of {budget:?}; raise the \
+        "cannot snapshot volume {volume}: its containers would be paused for longer than the maximum freeze time of {budget:?}; raise the \
          limit with `maelctl volume set {volume} --max-freeze {}s`. Alternatively, set a dump \
          command (`--command`) or disable snapshots (`--every off`)",
         budget.as_secs().saturating_mul(2).max(10)

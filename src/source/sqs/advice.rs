@@ -23,7 +23,7 @@ pub fn advice(
             if dead_letter_rejected {
                 warnings.push(format!(
                     "queue {queue} has no dead-letter queue, so `sqs.refused: dead-letter` has \
-                     the same effect as `retry`"
+                     the same effect as `retry`; add a dead-letter queue"
                 ));
             }
         }

@@ -288,7 +288,7 @@ fn check_build_context(dir: &Path) -> Result<(), Failure> {
         ),
     )
     .hint(
-        "nothing was changed; exclude each file in .dockerignore, or add a `!NAME` line to include the file explicitly",
+        "nothing was changed; add each file to .dockerignore. If a file belongs in the image, add it as `!NAME` instead",
     ))
 }
 
@@ -296,7 +296,7 @@ fn check_build_context(dir: &Path) -> Result<(), Failure> {
 pub(super) fn missing_env_file(inputs: &BTreeSet<String>) -> Failure {
     let names = Vec::from_iter(inputs.iter().map(String::as_str)).join(",");
     Failure::new(Exit::Failure, "--env-file is required, because an earlier release was deployed with an env file")
-        .hint(format!("nothing was changed; add --env-file, or remove the environment variables with `--unset {names}`"))
+        .hint(format!("nothing was changed; add --env-file to keep the environment variables, or remove them with `--unset {names}`"))
 }
 
 /// The sorted names in a directory. Packaging reports one that is unreadable.

@@ -36,7 +36,7 @@ pub(super) async fn attach(
             .filter(|old| deployed.contains_key(*old))
         {
             let problem = format!(
-                "volume name conflict: volume {old} already stores the data of bind mount {path}, and cannot also be a named volume"
+                "volume name conflict: volume {old} already stores the data of bind mount {path}, so a named volume cannot use that name"
             );
             return Err(Failure::new(Exit::Failure, problem)
                 .hint("nothing was changed; rename the named volume in the Compose file"));

@@ -112,8 +112,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
             .is_some_and(|kind| kind == "worker")
         {
             context.print_status(&format!(
-                "note: component {name} does not listen on a port, so it is a worker and receives \
-                 no requests; set `kind: worker` to skip port detection"
+                "note: component {name} does not listen on a port, so it is a worker and \
+                 receives no requests; if this is intended, use `--kind worker` to skip port detection"
             ));
         }
     }
@@ -123,7 +123,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 async fn purge_asset_cache(name: &str, context: &Context) -> Result<(), Failure> {
     for node in context.client.purge_assets(name).await?.items {
         context.print_status(&format!(
-            "note: cannot purge cached static assets on node {node}: the node did not respond; the assets expire within 24 hours"
+            "note: cannot purge cached static assets on node {node}: the node did not respond; it may serve stale assets for up to 24 hours"
         ));
     }
     Ok(())
@@ -205,7 +205,8 @@ where
             tokio::time::sleep(BUSY_RETRY_INTERVAL).await;
         }
     };
-    let interrupt_message = "no pre-deploy job to cancel; run `maelctl comp show` to check whether the change was applied";
+    let interrupt_message =
+        "the change was not canceled and may still be applied; check with `maelctl comp show NAME`";
     interrupt::cancel_on_interrupt(response, interrupt_message, context).await
 }
 

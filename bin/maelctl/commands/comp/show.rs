@@ -43,8 +43,8 @@ fn describe_binding(component: &str, binding: &NodeBindingView) -> String {
     };
     let removed = if binding.removed && !binding.volumes.is_empty() {
         format!(
-            "; the node was removed, so the component cannot start until the host rejoins or you run \
-             `maelctl volume restore {}`",
+            "; the node was removed, so the component cannot start until the host rejoins or you \
+             restore a snapshot with `maelctl volume restore {}`",
             binding.volumes.join(" ")
         )
     } else if binding.removed {

@@ -175,7 +175,8 @@ async fn remove_stale_copies(
         format!("The volume move is blocked: {problem}. Permanently delete the stale copy? [y/N] ");
     if !(yes || (context.is_interactive() && context.confirm(&sanitized(&prompt))?)) {
         context.print_status(&format!(
-            "{problem}; delete the stale copy with `maelctl volume rm {} --on {node}`, then retry the drain",
+            "{problem}, which blocks the volume move; if you no longer need that copy, \
+             delete it with `maelctl volume rm {} --on {node}`, then retry the drain",
             names.join(" ")
         ));
         return Ok(false);
@@ -209,7 +210,7 @@ async fn warn_bound_components(node: &NodeView, force: bool, context: &Context) 
         let view = context.client.component(component).await;
         if view.is_ok_and(|view| is_pinned_by_ports(&view)) {
             context.print_status(&format!(
-                "clients connect to the published ports of {component} on {name}; to move the \
+                "{component} is pinned to {name} because it publishes ports there; to move the \
                  component, run `maelctl comp set {component} --constraint node=OTHER` and point \
                  the clients to the new node"
             ));
@@ -251,7 +252,7 @@ fn partial_drain_error(node: &NodeView, can_move: bool) -> Failure {
     };
     Failure::new(Exit::Partial, text).hint(format!(
         "all other instances were drained; {remedy}use `maelctl node drain {name} --force` to \
-         stop the remaining instances until you run `maelctl node uncordon {name}`"
+         stop the remaining instances, which then stay stopped until you run `maelctl node uncordon {name}`"
     ))
 }
 

@@ -42,8 +42,8 @@ async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<
             if !binding.paths.is_empty() {
                 context.print_status(&format!(
                     "component {name} cannot start: its data is on removed node {node} (host path \
-                     {paths}). To start the component on another node, run `maelctl comp set \
-                     {name} --constraint node=OTHER`",
+                     {paths}). Rejoin the host, or start the component on another node without \
+                     that data by running `maelctl comp set {name} --constraint node=OTHER`",
                     name = component.name,
                     node = binding.node,
                     paths = binding.paths.join(", "),

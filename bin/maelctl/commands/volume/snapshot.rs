@@ -141,7 +141,8 @@ pub(super) async fn note_retention(volume: &str, context: &Context) {
         let age = context.ago(&latest.verified);
         let days = RETIRED_RETENTION.as_secs() / 86_400;
         context.print_status(&format!(
-            "note: existing snapshots are kept for {days} days, and the latest snapshot is {age} old; see `maelctl volume snapshots {volume}`"
+            "note: you can still restore the volume's previous data: its snapshots are \
+             kept for {days} days, and the latest snapshot is {age} old; see `maelctl volume snapshots {volume}`"
         ));
     }
 }

@@ -29,7 +29,7 @@ pub(crate) enum MoveError {
     )]
     StaleCopy { name: String, node: String },
     #[error(
-        "volume {0} already exists: either an unrelated volume has the same name, or both nodes share one Docker engine"
+        "volume {0} already exists on the target node and will not be overwritten: either an unrelated volume has the same name, or both nodes share one Docker engine"
     )]
     Exists(String),
     #[error("cannot run {0}: {1}")]

@@ -103,7 +103,7 @@ impl NodeTask {
                 let reason = format!(
                     "duplicate node ID: the node at {by} reports another running process with \
                      this node's ID. Either the data directory was copied, or this node was replaced \
-                     while it was unreachable"
+                     while it was unreachable. To join as a new node, restart with --new-id"
                 );
                 self.context.fatal.send_replace(Some(reason));
             }
@@ -286,7 +286,7 @@ impl NodeTask {
                 let reason = format!(
                     "duplicate node ID: another process with this node's ID {} is running at {}: \
                      the data directory was copied, or this node was replaced while it was \
-                     unreachable",
+                     unreachable. To join as a new node, restart with --new-id",
                     by.node, by.address
                 );
                 self.context.fatal.send_replace(Some(reason));
@@ -321,9 +321,10 @@ impl NodeTask {
             }
             Some(LockoutVerdict::Continue(by)) => tracing::warn!(
                 peer = %by,
-                "cluster key mismatch: a peer rotated the cluster key independently. This node \
-                 keeps running because a majority still accepts this node's key. To reconnect, \
-                 run `maelstromd join` on this node with a token from that peer"
+                "cluster key mismatch: a peer rotated the cluster key independently and now \
+                 rejects this node. This node keeps running because a majority still accepts this \
+                 node's key. To reconnect, run `maelstromd join` on this node with a token from \
+                 that peer"
             ),
             None => {}
         }

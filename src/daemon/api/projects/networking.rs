@@ -73,7 +73,7 @@ impl ApiContext {
             let Principal::Token(token) = &principal else {
                 if let Some(author) = definitions.authors.of(&Input::Definition(name.clone())) {
                     for network in author.restricted_networks(&definitions, &new) {
-                        warnings.push(format!("updating {name} as an admin exposes its DNS names on network {network} to components outside the scope of token {}", author.name));
+                        warnings.push(format!("{name} was deployed with a non-admin token; updating {name} as an admin exposes its DNS names on network {network} to components outside the scope of token {}", author.name));
                     }
                 }
                 continue;
@@ -96,7 +96,7 @@ impl ApiContext {
                             .map(|value| (field.to_owned(), value.clone())),
                     );
                 }
-                warnings.push(format!("{name} is privileged, so this token may not update it; {name} cannot resolve the DNS names of new services until an admin applies the project"));
+                warnings.push(format!("{name} is privileged, so this non-admin token may not update it; {name} cannot resolve the DNS names of new services until an admin applies the project"));
             }
         }
         Ok(warnings)

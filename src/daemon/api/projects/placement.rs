@@ -51,7 +51,7 @@ impl ApiContext {
                 && !target.bindings.contains_key(&component.name)
             {
                 plan.warnings.push(format!(
-                    "{}: the per-node instance limit spreads replicas across nodes, and volume data is not shared between nodes",
+                    "{}: the per-node instance limit spreads replicas across nodes, but volume data is not shared between nodes, so replicas will see different data",
                     component.name
                 ));
             }

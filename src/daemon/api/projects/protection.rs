@@ -104,7 +104,7 @@ impl ApiContext {
         for volume in BTreeSet::from_iter(spread.flat_map(Component::writable_volumes)) {
             if plan.volumes.iter().all(|one| one.name != volume) {
                 plan.warnings.push(format!(
-                    "volume {volume} is unprotected: snapshots do not cover volumes with a separate copy on each node"
+                    "volume {volume} is unprotected: it has a separate copy on each node, and snapshots do not cover such volumes"
                 ));
             }
         }

@@ -99,8 +99,9 @@ impl ApiContext {
                     .is_ok_and(|found| found.contains(&volume))
                 {
                     conflicts.insert(format!(
-                        "{subject} has an anonymous volume at {path}; import the data on that \
-                         node with `docker cp {container}:{path}/. - | maelctl volume import \
+                        "{subject} has an anonymous volume at {path}, which is not migrated \
+                         automatically; import the data on that node with \
+                         `docker cp {container}:{path}/. - | maelctl volume import \
                          {volume} --on {}`; {discard}",
                         self.cluster.name(home)
                     ));

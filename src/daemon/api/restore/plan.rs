@@ -468,7 +468,7 @@ impl<'a> Planner<'a> {
                     takeover::check(self.context, names, node, true).await
                 {
                     return Err(conflict(format!(
-                        "volume {volume} already exists on node {node} and is not managed by Maelstrom; run `docker volume rm {volume}` on that node, or choose another name"
+                        "volume {volume} already exists on node {node} and is not managed by Maelstrom; choose another name, or delete that volume and its data with `docker volume rm {volume}` on that node"
                     )));
                 }
             }

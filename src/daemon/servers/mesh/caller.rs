@@ -43,8 +43,8 @@ const HOLDER_EXIT_GRACE: Duration = Duration::from_secs(10);
 
 const HOLDER_KILLED_MESSAGE: &str = "the instance's service mesh helper (maelstrom-keeper) was killed. Only the \
                          component names listed in `uses` still resolve, and calls to other components will \
-                         fail after the next restart or upgrade of maelstromd. To \
-                         recover, run `maelctl restart`";
+                         fail after the next restart or upgrade of maelstromd. To recover, restart the \
+                         component with `maelctl restart`";
 
 struct CallerSockets {
     shared: Arc<MeshState>,

@@ -178,7 +178,7 @@ impl VolumeCopier {
         quiescence.finish(&self.0, names).await.map_err(failed)?;
         if !pass.is_consistent {
             return Err(failed(io::Error::other(
-                "files changed during the copy, although all containers that use the volume were paused",
+                "files changed during the copy, although all containers that use the volume were paused; check whether a process on the host writes to the volume",
             )));
         }
         Ok(freeze)
