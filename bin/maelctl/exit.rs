@@ -65,7 +65,7 @@ impl Exit {
         ),
         (
             Self::Unhealthy,
-            "`maelctl status` or `maelctl doctor` found problems",
+            "`maelctl status` or `maelctl doctor` found problems, or a deployed revision is failing requests",
         ),
         (
             Self::HealthUnknown,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// Minimum failure count that is considered significant.
-const MIN_FAILURES: f64 = 5.0;
+pub const MIN_FAILURES: f64 = 5.0;
 
 /// Minimum error ratio that is considered elevated.
 const MIN_ERROR_RATIO: f64 = 0.05;

@@ -159,6 +159,27 @@ fn release_without_standby_is_rolled_back_when_several_clients_get_errors() {
 }
 
 #[test]
+fn deploy_fails_without_a_rollback_while_one_client_gets_errors() {
+    let cluster = start("bake-one-client", 1, json!({"max": 1}));
+    let node = &cluster.nodes[0];
+    assert_eq!(send_request(node, "GET", "/release", 1), 200);
+    put(node, 500, json!({"max": 1}));
+    until_replaced(node, 2);
+    std::thread::scope(|scope| {
+        let waiting =
+            scope.spawn(|| maelctl(node, &["comp", "rollout", "status", "api", "--wait"]));
+        while !waiting.is_finished() {
+            send_request(node, "GET", "/status/200", 1);
+            send_request(node, "POST", "/release", 1);
+            std::thread::sleep(std::time::Duration::from_millis(50));
+        }
+        let (code, text) = waiting.join().expect("it ends");
+        assert!(code == 10 && text.contains("rollout undo api"), "{text}");
+    });
+    assert_eq!(rollout(node)["revision"], 2);
+}
+
+#[test]
 fn consecutive_bad_releases_roll_back_to_the_good_one() {
     let cluster = start("bake-twice", 1, json!({}));
     let node = &cluster.nodes[0];
