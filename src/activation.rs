@@ -298,7 +298,9 @@ impl Activation {
             );
         }
         if self.target.count > 0 && !self.has_lease(now) {
-            return Some("a quorum, which a strict singleton requires".to_owned());
+            return Some(
+                "a quorum (a majority of the nodes), which a strict singleton requires".to_owned(),
+            );
         }
         if let Some(what) = self
             .memory
@@ -309,7 +311,7 @@ impl Activation {
         }
         if self.target.held_elsewhere > 0 {
             return Some(
-                "clients to disconnect so that their instances can move to this node".to_owned(),
+                "clients to disconnect from instances on other nodes before those instances move to this node".to_owned(),
             );
         }
         let (count, here) = (self.target.count as usize, ready(false));
@@ -319,7 +321,7 @@ impl Activation {
             && serving <= self.target.placed_total as usize;
         is_needed.then(|| {
             format!(
-                "replacement instances to be ready on other nodes before stopping {} on this node",
+                "replacement instances to be ready on other nodes before stopping {} of the instances on this node",
                 here - count
             )
         })

@@ -154,7 +154,7 @@ impl ComposeFiles {
             {
                 diagnostics.fail(format!(
                     "{} resolves outside the project directory, so it is not loaded automatically; \
-                     if you trust this path, specify the Compose files with -f",
+                     if you trust this path, specify the Compose files with `-f`",
                     path.display()
                 ));
                 return None;
@@ -195,7 +195,7 @@ impl ComposeFiles {
         });
         if let Err(error) = check_name(&name) {
             diagnostics.fail(format!(
-                "project name {name:?} {error}; set a different name with --project-name"
+                "project name {name:?} {error}; set a different name with `--project-name`"
             ));
         }
         // Without any, the profile with the empty name is active, which `${PROFILE:-}` relies on.
@@ -248,7 +248,7 @@ fn find(from: &Path, listed: Option<&str>, diagnostics: &Diagnostics) -> Option<
         .flat_map(|dir| FILE_NAMES.map(|name| dir.join(name)));
     let Some(first) = candidates.find(|path| path.is_file()) else {
         diagnostics.fail(format!(
-            "no {} found in this directory or its parents; specify the Compose file with -f",
+            "no Compose file ({}) found in this directory or its parents; specify one with `-f`",
             FILE_NAMES.join(", ")
         ));
         return None;

@@ -262,7 +262,7 @@ impl fmt::Display for InstanceExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.out_of_memory, self.code) {
             (true, _) => f.write_str(
-                "ran out of memory and was killed (raise memory.limit, or mem_limit in Compose)",
+                "ran out of memory and was killed (raise `memory.limit`, or `mem_limit` in Compose)",
             ),
             (false, Some(SIGKILL)) if self.is_host_oom => {
                 f.write_str("was killed by signal 9, probably because the host ran out of memory")

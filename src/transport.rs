@@ -382,7 +382,7 @@ impl Transport {
                     }
                     FrameError::TooSlow => CallError::Deadline,
                     FrameError::Ended => {
-                        CallError::NoResponse("the peer gave no reason".to_owned())
+                        CallError::NoResponse("the peer dropped the request".to_owned())
                     }
                     FrameError::TooLong(_) | FrameError::Malformed | FrameError::Stalled => {
                         link.close_if_at_fault(&error);

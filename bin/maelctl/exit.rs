@@ -189,7 +189,7 @@ impl From<ClientError> for Failure {
             ClientError::Unreachable { target: target @ Target::Ssh { .. }, source } => {
                 if source.kind() == std::io::ErrorKind::PermissionDenied {
                     Self::new(Exit::Auth, format!("node {target}: the remote user is not in the maelstrom group"))
-                        .hint("run this on the server: `sudo usermod -aG maelstrom $USER`")
+                        .hint("run this on the node as the SSH user: `sudo usermod -aG maelstrom $USER`")
                 } else {
                     Self::new(Exit::Unreachable, format!("node {target} cannot be reached: {source}"))
                         .hint("check that `ssh HOST maelctl version` works from this machine")

@@ -104,7 +104,7 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
         let port = base
             .port()
             .checked_add(index)
-            .context("port out of range: the demo nodes would use ports above 65535")?;
+            .context("port out of range: the demo nodes would use ports above 65535; use lower ports for --http and --api")?;
         anyhow::Ok(SocketAddr::new(base.ip(), port))
     };
     let mut seeds = Vec::new();
@@ -327,7 +327,7 @@ fn tour(nodes: &[Node], binary: &Path) {
     );
     println!(
         "
-The component hello is deployed and scaled to zero. This request starts it:
+The component `hello` is deployed and scaled to zero. This request starts it:
 
   curl http://hello.localhost:{port}/
 

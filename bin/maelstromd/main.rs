@@ -170,9 +170,9 @@ fn restore(flags: &cli::Restore) -> anyhow::Result<ExitCode> {
             "restored components ({}), event sources ({}), images and files as of {time:.0}
 Next steps:
   1. Start the node: `systemctl start maelstrom`, or `maelstromd serve --data-dir {}`
-  2. Join any other machines, with empty data directories
+  2. Join any other hosts, each with an empty data directory: `maelstromd join`
   3. Restore the volumes: `maelctl volume restore --all`
-  4. Unless this is a drill, resume backups: `maelctl offsite put` with the recovery file that you passed to --key-file",
+  4. Unless this is a test restore, resume backups: `maelctl offsite put URL --recovery-file FILE`, with the file that you passed to --key-file",
             restored.components,
             restored.sources,
             data_dir.display()
@@ -181,7 +181,7 @@ Next steps:
     }
     if url.contains(':') && !file.exists() {
         anyhow::bail!(
-            "backup file not found; to restore from an off-site backup repository, add --key-file"
+            "backup file not found; to restore from an off-site backup repository, pass its recovery file with --key-file"
         );
     }
     let restored = daemon::restore(file, data_dir)?;

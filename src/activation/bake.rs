@@ -270,7 +270,7 @@ impl Activation {
                 format_duration(self.unused_standby_lifetime()),
             );
             let text = format!(
-                "kept as a standby for {lifetime} to retry GET requests that fail on the new revision"
+                "kept as a standby for {lifetime} to retry GET and HEAD requests that fail on the new revision"
             );
             out.push(Effect::Log(Some(id.clone()), Some(EventKind::Kept), text));
             (self.bake.standby, self.bake.may_keep_standby) = (Some((id, now)), false);

@@ -20,7 +20,7 @@ use crate::model::instance::ResourceUsage;
 use crate::model::units::round_bytes;
 
 const EARLY_EXIT_HINT: &str = "; a service must keep running and listen on $PORT. If this command \
-                            is meant to exit, use --kind job";
+                            is meant to exit, use `--kind job`";
 
 const COMPOSE_EXIT_HINT: &str = "; if this service is meant to exit, set `restart: on-failure`";
 
@@ -131,7 +131,7 @@ impl Activation {
         self.too_large_at = Some(now);
         let limit = self.component.max_body.map(round_bytes).unwrap_or_default();
         let text = format!(
-            "rejected a request body larger than {limit}; increase max_body to accept larger requests"
+            "rejected a request body larger than {limit}; increase the component's `max_body` to accept larger requests"
         );
         out.push(Effect::Log(None, Some(EventKind::Refused), text));
     }
@@ -150,7 +150,7 @@ impl Activation {
             return false;
         };
         let text = format!(
-            "start failed in phase {}: {}",
+            "start failed in phase `{}`: {}",
             problem.phase, problem.reason
         );
         out.push(Effect::Log(Some(id.clone()), Some(EventKind::Failed), text));
@@ -463,7 +463,9 @@ impl Activation {
                 let (count, of) = (instance.failures, instance.component.health.failures);
                 // Log failures only up to the threshold, at which the instance is replaced.
                 if count <= of.get() {
-                    let text = format!("health check failed ({count} of {of}): {reason}");
+                    let text = format!(
+                        "health check failed (consecutive failures: {count}, threshold: {of}): {reason}"
+                    );
                     let event = (count == of.get()).then_some(EventKind::Unhealthy);
                     out.push(Effect::Log(Some(id), event, text));
                 }

@@ -52,10 +52,7 @@ impl MemoryAccounting {
     pub(super) fn waits_for(&self) -> Option<String> {
         let (bytes, which) = match self.missing_reserve {
             Some(bytes) => (bytes, "is currently reserved by other instances"),
-            None => (
-                self.missing_size?,
-                "is the estimated usage of a new instance",
-            ),
+            None => (self.missing_size?, "a new instance is estimated to need"),
         };
         Some(format!("{} of memory, which {which}", round_bytes(bytes)))
     }

@@ -124,7 +124,7 @@ impl Queue {
         }
         if self.bytes.saturating_add(waiter.bytes) > MAX_BYTES {
             return Err(QueueFullError(format!(
-                "{} bytes are queued; the limit is {MAX_BYTES}",
+                "{} bytes are queued; this request would exceed the limit of {MAX_BYTES} bytes",
                 self.bytes
             )));
         }

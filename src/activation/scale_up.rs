@@ -22,7 +22,7 @@ pub const START_SLOT_DURATION: Duration = Duration::from_secs(1);
 const MIN_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Hint added to the event log when a second instance starts.
-const AFFINITY_HINT: &str = "; for sticky sessions, set affinity: cookie";
+const AFFINITY_HINT: &str = "; if this service needs sticky sessions, set `affinity: cookie`";
 
 /// Cooldown after an eviction, during which only queued events trigger starts. Otherwise an
 /// outdated placement plan would restart the instance and consume the freed memory.

@@ -119,7 +119,7 @@ impl StartBackoff {
             self.problem().filter(|_| self.next_try > now)?;
         let wait = self.next_try.since(now).as_millis();
         Some(format!(
-            "the restart backoff to expire ({wait} ms remaining); the last start failed in phase {phase}: {reason}"
+            "the restart backoff to expire ({wait} ms remaining); the last start failed in phase `{phase}`: {reason}"
         ))
     }
 }

@@ -592,7 +592,7 @@ impl Client {
             .unwrap_or_default();
         let Some(status) = status else {
             return Err(self.protocol(
-                "the response has no maelstrom-status header; is another server listening on this address?",
+                "the response has no `maelstrom-status` header; is another server listening on this address?",
             ));
         };
         let headers = api::unpack(response.headers())?;

@@ -174,7 +174,7 @@ impl Destination<'_> {
                 let redirects = self.is_local && target == root && staged.is_dir();
                 ensure(
                     !redirects,
-                    "is a symlink that would point to a local directory; add -L to follow the symlink",
+                    "refusing to create a symlink to a directory on this machine; add `-L` to copy the symlink's target from the instance",
                 )?;
                 self.set_owner(&staged, entry.header())?;
             } else {

@@ -16,13 +16,13 @@ pub const NAME_MAX: usize = 60;
 /// bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    #[error("is empty; a name must match [a-z0-9][a-z0-9_-]* and be 1 to {NAME_MAX} bytes long")]
+    #[error("is empty; a name must match `[a-z0-9][a-z0-9_-]*` and be 1 to {NAME_MAX} bytes long")]
     Empty,
     /// The name is longer than [`NAME_MAX`] bytes.
-    #[error("is {0} bytes long; the limit is {NAME_MAX}")]
+    #[error("is {0} bytes long; the limit is {NAME_MAX} bytes")]
     TooLong(usize),
     /// A character that is not allowed at its position.
-    #[error("has {found:?} at position {at}; a name must match [a-z0-9][a-z0-9_-]*")]
+    #[error("has {found:?} at position {at}; a name must match `[a-z0-9][a-z0-9_-]*`")]
     Character {
         found: char,
         /// Byte offset, from 0.

@@ -143,7 +143,7 @@ impl Service<'_> {
             .filter_map(|key| self.node.get(key))
             .find(is_limit);
         if let Some(at) = policy.or_else(|| self.node.get("deploy.restart_policy.max_attempts")) {
-            let text = "restart limits are ignored: a failed service is always restarted with backoff; to run the service only once, add `x-maelstrom: {kind: job}`";
+            let text = "restarts cannot be disabled or limited: a failed service is always restarted with backoff; to run the service only once, add `x-maelstrom: {kind: job}`";
             self.diagnostics.warn(at, text);
         }
     }

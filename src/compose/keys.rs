@@ -38,7 +38,7 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("depends_on depends_on.*.condition depends_on.*.required", Supported("Determines the order in which services are deployed")),
     ("networks networks.*.aliases container_name links", Supported("Sets the component fields `peers` and `uses`, which define the hostnames for service discovery")),
     ("healthcheck healthcheck.test healthcheck.interval healthcheck.timeout healthcheck.retries healthcheck.start_period healthcheck.disable", Supported("Sets the component field `health`")),
-    ("restart deploy.restart_policy deploy.restart_policy.condition", Supported("Sets the component field `restart_policy`. Without `always` or `unless-stopped`, a service that exits with code 0 has completed. A service that fails is always restarted")),
+    ("restart deploy.restart_policy deploy.restart_policy.condition", Supported("Sets the component field `restart_policy`. Without `always` or `unless-stopped`, a service that exits with code 0 is not restarted. A service that fails is always restarted")),
     ("deploy deploy.mode deploy.replicas scale", Supported("Sets the component field `instances`")),
     ("deploy.resources deploy.resources.limits deploy.resources.limits.cpus deploy.resources.limits.memory deploy.resources.limits.pids deploy.resources.reservations deploy.resources.reservations.memory mem_limit mem_reservation cpus", Supported("Sets the component fields `memory`, `cpu` and `pids_limit`")),
     ("deploy.placement deploy.placement.constraints", Supported("Sets the component field `constraints`")),
@@ -53,7 +53,7 @@ pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
     ("attach develop annotations cpu_count cpu_percent deploy.endpoint_mode deploy.rollback_config deploy.placement.preferences deploy.update_config.parallelism deploy.update_config.delay deploy.update_config.failure_action deploy.update_config.monitor deploy.update_config.max_failure_ratio deploy.restart_policy.delay deploy.restart_policy.max_attempts deploy.restart_policy.window deploy.resources.reservations.cpus depends_on.*.restart healthcheck.start_interval ports[].mode ports[].name volumes[].consistency networks.*.priority networks.*.gw_priority build.cache_from build.cache_to build.tags build.labels build.platforms build.provenance build.sbom secrets[].uid secrets[].gid secrets[].mode configs[].uid configs[].gid configs[].mode", Harmless),
     ("networks.*.ipv4_address networks.*.ipv6_address networks.*.link_local_ips networks.*.mac_address networks.*.driver_opts networks.*.interface_name mac_address", Ignored("container addresses are assigned dynamically; connect to the service by name")),
     ("external_links", Supported("Adds an alias for a service of another project on a shared network")),
-    ("deploy.labels", Supported("Labels of Traefik and caddy-docker-proxy, here or in `labels`, create HTTP routes")),
+    ("deploy.labels", Supported("Traefik and caddy-docker-proxy labels in `deploy.labels` or `labels` create HTTP routes")),
     ("cpu_rt_period cpu_rt_runtime blkio_config storage_opt cgroup_parent", Ignored("only CPU and memory limits are supported; use `cpus` and `mem_limit`")),
     ("deploy.placement.max_replicas_per_node", Ignored("multiple instances may run on one node; to set a per-node limit, use `x-maelstrom: {instances: {per_node: N}}`")),
     ("volumes[].bind.recursive", Ignored("the Docker default is used; remove this key")),
@@ -157,14 +157,14 @@ pub(super) fn check(
             {
                 diagnostics.error(
                     value,
-                    format!("{display_name} must be a single value, not a list or map"),
+                    format!("`{display_name}` must be a single value, not a list or map"),
                 );
             }
             Some(Supported(_)) if MAP_KEYS.split(' ').any(|key| key == path) && !value.is_map() => {
-                diagnostics.error(value, format!("{display_name} must be a map"));
+                diagnostics.error(value, format!("`{display_name}` must be a map"));
             }
             Some(Supported(_)) if let Some(allowed) = choices(&path, value) => {
-                diagnostics.error(value, format!("{display_name} must be one of {allowed}"));
+                diagnostics.error(value, format!("`{display_name}` must be one of {allowed}"));
             }
             Some(Supported(_)) => {
                 let below = |node, prefix: String| check(table, node, &prefix, diagnostics);

@@ -227,12 +227,12 @@ fn check_volumes_from(service: &Service<'_>, services: &BTreeMap<&str, Node>) {
         };
         if services.get(other).is_some_and(has_mounts) {
             let text = format!(
-                "volumes_from omits anonymous volumes (VOLUME in the Dockerfile) of service {other}; add \
+                "`volumes_from` omits anonymous volumes (VOLUME in the Dockerfile) of service {other}; add \
                  them to that service's `volumes`"
             );
             service.diagnostics.warn(item, text);
         } else {
-            let text = "volumes_from must refer to a service in this project that defines `volumes`; mount the same named volume in both services instead";
+            let text = "`volumes_from` must refer to a service in this project that defines `volumes`; mount the same named volume in both services instead";
             service.diagnostics.error(item, text);
         }
     }
@@ -370,7 +370,7 @@ impl MountTranslator<'_> {
     fn named(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str) {
         let Some(declared) = self.top.get("volumes").and_then(|all| all.child(source)) else {
             let text = format!(
-                "volume {source} is not defined in the top-level `volumes`; a host path must start with ./ or /"
+                "volume {source} is not defined in the top-level `volumes`; a host path must start with `./` or `/`"
             );
             return service.diagnostics.error(mount.node, text);
         };
@@ -499,7 +499,7 @@ impl MountTranslator<'_> {
             );
         }
         let advice = if !mount.read_only && (path.is_file() || has_entries(path)) {
-            "; if the service does not write to this mount, add :ro so that the service can run on any node"
+            "; if the service does not write to this mount, add `:ro` so that the service can run on any node"
         } else {
             ""
         };
@@ -586,7 +586,7 @@ impl MountTranslator<'_> {
             && let Some(at) = ["uid", "gid", "mode"].iter().find_map(|key| item.get(key))
         {
             let text = format!(
-                "uid, gid and mode of {source} are ignored; if the application requires specific \
+                "`uid`, `gid` and `mode` of {source} are ignored; if the application requires specific \
                  file permissions, copy the file in the entrypoint and set them on the copy"
             );
             service.diagnostics.warn(at, text);
@@ -612,7 +612,7 @@ impl MountTranslator<'_> {
                     .input(name, value, Some(&declared.location));
                 value.map(Vec::from).ok_or_else(|| {
                     let place = if self.files.preview.is_some() {
-                        "the preview environment's --env-file"
+                        "the file passed to `--env-file`"
                     } else {
                         ".env or in the shell"
                     };
@@ -632,7 +632,9 @@ impl MountTranslator<'_> {
                 let name = declared.get_text("name").unwrap_or(source);
                 return service.push("cfg", item, json!({"name": name, "file": target}));
             }
-            _ => Err(format!("{source} must set `file` or `environment`")),
+            _ => Err(format!(
+                "the top-level definition of {source} must set `file` or `environment`"
+            )),
         };
         match value {
             Ok(value) if value.len() > VALUE_MAX => {

@@ -12,7 +12,7 @@ impl Service<'_> {
         let node = self.node.clone();
         if node.get_text("network_mode").is_some() {
             if let Some(links) = node.get("external_links") {
-                let text = "external_links requires a shared network, which a service with `network_mode` cannot join; remove `network_mode`, and attach both services to the same external network";
+                let text = "`external_links` requires a shared network, which a service with `network_mode` cannot join; remove `network_mode`, and attach both services to the same external network";
                 self.diagnostics.error(links, text);
             }
             return;

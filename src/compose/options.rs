@@ -62,7 +62,7 @@ impl Service<'_> {
             )
         };
         let text = format!(
-            "{key} {mode} is not supported, because containers are placed and replaced independently; {remedy}"
+            "`{key}: {mode}` is not supported, because containers are placed and replaced independently; {remedy}"
         );
         self.diagnostics.error(at, text);
     }
@@ -84,7 +84,7 @@ impl Service<'_> {
         if self.is_detached() {
             self.node.take("expose");
             if let Some(ports) = self.node.take("ports") {
-                let text = format!("`ports` has no effect with network_mode {mode}");
+                let text = format!("`ports` has no effect with `network_mode: {mode}`");
                 self.diagnostics.note(&ports, text);
             }
         }
@@ -157,7 +157,7 @@ impl Service<'_> {
         self.diagnostics.note(declared, text);
         for (key, value) in options.into_iter().flat_map(Node::entries) {
             if is_secret(key, value.text().unwrap_or_default()) {
-                let text = "driver_opts is not encrypted and is visible in `maelctl comp show`; \
+                let text = "`driver_opts` appears to contain a password, which is stored unencrypted and is visible in `maelctl comp show`; \
                             to keep the password secret, create the volume with `docker volume \
                             create` and set `external: true`";
                 self.diagnostics.warn(value, text);

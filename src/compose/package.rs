@@ -91,7 +91,7 @@ impl Service<'_> {
                 );
                 names.extend((package.omitted.len() > OMITTED_SHOWN).then_some("..."));
                 self.diagnostics.note_global(format!(
-                    "not uploaded: {}; to include an excluded path, add !PATH to {MAELIGNORE}",
+                    "not uploaded: {}; to include an excluded path, add the line `!PATH` to {MAELIGNORE}",
                     names.join(", ")
                 ));
             }
@@ -241,7 +241,7 @@ impl Package {
                 .map_err(at(&name))?;
             if content.len() as u64 != size {
                 return Err(io::Error::other(format!(
-                    "zip entry {name:?} does not match its declared size"
+                    "zip entry {name:?} does not match its declared size; recreate the zip file"
                 )));
             }
             for dir in name.ancestors().skip(1) {

@@ -142,7 +142,7 @@ pub enum AllowRule {
 
 /// An item of `--allow` that names no [`PermissionKind`].
 #[derive(Debug, thiserror::Error)]
-#[error("expected all, KIND or KIND=VALUE, where KIND is one of {}", PermissionKind::VARIANTS.join(", "))]
+#[error("expected `all`, KIND or KIND=VALUE, where KIND is one of {}", PermissionKind::VARIANTS.join(", "))]
 pub struct UnknownPermission;
 
 impl FromStr for AllowRule {

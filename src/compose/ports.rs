@@ -309,13 +309,13 @@ impl Service<'_> {
         }
         let (target, listen) = (port.target, mapping.host_port);
         let mut text = format!(
-            "Docker publishes {mapping} only on the node that runs {} (choose the node with the placement constraint node.hostname==NAME)",
+            "Docker publishes {mapping} only on the node that runs {} (choose the node with the placement constraint `node.hostname==NAME`)",
             self.name
         );
         if !port.is_udp {
             text += &format!(
                 "; to expose the port on all nodes instead, add `http: {{host: HOST, port: \
-                 {target}}}` or `tcp: {{listen: {listen}, port: {target}}}` to x-maelstrom"
+                 {target}}}` or `tcp: {{listen: {listen}, port: {target}}}` to `x-maelstrom`"
             );
         }
         self.diagnostics.note(&port.node, text);

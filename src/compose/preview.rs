@@ -184,7 +184,7 @@ impl Preview {
                 match files.variables.get(&variable) {
                     Some(text) if diagnostics.charge(text.len()) => *value = Some(BASE64_STANDARD.encode(text)),
                     Some(_) => return,
-                    None => diagnostics.fail(format!("a preview environment does not inherit the setting {setting}; set {variable} in the file passed to --env-file")),
+                    None => diagnostics.fail(format!("a preview environment does not inherit the setting {setting}; set {variable} in the file passed to `--env-file`")),
                 }
             }
         }

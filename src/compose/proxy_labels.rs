@@ -335,7 +335,7 @@ impl Proxies {
                     ),
                     Err(error) => {
                         let text = format!(
-                            "{error}. You can replace the proxy settings of {} with `x-maelstrom: {{http: {{host: HOST, \
+                            "{error}. You can replace the proxy labels or variables of service {} with `x-maelstrom: {{http: {{host: HOST, \
                              port: PORT}}}}`, plus `forward_auth`, `basic_auth` or `allow` to restrict access",
                             service.name
                         );
@@ -359,7 +359,7 @@ impl Proxies {
                     })
                 {
                     let text = format!(
-                        "the access policy of path prefix {} also applies to this Path rule; to exempt the path and its subpaths from that policy, change Path to PathPrefix",
+                        "the access policy of path prefix {} also applies to this `Path` rule; to exempt the path and its subpaths from that policy, change `Path` to `PathPrefix`",
                         outer.path
                     );
                     service.diagnostics.warn(&route.at, text);
@@ -373,8 +373,8 @@ impl Proxies {
                     let text = format!(
                         "the access policy would not cover paths such as {0}.php, because routes \
                          match whole path segments, unlike the original proxy; if only {0} and \
-                         its subpaths need protection, confirm this by changing \
-                         the prefix to {0}/",
+                         its subpaths need protection, change \
+                         the prefix to `{0}/`",
                         route.path
                     );
                     service.diagnostics.error(&route.at, text);
@@ -485,7 +485,7 @@ fn caddy_routes(service: &Service<'_>) -> Result<Vec<Route>, Unsupported> {
                     return unsupported(
                         value,
                         format!(
-                            "cannot convert unsupported label {site}.{key}; skipping it could bypass access restrictions"
+                            "cannot convert unsupported label `{site}.{key}`; skipping it could bypass access restrictions"
                         ),
                     );
                 }

@@ -147,7 +147,7 @@ impl Service<'_> {
                 Some(bytes) => self.set(field, one, bytes),
                 None => self
                     .diagnostics
-                    .error(one, "invalid size: expected a value such as 512m or 2g"),
+                    .error(one, "invalid size: expected a value such as `512m` or `2g`"),
             }
         }
         if let Some(labels) = node.get("labels") {
@@ -163,7 +163,7 @@ impl Service<'_> {
                 self.diagnostics.warn(
                     policy,
                     format!(
-                        "pull_policy {text} is ignored: image tags are resolved on every apply"
+                        "`pull_policy: {text}` is ignored: image tags are resolved on every `maelctl apply`"
                     ),
                 );
             }
@@ -234,7 +234,7 @@ impl Service<'_> {
             match (text.strip_prefix("node.labels."), text.strip_prefix("node.hostname")) {
                 (Some(label), _) => self.push("constraints", one, label),
                 (_, Some(name)) => self.push("constraints", one, format!("node{name}")),
-                _ => self.diagnostics.warn(one, "this placement constraint is ignored: nodes have no roles; use node.hostname or node.labels.NAME"),
+                _ => self.diagnostics.warn(one, "this placement constraint is ignored: only `node.hostname` and `node.labels.NAME` are supported"),
             }
         }
     }
@@ -254,7 +254,7 @@ impl Service<'_> {
             (None, _) => {
                 return self.diagnostics.error(
                     check,
-                    "healthcheck.test must begin with CMD, CMD-SHELL or NONE",
+                    "`healthcheck.test` must begin with `CMD`, `CMD-SHELL` or `NONE`",
                 );
             }
         };
@@ -353,7 +353,7 @@ impl Service<'_> {
             if files.preview.is_some() {
                 self.diagnostics.note(
                     list,
-                    "env_file is ignored in a preview environment; the variables from --env-file are used instead",
+                    "`env_file` is ignored in a preview environment; the variables from `--env-file` are used instead",
                 );
                 let all = files.variables.of_preview().into_iter();
                 self.environment = all
@@ -393,7 +393,7 @@ impl Service<'_> {
                 }
                 (Value::List(_) | Value::Map(_), _) => self.diagnostics.error(
                     &value,
-                    format!("{name} must be a single value, not a list or map"),
+                    format!("variable {name} must be a single value, not a list or map"),
                 ),
             }
         }
@@ -436,7 +436,7 @@ impl Service<'_> {
                 let text = format!(
                     "{key} contains the value of {name}, which will be visible in `maelctl comp \
                      show` and `maelctl export`; to keep the value secret, set the variable in \
-                     `environment` and reference $${name} from a shell command"
+                     `environment` and reference `$${name}` from a shell command"
                 );
                 self.diagnostics.warn(node, text);
             }
@@ -562,7 +562,7 @@ impl Service<'_> {
                 }
                 let text = format!(
                     "build argument {name} is visible in the process list during the build; to \
-                     hide the value, export {name} with the same value in your shell, or add the suffix _SECRET \
+                     hide the value, export {name} with the same value in your shell, or add the suffix `_SECRET` \
                      to the argument name"
                 );
                 self.diagnostics.warn(build, text);

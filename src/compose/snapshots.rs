@@ -23,7 +23,10 @@ pub(super) fn policies(
             PolicyUpdate::default(),
         );
         if !settings.is_map() {
-            diagnostics.error(settings, format!("{path} must be a map"));
+            diagnostics.error(
+                settings,
+                format!("{path} must be a map, such as `{{every: 1h}}`"),
+            );
         }
         for (field, value) in settings.entries() {
             let slot = match field.as_str() {
@@ -32,7 +35,7 @@ pub(super) fn policies(
                 "max_freeze" => &mut update.max_freeze,
                 "command" => &mut update.command,
                 _ => {
-                    let allowed = "every, keep, max_freeze, command";
+                    let allowed = "`every`, `keep`, `max_freeze`, `command`";
                     diagnostics.error(
                         value,
                         format!("{path} has an unknown key {field}; allowed: {allowed}"),

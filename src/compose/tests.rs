@@ -236,7 +236,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("user: ${U"),
-            "error: compose.yaml:4: unterminated ${",
+            "error: compose.yaml:4: unterminated `${`",
         ),
         (
             service("cgroup_parent: a"),
@@ -272,7 +272,7 @@ fn errors_include_line_numbers() {
         ),
         (
             service("restart: alwys"),
-            "error: compose.yaml:4: restart must be one of no,",
+            "error: compose.yaml:4: `restart` must be one of no,",
         ),
         (
             service("expose: [abc]"),

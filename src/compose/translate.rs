@@ -77,7 +77,7 @@ impl ComposeFiles {
             if !["host", "infer"].contains(&&**key) {
                 diagnostics.error(
                     node,
-                    format!("unknown key {key} in the top-level x-maelstrom; allowed: host, infer"),
+                    format!("unknown key `{key}` in the top-level `x-maelstrom`; allowed: `host`, `infer`"),
                 );
             }
         }
@@ -212,7 +212,7 @@ impl ComposeFiles {
             {
                 diagnostics.note(
                     node,
-                    format!("service {name} is skipped because its profile is not active; enable the profile with --profile"),
+                    format!("service {name} is skipped because its profile is not active; enable the profile with `--profile`"),
                 );
                 continue;
             }
@@ -242,7 +242,7 @@ impl ComposeFiles {
                     format!("two services map to the same component name {component}; rename one of the services"),
                 );
             } else if node.get("x-maelstrom").is_some_and(|own| !own.is_map()) {
-                diagnostics.error(&node, "x-maelstrom must be a map");
+                diagnostics.error(&node, "`x-maelstrom` must be a map");
             } else {
                 services.push(Service {
                     name,
@@ -260,7 +260,10 @@ impl ComposeFiles {
             }
         }
         if services.is_empty() && !diagnostics.has_errors() {
-            diagnostics.error(&self.root, "the project has no service to start");
+            diagnostics.error(
+                &self.root,
+                "the project has no service to start; define or enable one under `services`",
+            );
         }
         Some(services).filter(|all| !all.is_empty() && !diagnostics.is_exhausted())
     }
@@ -302,7 +305,7 @@ impl ComposeFiles {
                 Vec::from_iter(services.iter().filter(|one| names.contains(&one.component)));
             let names = Vec::from_iter(members.iter().map(|one| one.name)).join(", ");
             let text = format!(
-                "dependency cycle between {names}; remove one of the depends_on entries \
+                "dependency cycle between {names}; remove one of the `depends_on` entries \
                  (startup order rarely matters: connections to a service wait until it is ready)"
             );
             members

@@ -234,7 +234,9 @@ impl Listing {
         let bytes = wire::encode(&index).map_err(io::Error::other)?;
         // The decoder counts integers at their full width.
         if bytes.len() > INDEX_MAX / 2 {
-            return Err(io::Error::other("the directory contains too many files"));
+            return Err(io::Error::other(
+                "the directory contains too many files to upload; exclude some in `.maelignore`",
+            ));
         }
         Ok((Blob::of_bytes(&bytes)?, index.is_empty()))
     }

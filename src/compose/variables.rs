@@ -58,7 +58,7 @@ impl Variables {
         if names.is_empty() && !is_disabled && dir.join(".env").is_file() {
             if escapes(&dir.join(".env"), dir) {
                 diagnostics.fail(
-                    ".env resolves outside the project directory; to load this file, add --env-file .env",
+                    "`.env` links to a file outside the project directory; to load it anyway, add `--env-file .env`",
                 );
             } else {
                 base = dir;
@@ -198,7 +198,7 @@ pub(super) fn parse_env_file(
             diagnostics.add(
                 Severity::Error,
                 Some(&location),
-                "invalid line: expected NAME=VALUE",
+                "invalid line: expected `NAME=VALUE`",
             );
             None
         } else if value.is_empty() {
@@ -349,7 +349,7 @@ fn interpolate(
                 None => {
                     report(
                         Severity::Error,
-                        "unterminated ${; use $$ for a literal dollar sign".to_owned(),
+                        "unterminated `${`; add the closing `}`, or use `$$` for a literal dollar sign".to_owned(),
                     );
                     return filled;
                 }
@@ -393,7 +393,7 @@ fn interpolate(
                 Severity::Warning,
                 format!(
                     "variable {name} has no value, defaulting to an empty string; set the \
-                     variable in .env, or use $$ for a literal dollar sign"
+                     variable in .env, or use `$$` for a literal dollar sign"
                 ),
             ),
             (Some(_), _) => report(Severity::Error, SYNTAX_HINT.to_owned()),
@@ -409,8 +409,8 @@ fn interpolate(
     filled + rest
 }
 
-const SYNTAX_HINT: &str = "invalid interpolation: expected ${NAME}, ${NAME:-default}, ${NAME:+other} or \
-    ${NAME:?error}; use $$ for a literal dollar sign";
+const SYNTAX_HINT: &str = "invalid interpolation: expected `${NAME}`, `${NAME:-default}`, `${NAME:+other}` or \
+    `${NAME:?error}`; use `$$` for a literal dollar sign";
 
 fn name_length(text: &str) -> usize {
     let length = text

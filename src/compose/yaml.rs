@@ -426,7 +426,7 @@ enum ParseError {
     DuplicateKey(String),
     #[error("a YAML mapping key has no value")]
     MissingValue,
-    #[error("the merge key << requires a map or a list of maps")]
+    #[error("the merge key `<<` requires a map or a list of maps")]
     InvalidMerge,
 }
 

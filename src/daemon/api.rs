@@ -415,7 +415,7 @@ impl ApiContext {
 
 fn stopping() -> ApiError {
     ApiError::new(ErrorCode::Unavailable, "this node is shutting down")
-        .hint("use another node, or try again later")
+        .hint("connect to another node with --node, or try again later")
 }
 
 #[cfg(test)]

@@ -422,7 +422,7 @@ fn read_file(path: &Path, settings: &Command) -> Result<BTreeMap<String, String>
     let near = suggest::nearest(unknown, keys.iter().copied());
     let hint = near.map(|near| format!("did you mean {near}? "));
     Err(invalid(format!(
-        "unknown key {unknown}; {}allowed: {}",
+        "unknown key `{unknown}`; {}allowed: {}",
         hint.unwrap_or_default(),
         keys.join(", ")
     )))
@@ -444,14 +444,14 @@ fn port_or_none(text: &str) -> Result<PortOrNone, ValueError> {
         _ if text == "none" => Ok(None),
         _ => Err(ValueError::new(
             "is not a valid port",
-            "1 to 65535, or none",
+            "1 to 65535, or `none`",
         )),
     }
 }
 
 fn directory(text: &str) -> Result<String, ValueError> {
     let is_url = text.starts_with("https://") && text.parse::<http::Uri>().is_ok();
-    let allowed = "an ACME directory URL such as https://acme-staging-v02.api.letsencrypt.org/directory, or none";
+    let allowed = "an ACME directory URL such as https://acme-staging-v02.api.letsencrypt.org/directory, or `none`";
     (is_url || text == "none")
         .then(|| text.to_owned())
         .ok_or_else(|| ValueError::new("is not an https URL", allowed))

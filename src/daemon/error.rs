@@ -47,7 +47,7 @@ pub enum DaemonError {
     /// The node has missed a rotation of the secret.
     #[error(
         "the node at {by} reports that the cluster key was rotated while this node was offline. \
-         To rejoin, run `maelstromd token` on that node, then `maelstromd join` on this node. To \
+         To rejoin, pipe `maelstromd token` on that node to `maelstromd join` on this node. To \
          inspect this node's data without rejoining, use --isolated"
     )]
     SecretExpired {

@@ -58,7 +58,9 @@ pub(crate) enum SnapshotError {
     NoEngine,
     #[error("volume {0} has not been created yet")]
     NotCreated(String),
-    #[error("this node's copy of volume {0} is stale")]
+    #[error(
+        "this node's copy of volume {0} is stale: the volume was moved or restored to another node"
+    )]
     Stale(String),
     #[error(
         "volume name conflict: components on several nodes write to different volumes named {0}; \
@@ -67,13 +69,13 @@ pub(crate) enum SnapshotError {
     )]
     Ambiguous(String),
     #[error(
-        "the dump command failed: {cause}; change the command with `maelctl volume set {volume} --command`"
+        "the dump command failed: {cause}; change the command with `maelctl volume set {volume} --command COMMAND`"
     )]
     Dump { volume: String, cause: String },
     #[error(
         "volume {volume} is too large to snapshot: sparse files and hard links inflate its apparent \
          size to {} (limit: {}); snapshot a dump instead with `maelctl volume set {volume} \
-         --command`, or remove those files",
+         --command COMMAND`, or remove those files",
         round_bytes(*bytes),
         round_bytes(*limit)
     )]

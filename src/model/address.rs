@@ -24,7 +24,7 @@ const PATH_MAX: usize = 2048;
 pub fn parse_host(text: &str) -> Result<String, ValueError> {
     let reject = |problem: &str| Err(ValueError::new(problem, HOST_FORM));
     if text.contains('/') {
-        return reject("contains a /; omit http:// or https://, and set the path separately");
+        return reject("contains a `/`; omit `http://` or `https://`, and set the path separately");
     }
     if let Some(inner) = text.strip_prefix('[') {
         return match inner.strip_suffix(']').map(str::parse::<Ipv6Addr>) {
@@ -98,10 +98,10 @@ pub fn parse_prefix(text: &str) -> Result<String, ValueError> {
         match plain.as_str() {
             "" => return reject("contains an empty path segment"),
             "." | ".." => {
-                return reject("must not contain a . or .. segment");
+                return reject("must not contain a `.` or `..` segment");
             }
             "*" | "**" => {
-                return reject("must not contain * (a path prefix already matches all subpaths)");
+                return reject("must not contain `*` (a path prefix already matches all subpaths)");
             }
             _ => {}
         }

@@ -63,7 +63,7 @@ pub enum Failure {
         is_shed: bool,
     },
     /// The deadline expired. In phase `Handler`, the component may have processed the event.
-    #[error("request to component {component} timed out after {limit:?} in phase {phase}")]
+    #[error("request to component {component} timed out after {limit:?} in phase `{phase}`")]
     Deadline {
         component: ComponentName,
         /// The phase in which the timeout expired.
@@ -119,7 +119,7 @@ pub enum Failure {
     },
     /// The body is larger than the component allows.
     #[error(
-        "the request body exceeds the limit of {limit} bytes (max_body of component {component})"
+        "the request body exceeds the limit of {limit} bytes (`max_body` of component {component})"
     )]
     BodyTooLarge {
         component: ComponentName,

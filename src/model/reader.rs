@@ -507,10 +507,10 @@ impl<'a> Field<'a> {
             return String::new();
         };
         if let Some(map) = value.as_object() {
-            return format!("an object of {}", map.len());
+            return format!("an object with {} field(s)", map.len());
         }
         if let Some(list) = value.as_array() {
-            return format!("a list of {}", list.len());
+            return format!("a list of {} item(s)", list.len());
         }
         if self.secret {
             return MASK.to_owned();

@@ -68,8 +68,7 @@ pub fn parse(text: &str) -> Result<String, ValueError> {
 pub fn read(text: &str) -> Result<ParsedSchedule, ValueError> {
     let text = text.trim();
     if text.starts_with("CRON_TZ=") || text.starts_with("TZ=") {
-        let allowed =
-            "a schedule without a time zone; use the `timezone` field (--tz Europe/Berlin)";
+        let allowed = "a schedule without a time zone; use the `timezone` field or `--tz` instead";
         return Err(ValueError::new("must not include a time zone", allowed));
     }
     if let Some(word) = text.strip_prefix('@') {

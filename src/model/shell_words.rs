@@ -2,7 +2,7 @@
 
 use crate::model::validation::ValueError;
 
-const COMMAND_SYNTAX: &str = "plain or quoted arguments, such as server --name 'my api', or a list; for shell syntax, use sh -c '...'";
+const COMMAND_SYNTAX: &str = "plain or quoted arguments, such as `server --name 'my api'`, or a list; for shell syntax, use `sh -c '...'`";
 
 /// Splits at white space outside of quotes. `'...'` is taken literally. In `"..."` a backslash
 /// escapes `"`, `\`, `$` and `` ` ``; elsewhere it escapes the next character.
@@ -21,7 +21,7 @@ pub fn split(line: &str) -> Result<Vec<String>, ValueError> {
             '\'' | '"' => {
                 let into = word.get_or_insert_default();
                 if !quoted(found, &mut rest, into) {
-                    return reject(format!("has an unterminated {found}"));
+                    return reject(format!("has an unterminated quote ({found})"));
                 }
             }
             '\\' => match rest.next() {
@@ -30,7 +30,7 @@ pub fn split(line: &str) -> Result<Vec<String>, ValueError> {
             },
             '|' | '&' | ';' | '<' | '>' | '`' => {
                 return reject(format!(
-                    "contains an unquoted {found}, but the command does not run in a shell"
+                    "contains an unquoted `{found}`, but the command does not run in a shell"
                 ));
             }
             '$' if names_setting(rest.clone()) => word.get_or_insert_default().push(found),
@@ -39,7 +39,7 @@ pub fn split(line: &str) -> Result<Vec<String>, ValueError> {
                 .is_some_and(|c| c.is_ascii_alphabetic() || "_{(".contains(*c)) =>
             {
                 return reject(
-                    "contains an unquoted $, but the command does not run in a shell".to_owned(),
+                    "contains an unquoted `$`, but the command does not run in a shell".to_owned(),
                 );
             }
             _ if found.is_ascii_whitespace() => words.extend(word.take()),

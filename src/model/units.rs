@@ -64,7 +64,9 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
             return Err(reject("is not a valid duration"));
         }
         let at = units.iter().position(|&(name, _)| name == unit);
-        let at = at.ok_or_else(|| reject("has repeated or out-of-order units"))?;
+        let at = at.ok_or_else(|| {
+            reject("has repeated or out-of-order units (write the largest first, as in `1h30m`)")
+        })?;
         let millis = scale(number, units[at].1).ok_or_else(|| reject("is too long"))?;
         let millis =
             exact(millis).ok_or_else(|| reject("is not a whole number of milliseconds"))?;

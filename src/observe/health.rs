@@ -135,11 +135,11 @@ impl ComponentState {
 pub fn scaling_limit(instances: &[u32], max: u32, max_per_node: u32) -> String {
     if instances.iter().sum::<u32>() >= max {
         format!(
-            "The component has reached its maximum instance count ({max}). Increase `--max` (Compose: `deploy.replicas`)."
+            "The component has reached its maximum instance count ({max}). Increase it with `maelctl comp set NAME --max N` (Compose: `deploy.replicas`)."
         )
     } else if instances.iter().all(|count| *count >= max_per_node) {
         format!(
-            "The component has reached its per-node instance limit ({max_per_node}). Increase `--per-node` (Compose: `x-maelstrom.instances.per_node`), or add nodes."
+            "The component has reached its per-node instance limit ({max_per_node}). Increase it with `maelctl comp set NAME --per-node N` (Compose: `x-maelstrom.instances.per_node`), or add nodes."
         )
     } else {
         "The component is below its instance limits, so the likely cause is insufficient memory on the nodes. Add memory or nodes, or reduce the component's memory reservation.".to_owned()

@@ -296,7 +296,7 @@ impl CertificateRecord {
                 .after(own.life() - EXPIRY_WARNING_PERIOD.min(own.life() / 3));
             let text = || {
                 format!(
-                    "The certificate expires at {} and will not be renewed because it was uploaded manually.",
+                    "The certificate expires at {} and will not be renewed because it was uploaded manually. Replace it with `maelctl cert put`.",
                     own.not_after
                 )
             };

@@ -35,7 +35,9 @@ pub(crate) enum ConnectError {
     Timeout(SocketAddr, Duration),
     #[error("the HTTP handshake with {0} failed")]
     Handshake(SocketAddr, #[source] hyper::Error),
-    #[error("the TLS handshake with {0} failed (upstream_tls is enabled on the route)")]
+    #[error(
+        "the TLS handshake with {0} failed (the route sets `upstream_tls`; disable it if the application serves plain HTTP)"
+    )]
     Tls(SocketAddr, #[source] std::io::Error),
 }
 

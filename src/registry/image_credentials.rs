@@ -54,7 +54,7 @@ impl Catalog {
         let plain = if given.password.starts_with(SEALED) {
             self.password(&key, &given.password).ok_or_else(|| {
                 EditError::Rejected(format!(
-                    "no registry password (credentials.password) is stored for image {reference}; provide \
+                    "no registry password (`credentials.password`) is stored for image {reference}; provide \
                      credentials for that registry, or remove the `credentials` field"
                 ))
             })?

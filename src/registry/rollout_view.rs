@@ -139,7 +139,7 @@ fn message(
             format!("revision {number} is current; scaled to zero (instances start on demand)")
         }
         (State::Done, _) => {
-            format!("revision {number} is current: {ready} ready")
+            format!("revision {number} is current; instances: {ready} ready")
         }
         (State::Stopped, _) => {
             format!(

@@ -59,8 +59,8 @@ pub(super) fn check_accepts_events(component: &Component) -> Result<(), EditErro
         return Ok(());
     }
     Err(EditError::Rejected(format!(
-        "component {name} is a worker and cannot receive events; use --kind service if it listens \
-         on a port, or --kind job if it runs once per event (in a Compose file, set `kind` under \
-         x-maelstrom)"
+        "component {name} is a worker and cannot receive events; use `--kind service` if it listens \
+         on a port, or `--kind job` if it runs once per event (in a Compose file, set `kind` under \
+         `x-maelstrom`)"
     )))
 }

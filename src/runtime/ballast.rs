@@ -32,7 +32,7 @@ impl BallastFile {
             && fs::remove_file(&self.0).is_ok()
         {
             tracing::warn!(
-                "the data directory's disk is full; released {} KiB of reserved emergency space",
+                "the data directory's disk is full; released {} KiB of reserved emergency space. Free up disk space",
                 SIZE >> 10
             );
         }

@@ -343,7 +343,7 @@ fn check_root(root: &Path) -> io::Result<()> {
     is_ours.then_some(()).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::PermissionDenied,
-            "insecure permissions: other users can access the directory; remove the directory",
+            "insecure permissions: other users can access the directory; remove it so that maelstromd can recreate it",
         )
     })
 }

@@ -280,7 +280,7 @@ pub fn port_hint(port: u16, is_compose: bool) -> String {
     if is_compose {
         format!("use {port} as the container port in `ports`")
     } else {
-        format!("set --port {port} on the component")
+        format!("set `--port {port}` on the component")
     }
 }
 
@@ -388,7 +388,7 @@ mod tests {
         assert_eq!(
             text,
             "the process is listening on port 8000, not on 4000: configure it to listen on $PORT, or \
-             set --port 8000 on the component"
+             set `--port 8000` on the component"
         );
         assert!(
             matches!(program(&["0.0.0.0:8000", "0.0.0.0:9000"], false), PortDiagnosis::Warn(text) if text.contains("8000, 9000"))

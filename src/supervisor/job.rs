@@ -380,7 +380,7 @@ impl EventGate {
             None => Ok(Vec::new()),
         };
         let Ok(arguments) = arguments else {
-            let text = format!("{ARGUMENTS} is not a JSON array of strings\n");
+            let text = format!("the `{ARGUMENTS}` header must be a JSON array of strings\n");
             return Ok(rejection(StatusCode::BAD_REQUEST, text));
         };
         let Some(sender) = self.event.take() else {
@@ -403,7 +403,7 @@ impl EventGate {
 fn taken(status: StatusCode, is_taken: &'static str) -> Response<ResponseBody> {
     let mut response = rejection(
         status,
-        format!("event already received by this job: {is_taken}\n"),
+        format!("a job instance accepts only one event (accepted: {is_taken})\n"),
     );
     let value = HeaderValue::from_static(is_taken);
     response.headers_mut().insert(STATUS_QUERY_HEADER, value);

@@ -68,7 +68,7 @@ impl Account {
             owner.to_string()
         };
         format!(
-            "user {} lacks permission to {verb} {} (mode {mode:04o}); change the permissions or owner, or use --user {owner}",
+            "user {} lacks permission to {verb} {} (mode {mode:04o}); change its permissions or owner, or run the component with `--user {owner}`",
             self.name,
             path.display()
         )

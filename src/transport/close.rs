@@ -105,7 +105,7 @@ pub enum DialError {
     OtherCluster,
     /// The peer has the same cluster ID but a different secret.
     #[error(
-        "cluster key mismatch: one of the two nodes missed a key rotation and must run `maelstromd join` with a new token"
+        "cluster key mismatch: one of the two nodes missed a key rotation and must run `maelstromd join` with a new join token"
     )]
     OtherSecret,
     /// The peer proved that it once shared a cluster secret with this node, but all of this node's
@@ -130,7 +130,7 @@ pub enum DialError {
     SelfConnection,
     /// Another live process already uses this node ID, and keeps it.
     #[error(
-        "duplicate node ID: another process with the same node ID is running from a copy of the data directory"
+        "duplicate node ID: a second daemon is running from a copy of the data directory; restart the copy with `--new-id`"
     )]
     DuplicateNodeId,
     #[error("found node {found} at this address instead of node {expected}")]

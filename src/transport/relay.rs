@@ -171,7 +171,7 @@ async fn search(
         tracing::warn!(
             %node, %address,
             "a peer is up, but cannot be reached directly or through another node; allow UDP traffic \
-             from this node to the peer, or start the peer with --advertise HOST:PORT"
+             from this node to the peer, or start the peer with a reachable address in `--advertise HOST:PORT`"
         );
     }
     relay

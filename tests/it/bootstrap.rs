@@ -131,7 +131,7 @@ fn reinstalled_nodes_wait_for_an_unreachable_member_even_after_a_restart() {
     cluster.everywhere("/v1/sources/new", 200);
     cluster.nodes.remove(1).stop();
     cluster.nodes.push(hosts.spawn(1));
-    let remedy = format!("Start localhost:{} with", hosts.ports[2].peer);
+    let remedy = format!("Start maelstromd on localhost:{} with", hosts.ports[2].peer);
     cluster.until("both name the missing seed", || {
         cluster
             .nodes

@@ -230,7 +230,7 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     let (status, response) = node.api("PUT", "/v1/sources/hand", &document.to_string());
     assert_eq!(status, 201, "{response}");
     assert!(
-        response.contains("next run at ") && response.contains("T02:30:00+0"),
+        response.contains("next runs at ") && response.contains("T02:30:00+0"),
         "{response}"
     );
     cluster.until("all have it", || {

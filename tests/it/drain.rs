@@ -230,7 +230,7 @@ fn bound_component_stays_until_drain_is_forced_and_stops_last() {
     };
     let (code, text) = drain(&[]);
     assert!(
-        code == 9 && text.contains("still runs data: no other node"),
+        code == 9 && text.contains("still runs data, which no other node"),
         "{code} {text}\n{}",
         cluster.logs()
     );

@@ -523,7 +523,7 @@ fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
     laptop.edit("compose.yaml", "  old-x:\n    command: sleep 600\n", "");
     assert_has(
         &laptop.expect(0, node, "apply"),
-        &["remove it with --prune", "no changes"],
+        &["remove it with `--prune`", "no changes"],
     );
     assert_has(
         &laptop.expect(0, node, "apply --prune"),

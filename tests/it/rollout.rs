@@ -246,7 +246,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
         &["comp", "rollout", "undo", "api", "--to", "9"],
     );
     assert!(
-        code == 5 && text.contains("has no revision 9; available: 1, 2, 3, 4, 5"),
+        code == 5 && text.contains("has no revision 9; available revisions: 1, 2, 3, 4, 5"),
         "{code} {text}"
     );
     assert_eq!(maelctl(&cluster.nodes[2], &["comp", "rm", "api"]).0, 0);

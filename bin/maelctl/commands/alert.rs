@@ -153,7 +153,7 @@ async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     }
     let response = response.map(|mut response| {
         response.notes.push(format!(
-            "using the {format} format; run `maelctl alert test {name}` to send a test notification"
+            "using the `{format}` format; run `maelctl alert test {name}` to send a test notification"
         ));
         response
     });

@@ -273,7 +273,7 @@ impl PlanArgs {
             Mode::Diff { build } => {
                 let mut local = project.permissions.iter().filter(|one| one.kind.is_local());
                 if local.any(|one| !files.consent.covers(one)) {
-                    context.print_status("warning: the plan is incomplete: it omits local paths and builds that you have not approved; approve them with `--allow KIND`");
+                    context.print_status("warning: the plan is incomplete: it omits local paths and builds that you have not approved; if you trust the Compose file, add `--allow local-paths,build`");
                 }
                 if !build && !self.no_build && !project.builds.is_empty() {
                     context.print_status(

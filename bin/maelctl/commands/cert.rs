@@ -105,6 +105,6 @@ async fn ls(context: &Context) -> Result<(), Failure> {
         .wide("ISSUER", |one| optional(one.issuer.as_ref()))
         .wide("NODE", |one| optional(one.node.as_ref()))
         .long("ERROR", 110, |one| optional(one.error.as_ref()));
-    let empty = "no certificates; nodes started with --https automatically request a certificate for each route's --http-host";
+    let empty = "no certificates; nodes started with --https automatically request a certificate for each route's hostname";
     context.list(&list, &table, empty)
 }

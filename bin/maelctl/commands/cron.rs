@@ -109,7 +109,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("LAST RUN", last)
         .column("NEXT RUN", next)
         .wide("PROBLEM", |source| optional(source.problem.as_ref()));
-    let empty = "no schedules; create one with `maelctl es put NAME --component C --cron '0 3 * * *' --path /PATH`";
+    let empty = "no schedules; create one with `maelctl es put NAME --component COMPONENT --cron '0 3 * * *' --path /PATH`";
     context.list(&schedules, &table, empty)
 }
 

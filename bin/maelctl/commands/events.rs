@@ -98,7 +98,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     while let Some(event) = events.next().await? {
         context.stream(&event, sanitized(&event.subject), line(&event))?;
     }
-    context.print_status("the node closed the connection");
+    context.print_status("the node closed the connection; rerun the command to keep following");
     Ok(())
 }
 

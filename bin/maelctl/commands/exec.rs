@@ -86,7 +86,9 @@ async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
     let has_input = args.interactive || is_shell;
     let mut has_terminal = args.tty || (is_shell && context.is_interactive());
     if has_terminal && has_input && !io::stdin().is_terminal() {
-        context.print_status("cannot allocate a TTY: standard input is not a terminal");
+        context.print_status(
+            "cannot allocate a TTY: standard input is not a terminal; continuing without a TTY",
+        );
         has_terminal = false;
     }
     let exec = Exec {

@@ -186,7 +186,7 @@ fn headers(pairs: &[(String, String)]) -> Result<HeaderMap, Failure> {
             (Ok(name), Ok(value)) => drop(headers.append(name, value)),
             _ => {
                 return Err(Failure::usage(format!(
-                    "--header {name:?}: {value:?} is not a valid HTTP header"
+                    "invalid --header: name {name:?} or value {value:?} is not valid in an HTTP header"
                 )));
             }
         }

@@ -102,7 +102,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         context.stream(&line, &text, &text)?;
     }
     if args.follow {
-        context.print_status("the node closed the connection");
+        context.print_status("the node closed the connection; rerun the command to keep following");
     } else if count == 0 {
         context.print_status(&no_lines_message(&components, args.access));
     } else if count == TAIL_MAX && args.tail.is_none() {
@@ -125,7 +125,7 @@ fn no_lines_message(names: &[String], access: bool) -> String {
     };
     if access {
         format!(
-            "no log lines{of}; enable the access log with `maelctl comp set NAME --access-log combined`"
+            "no log lines{of}; if the access log is off, enable it with `maelctl comp set NAME --access-log combined`"
         )
     } else {
         format!("no log lines{of}")

@@ -438,7 +438,7 @@ async fn follow(
 ) -> Result<ProjectView, Failure> {
     let hint = format!(
         "the release continues in the background; watch its progress with `maelctl project show \
-         {name} --wait`, or cancel it with `maelctl project undo {name}`"
+         {name} --wait`, or roll it back with `maelctl project undo {name}`"
     );
     let (mut printed, mut is_lost, problem) = (
         None::<ProjectView>,
@@ -485,7 +485,7 @@ async fn follow(
         {
             watched = Some(running.id.clone());
             context.print_status(&format!(
-                "taking a snapshot of {}",
+                "taking a snapshot of volume {}",
                 running.volumes.join(", ")
             ));
             // The release retries or reports a failure.

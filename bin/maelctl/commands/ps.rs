@@ -55,7 +55,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
                 "is stopped"
             };
             context.print_status(&format!(
-                "{name} {state}; start it with `maelctl start {name}`"
+                "component {name} {state}; start it with `maelctl start {name}`"
             ));
             empty = "no instances";
         }

@@ -111,13 +111,14 @@ async fn print_outputs(
     }
     let hint = format!("check the job's output with `maelctl logs {name}`");
     context.print_status(&format!(
-        "the connection to job {name} was lost; waiting for its exit code. {hint}"
+        "the connection to job {name} was lost; waiting for its exit code ({hint})"
     ));
     match exit_code(context).await {
         Some(code) => Ok(u8::try_from(code).unwrap_or(CLIENT_FAILURE_EXIT_CODE)),
         None => {
-            let message =
-                format!("the result of job {name} is unknown: the job's node is unreachable");
+            let message = format!(
+                "the result of job {name} is unknown: its node is unreachable or has no record of this run"
+            );
             Err(Failure::new(Exit::Failure, message).hint(hint))
         }
     }

@@ -15,7 +15,7 @@ Examples:
 ";
 
 pub(super) const AFTER_HELP: &str = "\
-    The dashboard and `maelctl top` show the same verdict. The exit code is 0 if the cluster is \
+    The dashboard and `maelctl top` show the same health status. The exit code is 0 if the cluster is \
     healthy, 10 if it has problems, and 11 if its health is unknown, for example because a node did \
     not respond. A token that is restricted with `--only` sees only the problems of its own \
     components.";

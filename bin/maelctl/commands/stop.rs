@@ -128,7 +128,7 @@ async fn check_no_release(names: &[String], context: &Context) -> Result<(), Fai
         {
             let text = format!("cannot stop project {name} while release {number} is in progress");
             return Err(Failure::new(Exit::Conflict, text).hint(format!(
-                "abort the release with `maelctl rollback {name}`, or stop individual components"
+                "wait for the release to finish, roll it back with `maelctl rollback {name}`, or stop individual components"
             )));
         }
     }

@@ -63,7 +63,8 @@ pub(crate) enum Token {
 }
 
 fn role(text: &str) -> Result<Role, &'static str> {
-    serde_json::from_value(text.into()).map_err(|_| "must be view, deploy, certificates or admin")
+    serde_json::from_value(text.into())
+        .map_err(|_| "must be `view`, `deploy`, `certificates` or `admin`")
 }
 
 pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure> {
@@ -92,8 +93,8 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
             if token.parse::<ApiToken>()?.addresses.is_empty() {
                 context.print_status(
                     "warning: the token contains no node address, because no node exposes the \
-                     admin API. Start a node with --api '[::]:8374', then recreate the token or \
-                     specify the address with --node",
+                     admin API. Start a node with `--api '[::]:8374'`, then recreate the token or \
+                     pass `--node ADDRESS` when you use it",
                 );
             }
             context.print_status(&format!(

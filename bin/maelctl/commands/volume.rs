@@ -170,7 +170,7 @@ fn explain_protection(volumes: &[VolumeView], context: &Context) {
     if !lost.is_empty() {
         let names = lost.join(" ");
         context.print_status(&format!(
-            "note: to recover from the latest snapshot, run `maelctl volume restore {names}`"
+            "note: to recover missing or unavailable volumes from their latest snapshots, run `maelctl volume restore {names}`"
         ));
     }
 }

@@ -24,7 +24,7 @@ impl DetailView {
     pub(crate) fn conflict(&mut self, noun: &str, others: &str) -> &mut Self {
         let text = format!(
             "modified concurrently on two nodes. The {noun} below is in effect; to resolve the \
-             conflict, run the `put` command with the version that you want to keep. {others}"
+             conflict, rerun the `put` subcommand with the version that you want to keep. {others}"
         );
         self.field("conflict", text)
     }

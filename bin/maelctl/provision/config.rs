@@ -69,7 +69,7 @@ impl NodeConfig {
             let ip = value.parse::<SocketAddr>().map(|address| address.ip());
             if ip.is_ok_and(|ip| !ip.is_unspecified() && !ip.is_loopback()) {
                 return Err(Failure::usage(format!(
-                    "a new node cannot inherit {key} = {value:?}: the address is host-specific"
+                    "a new node cannot inherit `{key} = {value:?}` from an existing node: the address is host-specific"
                 ))
                 .hint(format!("add one host at a time with `--set {key}=IP:PORT`")));
             }
@@ -103,11 +103,11 @@ pub(super) fn option(text: &str) -> anyhow::Result<(String, String)> {
     ensure!(
         key.bytes()
             .all(|byte| byte.is_ascii_lowercase() || byte == b'_'),
-        "must be KEY=VALUE, where KEY is a maelstrom.toml key such as log_format"
+        "must be KEY=VALUE, where KEY is a maelstrom.toml key such as `log_format`"
     );
     ensure!(
         !RESERVED.contains(&key.as_str()),
-        "{key} can only be set in /etc/maelstrom/maelstrom.toml on the host"
+        "`{key}` can only be set in /etc/maelstrom/maelstrom.toml on the host"
     );
     Ok((key, value))
 }

@@ -100,7 +100,7 @@ impl Args {
             })?;
             if pem.contains("PRIVATE KEY") {
                 return Err(Failure::usage(
-                    "--acme-root contains a private key; pass only the certificate",
+                    "the --acme-root file contains a private key; pass only the certificate",
                 ));
             }
             config.set_default_acme_root(pem);

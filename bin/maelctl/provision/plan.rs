@@ -160,7 +160,7 @@ impl<'a> Plan<'a> {
         }
         if !self.host.has_access {
             steps.push(
-                "add the SSH user to the maelstrom group (grants root access to all nodes)"
+                "add the SSH user to the `maelstrom` group (grants root access to all nodes)"
                     .to_owned(),
             );
         }

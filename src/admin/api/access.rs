@@ -91,7 +91,9 @@ impl FromStr for ApiToken {
         parse().ok_or_else(|| {
             ApiError::new(
                 super::ErrorCode::Unauthorized,
-                format!("invalid API token: expected the prefix `{TOKEN_PREFIX}`"),
+                format!(
+                    "invalid API token: truncated, malformed or missing the prefix `{TOKEN_PREFIX}`"
+                ),
             )
             .hint("copy the complete token from the output of `maelctl token create`")
         })

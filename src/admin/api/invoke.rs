@@ -125,7 +125,7 @@ pub(crate) fn unpack(from: &HeaderMap) -> Result<HeaderMap, ApiError> {
             _ => {
                 let line = String::from_utf8_lossy(line);
                 return Err(ApiError::invalid(format!(
-                    "invalid maelstrom-header value {line:?}; use NAME: VALUE"
+                    "invalid `maelstrom-header` value {line:?}; use `NAME: VALUE`"
                 )));
             }
         };

@@ -317,7 +317,7 @@ fn log_stream<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Strin
     match stream.as_str() {
         "stdout" | "stderr" | "system" | "access" => Ok(Some(stream)),
         _ => Err(de::Error::custom(
-            "is invalid; use stdout, stderr, system or access",
+            "is invalid; use `stdout`, `stderr`, `system` or `access`",
         )),
     }
 }

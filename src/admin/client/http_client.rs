@@ -309,7 +309,7 @@ impl Client {
                 )
                 .into())
             }
-            Err(_) => Err(self.protocol(format!("not a Maelstrom admin API ({status})"))),
+            Err(_) => Err(self.protocol(format!("the response ({status}) is not from a Maelstrom admin API; check the address and port"))),
         }
     }
 

@@ -26,7 +26,7 @@ pub(super) fn check(address: SocketAddr) -> io::Result<()> {
         Some(user) => format!(
             "refusing to connect: the process on this port runs as untrusted user {user} (neither \
              root nor you) and could capture secrets; if it is your node, connect to its Unix \
-             socket with --node unix:PATH"
+             socket with `--node unix:PATH`"
         ),
         // Reject the connection if the listener closed after accepting it, since its owner cannot
         // be verified.

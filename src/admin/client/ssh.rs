@@ -144,8 +144,8 @@ fn explain(code: Option<i32>, errors: &str) -> io::Error {
     let (kind, text) = match code {
         Some(127) => (
             io::ErrorKind::NotFound,
-            "maelctl is not installed on the remote host, or is not in the user's PATH; install the \
-             maelstrom package"
+            "maelctl is not installed on the remote host, or is not in the SSH user's PATH; install the \
+             maelstrom package on that host"
                 .to_owned(),
         ),
         // The following exit codes come from the remote `maelctl`.

@@ -73,7 +73,9 @@ impl FromStr for Target {
         let authority: http::uri::Authority =
             rest.parse().map_err(|_| invalid("invalid host or port"))?;
         if authority.as_str().contains('@') {
-            return Err(invalid("credentials are not allowed in the URL"));
+            return Err(invalid(
+                "credentials are not allowed in the URL (set `MAEL_TOKEN` instead)",
+            ));
         }
         let host = authority.host();
         let host = host

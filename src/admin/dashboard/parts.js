@@ -205,7 +205,7 @@ export function timeField({ parts, query, at }) {
     return time >= 0 && link(parts, { grep: query.grep, at: time });
   };
   const attributes = { id: 'time', placeholder: 'Jump to time, e.g. 14:05', 'aria-label': 'Jump to a time' };
-  const hint = 'Enter a time such as 14:05, yesterday 14:05, mon 9:00 or 3h.';
+  const hint = 'Enter a time such as "14:05", "yesterday 14:05", "mon 9:00" or "3h ago".';
   return field({ ...attributes, value: at ? when(at) : '' }, target, hint);
 }
 

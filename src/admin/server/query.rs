@@ -49,7 +49,7 @@ impl<'de> Deserializer<'de> for QueryDeserializer {
             }
             if self.0[..at].iter().any(|(before, _)| before == name) {
                 return Err(ApiError::invalid(format!(
-                    "duplicate query parameter {name}"
+                    "duplicate query parameter `{name}`"
                 )));
             }
         }
@@ -121,7 +121,7 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'_> {
         match self.0 {
             "" | "true" | "1" => visitor.visit_bool(true),
             "false" | "0" => visitor.visit_bool(false),
-            _ => Err(de::Error::custom("is invalid; use true or false")),
+            _ => Err(de::Error::custom("is invalid; use `true` or `false`")),
         }
     }
 
@@ -186,7 +186,7 @@ mod tests {
             ("tail=1&tail=2", ["tail", "duplicate"]),
             ("tail=x", ["tail: \"x\"", "an integer"]),
             ("tail=100001", ["tail: \"100001\"", "0 to 100000"]),
-            ("follow=maybe", ["follow: \"maybe\"", "true or false"]),
+            ("follow=maybe", ["follow: \"maybe\"", "`true` or `false`"]),
             ("component=A", ["component: \"A\"", "[a-z0-9]"]),
         ] {
             let error = read::<EventQuery>(query).await.expect_err(query);

@@ -101,7 +101,7 @@ impl<S: Sync> FromRequestParts<S> for VersionPrecondition {
             (None, None) => Ok(Self::Any),
             (None, Some("*")) => Ok(Self::Absent),
             (None, Some(other)) => Err(ApiError::invalid(format!(
-                "If-None-Match {other:?} is invalid; use *"
+                "If-None-Match {other:?} is invalid; use `*`"
             ))),
             (Some(_), Some(_)) => Err(ApiError::invalid(
                 "use either If-Match or If-None-Match, not both",

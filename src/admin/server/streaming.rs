@@ -66,7 +66,7 @@ fn acquire(
 ) -> Result<OwnedSemaphorePermit, ApiError> {
     semaphore.try_acquire_owned().map_err(|_| {
         let message = format!(
-            "{holder} has reached the limit of {max} concurrent invoke, exec, port-forward, logs and events \
+            "{holder} has reached the limit of {max} concurrent `invoke`, `exec`, `port-forward`, `logs` and `events` \
              requests"
         );
         ApiError::new(ErrorCode::Unavailable, message).hint("close unused sessions, or connect to another node")

@@ -46,7 +46,7 @@ impl DescriptorClass {
             return Ok(opened);
         }
         Err(io::Error::other(format!(
-            "too many open files: raise the daemon's limit of {} (LimitNOFILE or ulimit -n)",
+            "too many open files: raise the daemon's limit of {} open files (`LimitNOFILE` in the systemd unit, or `ulimit -n`)",
             *LIMIT
         )))
     }

@@ -13,7 +13,7 @@ use crate::model::units::parse_duration;
 
 /// Warns about a setting that is known not to authorize requests.
 pub(super) fn ignore(service: &Service<'_>, at: &Node, what: &str) {
-    service.diagnostics.warn(at, format!("Traefik's {what} is ignored: the built-in ingress has no equivalent; implement this feature in the application"));
+    service.diagnostics.warn(at, format!("Traefik's `{what}` option is ignored: the built-in ingress has no equivalent; implement this feature in the application"));
 }
 
 impl Translator<'_, '_> {
@@ -32,7 +32,7 @@ impl Translator<'_, '_> {
             let definition = self.middleware(&name);
             if definition.0.is_empty() {
                 let hint = if name.ends_with("@file") {
-                    "; pass the YAML file that defines the middleware with --traefik-config"
+                    "; pass the YAML file that defines the middleware with `--traefik-config`"
                 } else {
                     ""
                 };
@@ -74,7 +74,7 @@ impl Translator<'_, '_> {
                             Some(_) => {
                                 return unsupported(
                                     at,
-                                    "the prefix to strip must match the PathPrefix of the router rule",
+                                    "`stripprefix.prefixes` must match the `PathPrefix` of the router rule",
                                 );
                             }
                             None => {}
@@ -112,7 +112,10 @@ impl Translator<'_, '_> {
             .iter()
             .find(|(key, _)| !known.contains(&key.as_str()))
         {
-            Some((key, at)) => unsupported(at, format!("{kind}.{key} is not supported")),
+            Some((key, at)) => unsupported(
+                at,
+                format!("middleware option `{kind}.{key}` is not supported"),
+            ),
             None => Ok(()),
         };
         match kind {
@@ -126,7 +129,7 @@ impl Translator<'_, '_> {
                 if users.is_empty() || !users.iter().all(|user| user.contains(":$2")) {
                     return unsupported(
                         at,
-                        "basicauth requires bcrypt hashes from `htpasswd -nB USER`, with each $ escaped as $$",
+                        "`basicauth.users` requires bcrypt hashes from `htpasswd -nB USER`, with each `$` escaped as `$$`",
                     );
                 }
                 let name = format!("BASIC_AUTH_{:08X}", hash64(name.as_bytes()) >> 32);
@@ -144,7 +147,7 @@ impl Translator<'_, '_> {
                 else {
                     return unsupported(
                         at,
-                        "the forwardauth address must be the http:// URL of a service in this project",
+                        "`forwardauth.address` must be the http:// URL of a service in this project",
                     );
                 };
                 route.http["forward_auth_headers"] = json!(options.list("authresponseheaders"));
@@ -306,7 +309,7 @@ fn headers(service: &Service<'_>, options: &Labels, http: &mut Json) -> Result<(
                 return unsupported(
                     at,
                     format!(
-                        "cannot convert unsupported middleware option headers.{key}; skipping it could bypass access restrictions"
+                        "cannot convert unsupported middleware option `headers.{key}`; skipping it could bypass access restrictions"
                     ),
                 );
             }

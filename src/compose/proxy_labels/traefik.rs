@@ -13,7 +13,7 @@ use crate::compose::service::Service;
 use crate::compose::yaml::{Node, Value, read_text};
 use crate::model::source::Http;
 
-const NO_RULE: &str = "no route created: Traefik's default rule is not supported; add the label traefik.http.routers.NAME.rule";
+const NO_RULE: &str = "no route created: Traefik's default rule is not supported; add the label `traefik.http.routers.NAME.rule`";
 
 /// The conventional names of the public entry points, without punctuation.
 const HTTP_ENTRY_POINTS: [&str; 4] = ["web", "http", "insecure", "webinsecure"];
@@ -314,7 +314,9 @@ impl Translator<'_, '_> {
                 if backend.0.is_empty() {
                     return unsupported(
                         at("service"),
-                        format!("Traefik service {name} is not defined in this service's labels"),
+                        format!(
+                            "Traefik service `{name}` is not defined in this Compose service's labels"
+                        ),
                     );
                 }
                 backend
@@ -322,7 +324,7 @@ impl Translator<'_, '_> {
             None if backends.names().len() > 1 => {
                 return unsupported(
                     at("rule"),
-                    "multiple Traefik services are defined, so the router must set the `service` label",
+                    "multiple Traefik services are defined, so the router must select one with `traefik.http.routers.NAME.service`",
                 );
             }
             None => backends.section(backends.names().first().copied().unwrap_or_default()),
@@ -336,7 +338,7 @@ impl Translator<'_, '_> {
         let Some(matches) = rule::parse(text) else {
             return unsupported(
                 at("rule"),
-                "missing or unsupported Traefik router rule: only Host, PathPrefix, Path, Method (with Path), && and || are supported",
+                "unsupported Traefik router rule: only `Host`, `PathPrefix`, `Path`, `Method` (with `Path`), `&&` and `||` are supported",
             );
         };
         let mut middlewares = Vec::new();
@@ -352,7 +354,7 @@ impl Translator<'_, '_> {
                     return unsupported(
                         at("tls.options"),
                         format!(
-                            "cannot convert Traefik TLS options {name}, which may require client certificates"
+                            "cannot convert Traefik TLS options `{name}`, which may require client certificates"
                         ),
                     );
                 }
@@ -369,7 +371,7 @@ impl Translator<'_, '_> {
         if let Some(url) = server.0.get("url") {
             return unsupported(
                 url,
-                "Traefik server URLs are not supported: a route must target a port of the service",
+                "Traefik server URLs are not supported: use `loadbalancer.server.port` to route to a port of this service",
             );
         }
         let mut routes = new_routes(
@@ -408,7 +410,7 @@ impl Translator<'_, '_> {
             Some(name) if public.is_empty() => unsupported(
                 at,
                 format!(
-                    "cannot create a public route: Traefik entry point {name} may be private, so the route could expose an internal service (only entry points published on port 80 or 443 on all interfaces count as public)"
+                    "cannot create a public route: Traefik entry point `{name}` may be private, so the route could expose an internal service (only entry points published on port 80 or 443 on all interfaces count as public)"
                 ),
             ),
             _ => Ok(public),
@@ -425,7 +427,7 @@ impl Translator<'_, '_> {
                     return unsupported(
                         at,
                         format!(
-                            "cannot convert unsupported label traefik.{key}; skipping it could bypass access restrictions"
+                            "cannot convert unsupported label `traefik.{key}`; skipping it could bypass access restrictions"
                         ),
                     );
                 }
@@ -442,7 +444,7 @@ impl Translator<'_, '_> {
         let Some(matches) = rule::parse_v1(text) else {
             return unsupported(
                 at,
-                "unsupported Traefik frontend rule: only Host, PathPrefix and PathPrefixStrip are supported",
+                "unsupported Traefik frontend rule: only `Host`, `PathPrefix` and `PathPrefixStrip` are supported",
             );
         };
         let mut routes = new_routes(

@@ -49,7 +49,7 @@ pub(crate) enum TransferError {
     /// An error message from the peer.
     #[error("{0}")]
     Remote(String),
-    #[error("cannot fetch a blob from node {0}: {1}")]
+    #[error("cannot fetch an uploaded image or directory from node {0}: {1}")]
     Fetch(String, Box<Self>),
     #[error("node {0}: {1}")]
     Replicate(String, Box<Self>),

@@ -653,7 +653,7 @@ impl InstanceTask {
                 readiness = probe::wait_ready(target, left, WARN_AFTER, report_not_ready) => break readiness,
                 found = self.detect_listen_address(component, address) => found,
                 other = ports.until_idle(address), if component.named_port().is_some() => {
-                    let text = format!("nothing is listening on port {}; probing port {} instead", address.port(), other.port());
+                    let text = format!("nothing is listening on port {}; using port {} for the readiness check instead", address.port(), other.port());
                     self.worker_context.note(&component.name, Some(&self.id), &text);
                     address = other;
                     break Ok(());

@@ -180,7 +180,7 @@ pub(crate) async fn follow_runtime(
                 }
             }
             RuntimeEvent::ChildOomKilled(id) => {
-                let text = "a child process ran out of memory and was killed (increase memory.limit, or mem_limit in Compose)";
+                let text = "a child process ran out of memory and was killed (increase `memory.limit`, or `mem_limit` in Compose)";
                 worker_context.logs.system(Clock::wall(), &id, text);
                 let now = clock.mono();
                 oom_events.retain(|_, at| now.since(*at) < OOM_EVENT_INTERVAL);

@@ -62,7 +62,9 @@ enum SessionError {
     Disconnected,
     #[error("timed out after {START_TIMEOUT:?} waiting for an available instance")]
     TimedOut,
-    #[error("the component was not found on the selected node")]
+    #[error(
+        "the component was removed or has not been replicated to the node yet; check `maelctl comp ls`"
+    )]
     UnknownComponent,
     #[error("the component's volume is moving to another node; try again after the move")]
     VolumeMoving,
@@ -71,7 +73,7 @@ enum SessionError {
     #[error("{}", AllowedRevisions::DENIED)]
     RevisionDenied,
     #[error(
-        "the volumes declared by the image do not exist yet; they are created when the component first starts, so run `maelctl start {0} --wait`"
+        "the volumes declared by the image do not exist yet; create them by starting the component with `maelctl start {0} --wait`"
     )]
     UndeclaredVolumes(ComponentName),
     #[error("the component was rescheduled to another node; try again")]

@@ -43,7 +43,12 @@ impl PeerStreamOpener for PeerConnector {
         Box::pin(async move {
             let cluster = &self.0;
             let address = cluster.address(node);
-            let unknown = || io::Error::new(ErrorKind::NotFound, format!("node {node} is unknown"));
+            let unknown = || {
+                io::Error::new(
+                    ErrorKind::NotFound,
+                    format!("node {node} is not a known cluster member"),
+                )
+            };
             let address = address.ok_or_else(unknown)?;
             let opened = cluster
                 .transport

@@ -495,7 +495,7 @@ impl NodeTask {
                 .to_owned()
         } else {
             format!(
-                "Start {unreachable} with the same join token and open its UDP port (8374 by default), or correct the --join address"
+                "Start maelstromd on {unreachable} with this node's join token and open the cluster UDP port (8374 by default), or correct the --join address"
             )
         };
         let problem = format!(

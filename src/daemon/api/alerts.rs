@@ -116,7 +116,7 @@ impl AlertDefinition {
             let (min, max) = (Duration::from_secs(1), Duration::from_secs(max));
             match given.map(Duration::from_millis) {
                 Some(given) if !(min..=max).contains(&given) => Err(ApiError::invalid(format!(
-                    "{field} is {}; must be between 1s and {}",
+                    "`{field}` is {}, but must be between 1s and {}",
                     format_duration(given),
                     format_duration(max)
                 ))),

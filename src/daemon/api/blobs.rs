@@ -83,9 +83,9 @@ pub(super) async fn put_blob(
 
 fn not_stored(context: &ApiContext, reason: &TransferError) -> ApiError {
     let message = format!(
-        "node {} cannot store the project's images and files: {reason}",
+        "node {} cannot store the uploaded images and files: {reason}",
         context.name
     );
     ApiError::new(ErrorCode::Unavailable, message)
-        .hint("nothing was changed; try again, or use another node")
+        .hint("nothing was changed; try again, or connect to another node with --node")
 }

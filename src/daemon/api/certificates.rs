@@ -107,7 +107,7 @@ pub(super) fn certificate_views(context: &ApiContext) -> Vec<CertificateView> {
                 "wildcard certificates cannot be issued automatically; upload one with `maelctl cert put`",
             ),
             (true, None) => Some(
-                "ACME is disabled on all nodes; to enable ACME, start maelstromd with --https and remove `--acme-ca none`",
+                "automatic certificates (ACME) are disabled on all nodes; start maelstromd with --https and without `--acme-ca none`",
             ),
             (false, _) | (true, Some(_)) => None,
         };

@@ -58,7 +58,7 @@ pub(super) fn to_api_error(error: EditError) -> ApiError {
         ),
         EditError::RouteInUse { .. } => ApiError::new(ErrorCode::Conflict, text),
         EditError::InUse { .. } => ApiError::new(ErrorCode::Conflict, text)
-            .hint("remove the references from these components first, or use --force"),
+            .hint("update these components to stop using it first, or use --force"),
         EditError::CredentialsInUse { .. } => ApiError::new(ErrorCode::Conflict, text)
             .hint("update or remove the event source first, or use --force"),
         EditError::RunsBefore { .. } => ApiError::new(ErrorCode::Conflict, text)
@@ -82,7 +82,7 @@ pub(super) fn to_api_error(error: EditError) -> ApiError {
         EditError::Denied(denied) => denied.into(),
         EditError::Rejected(_) => ApiError::invalid(text),
         EditError::Disk(_) => ApiError::new(ErrorCode::Unavailable, text)
-            .hint("free up disk space on this node, or use another node"),
+            .hint("free up disk space on this node, or connect to another node with --node"),
         EditError::Busy | EditError::Stopping => ApiError::new(ErrorCode::Unavailable, text),
     }
 }

@@ -320,7 +320,7 @@ pub(super) fn require_job(job: &ComponentName, kind: Option<Kind>) -> Result<(),
     };
     let message = format!("invalid `before` field: component {job} {problem}");
     Err(ApiError::invalid(message).hint(format!(
-        "create the job with `maelctl comp put {job} --kind job ...`"
+        "set `before` to an existing job, or define the job with `maelctl comp put {job} --kind job ...`"
     )))
 }
 
@@ -452,10 +452,10 @@ impl ApiContext {
                 .map(|one| (one.value.kind, one.value.accepts_connections()));
             notes.extend(match kind {
                 None => Some(format!(
-                    "component {component} does not exist yet, so requests to it will fail"
+                    "`uses`: component {component} does not exist yet, so requests to it will fail"
                 )),
                 Some((Kind::Worker, false)) => Some(format!(
-                    "component {component} is a worker and does not accept requests"
+                    "`uses`: component {component} is a worker and does not accept requests"
                 )),
                 Some(_) => None,
             });

@@ -129,7 +129,7 @@ fn add_problems(checks: &mut Vec<CheckResult>, overview: Overview) {
     }
     let finding = match overview.health.verdict {
         Verdict::Problems => return,
-        Verdict::Healthy => Finding::ok("no alert condition is firing"),
+        Verdict::Healthy => Finding::ok("no problems detected"),
         Verdict::Unknown => {
             Finding::unknown(overview.health.summary, "run `maelctl status` in a minute")
         }

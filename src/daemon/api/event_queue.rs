@@ -225,7 +225,7 @@ pub(super) fn api_error(error: EnqueueError) -> ApiError {
         ),
         EnqueueError::Full | EnqueueError::Throttled => (
             ErrorCode::TooManyRequests,
-            "`maelctl queue ls` shows the backlog",
+            "check the backlog with `maelctl queue ls`",
         ),
         EnqueueError::Unavailable => (ErrorCode::Unavailable, "check `maelctl status`"),
         EnqueueError::Unreplicated => (ErrorCode::Timeout, "check `maelctl status`"),

@@ -41,7 +41,7 @@ pub(super) async fn exec(
     JsonBody(document): JsonBody,
 ) -> Result<Response, ApiError> {
     if document.to_string().len() > EXEC_REQUEST_MAX {
-        let message = format!("command: must not exceed {EXEC_REQUEST_MAX} bytes");
+        let message = format!("the command must not exceed {EXEC_REQUEST_MAX} bytes");
         return Err(
             ApiError::new(ErrorCode::TooLarge, message).hint("pass a script on stdin instead")
         );

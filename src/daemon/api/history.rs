@@ -60,7 +60,7 @@ fn range(query: HistoryQuery, now: Wall) -> Result<MetricsRange, ApiError> {
     let time = |name: &str, text: Option<String>| {
         let invalid = |text| {
             format!(
-                "query parameter {name}: {text:?} is invalid; use a time such as 2030-01-31T08:00:00Z"
+                "query parameter `{name}`: {text:?} is invalid; use a time such as 2030-01-31T08:00:00Z"
             )
         };
         text.map(|text| Wall::parse(&text).ok_or_else(|| ApiError::invalid(invalid(text))))

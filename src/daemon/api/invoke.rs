@@ -60,13 +60,13 @@ pub(super) async fn invoke(
     let method = query.method.as_deref().unwrap_or("POST");
     let method: Method = method.parse().map_err(|_| {
         ApiError::invalid(format!(
-            "query parameter method: {method:?} is invalid; use an HTTP method, such as GET or POST"
+            "query parameter `method`: {method:?} is invalid; use an HTTP method, such as GET or POST"
         ))
     })?;
     let path = query.path.unwrap_or_else(|| "/".to_owned());
     if !path.starts_with('/') || path.parse::<http::uri::PathAndQuery>().is_err() {
         return Err(ApiError::invalid(format!(
-            "query parameter path: {path:?} is invalid; use /PATH[?QUERY]"
+            "query parameter `path`: {path:?} is invalid; use `/PATH[?QUERY]`"
         )));
     }
     let timeout = query.timeout_ms.map(|ms| Duration::from_millis(ms.into()));
@@ -83,7 +83,7 @@ pub(super) async fn invoke(
             let message =
                 format!("component {component} is not a job; `maelctl run` supports only jobs");
             let hint =
-                "send a request with `maelctl invoke`, or redeploy the component with --kind job";
+                "send a request with `maelctl invoke`, or redeploy the component with `--kind job`";
             return Err(ApiError::invalid(message).hint(hint));
         }
         event_headers.insert(ARGUMENTS_HEADER, arguments.clone());

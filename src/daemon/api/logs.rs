@@ -47,7 +47,7 @@ pub(super) async fn get_logs(
         let error = ApiError::invalid(
             "query parameter `components` is not allowed when the URL path specifies a component",
         );
-        return Err(error.hint("use /v1/logs for several components"));
+        return Err(error.hint("use `/v1/logs` for several components"));
     }
     send(&context, permit, [component].into(), query).await
 }
@@ -66,7 +66,7 @@ pub(super) async fn get_all_logs(
 ) -> Result<Response, ApiError> {
     let name = |name: &str| {
         let invalid =
-            |error| ApiError::invalid(format!("query parameter components: {name:?} {error}"));
+            |error| ApiError::invalid(format!("query parameter `components`: {name:?} {error}"));
         name.parse::<ComponentName>().map_err(invalid)
     };
     let names = query.components.iter().flat_map(|names| names.split(','));
@@ -167,15 +167,15 @@ fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<LogFilt
     let grep = query.grep.as_deref().unwrap_or_default();
     if grep.len() > GREP_MAX {
         return Err(ApiError::invalid(format!(
-            "grep: the pattern must not exceed {GREP_MAX} bytes"
+            "the `grep` pattern must not exceed {GREP_MAX} bytes"
         )));
     }
     match Search::new(selection.clone()) {
         Ok(_) => Ok(selection),
         Err(error) => Err(ApiError::invalid(format!(
-            "grep: {grep:?} is not a valid regular expression: {error}"
+            "the `grep` pattern {grep:?} is not a valid regular expression: {error}"
         ))
-        .hint("escape special characters such as ( or [ with a backslash")),
+        .hint("escape special characters such as `(` or `[` with a backslash")),
     }
 }
 

@@ -49,9 +49,8 @@ pub(super) async fn remove_node(
             "node {} is {}; only a node that is down or has left the cluster can be removed",
             node.name, node.state
         );
-        return Err(
-            ApiError::new(ErrorCode::Conflict, message).hint("stop maelstromd on that node first")
-        );
+        return Err(ApiError::new(ErrorCode::Conflict, message)
+            .hint("stop `maelstromd` on that node first"));
     }
     let removed = id(&node)?;
     let name = context.view.status().node_name(removed);
@@ -243,7 +242,7 @@ async fn set_mode(
             node.name
         );
         return Err(
-            ApiError::new(ErrorCode::Conflict, message).hint("use --force to override this check")
+            ApiError::new(ErrorCode::Conflict, message).hint("use `--force` to proceed anyway")
         );
     }
     let of = id(&node)?;

@@ -43,7 +43,7 @@ pub(super) async fn put_offsite(
     let OffsiteSpec { url, password, cfg } = document.read()?;
     if !BACKENDS.iter().any(|backend| url.starts_with(backend)) {
         let message = format!(
-            "the backup repository URL must start with one of {}",
+            "the backup repository URL must start with one of these prefixes: {}",
             BACKENDS.join(" ")
         );
         return Err(ApiError::invalid(message));
@@ -102,7 +102,7 @@ fn credential(catalog: &Catalog, name: &str) -> Result<String, ApiError> {
         })
         .ok_or_else(|| {
             ApiError::invalid(format!(
-                "--cfg accepts only these variable names: {}",
+                "`--cfg` accepts only these variable names: {}",
                 CREDENTIALS.join(", ")
             ))
         })?;

@@ -28,7 +28,7 @@ pub(super) async fn connect_to_component(
 ) -> Result<Response, ApiError> {
     let checked = |port: u32| {
         let valid = u16::try_from(port).ok().and_then(NonZeroU16::new);
-        let message = format!("query parameter port: {port} is invalid; use 1 to 65535");
+        let message = format!("query parameter `port`: {port} is invalid; use 1 to 65535");
         valid
             .map(NonZeroU16::get)
             .ok_or_else(|| ApiError::invalid(message))

@@ -60,7 +60,7 @@ impl ApiContext {
                         publisher.name
                     );
                     return Err(ApiError::new(ErrorCode::Conflict, message)
-                        .hint("free up the port, or set a different port in tcp.listen"));
+                        .hint("free up the port, or set a different port in `tcp.listen`"));
                 }
             }
             if let Trigger::Tcp(tcp) = &source.trigger
@@ -94,7 +94,7 @@ impl ApiContext {
                         mapping.container_port
                     )
                 } else {
-                    "free up the port, publish a different port, or select another node with the constraint node=NAME".to_owned()
+                    "free up the port, publish a different port, or select another node with the constraint `node=NAME`".to_owned()
                 };
                 return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
             }
@@ -105,7 +105,7 @@ impl ApiContext {
         };
         let ports = Vec::from_iter(mappings.iter().map(ToString::to_string)).join(", ");
         Ok((!mappings.is_empty()).then(|| {
-            format!("publishes {ports}, so the component {place} and uses stop-first updates")
+            format!("publishes {ports}, so the component {place} and updates stop the old instance before starting the new one")
         }))
     }
 

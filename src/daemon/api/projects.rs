@@ -276,7 +276,7 @@ fn undo_target(
         });
         return found.ok_or_else(|| {
             let message = format!("project {name} has no earlier release to roll back to");
-            let hint = format!("`maelctl project rm {name}` removes the project");
+            let hint = format!("deploy a corrected Compose file, or remove the project with `maelctl project rm {name}`");
             ApiError::new(ErrorCode::NotFound, message).hint(hint)
         });
     };
@@ -423,7 +423,7 @@ impl ApiContext {
         let takeovers = self.find_takeovers(name.as_str(), &target).await;
         let origin = takeovers.first().map(|one| one.node);
         if let Some(node) = origin {
-            plan.warnings.push(format!("after the release, run `docker compose down` on node {} so that a reboot cannot restart the old containers; do not add -v, which deletes the volumes", self.cluster.name(node)));
+            plan.warnings.push(format!("after the release, run `docker compose down` on node {} so that a reboot cannot restart the old containers; do not add `-v`, which deletes the volumes", self.cluster.name(node)));
         }
         self.place_volumes(&mut plan, &mut target, query.base.as_deref(), origin)
             .await?;

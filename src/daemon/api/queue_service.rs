@@ -214,7 +214,7 @@ pub(super) async fn queue_client(
             "queue name {name} is ambiguous: it is configured in multiple regions or endpoints"
         );
         return Err(ApiError::new(ErrorCode::Conflict, message)
-            .hint("select the event source with --source"));
+            .hint("select the event source with `--source`"));
     }
     let client = queues.clients(source, sqs).await.calls;
     Ok((

@@ -61,7 +61,7 @@ pub(super) async fn create_queue(
             "cannot create queue {name}: the event source specifies it by URL, which could refer to another AWS account"
         );
         return Err(
-            ApiError::invalid(message).hint("set sqs.queue to the queue name instead of the URL")
+            ApiError::invalid(message).hint("set `sqs.queue` to the queue name instead of the URL")
         );
     }
     let result = match inspect::by_name(&client, &name, None).await {
@@ -96,7 +96,7 @@ pub(super) async fn send_message(
     let is_fifo = name.ends_with(".fifo");
     if is_fifo && group.is_none() {
         return Err(
-            ApiError::invalid("a FIFO queue requires a message group ID").hint("add --group ID"),
+            ApiError::invalid("a FIFO queue requires a message group ID").hint("add `--group ID`"),
         );
     }
     let queue = find_queue(&context.catalog, &context.queues, name, source).await?;

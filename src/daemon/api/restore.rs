@@ -115,7 +115,7 @@ pub(super) async fn export_volume(
         [node] => node,
         _ => {
             let message = format!("several nodes have a volume named {name}");
-            return Err(conflict(message).hint("select a node with --on NODE"));
+            return Err(conflict(message).hint("select a node with `--on NODE`"));
         }
     };
     if !owners.contains(&node) {
@@ -167,7 +167,7 @@ pub(super) async fn import_volume(
         let step = step.ok_or_else(|| unknown_volume(&context, &name))?;
         if !replace && step.volumes.iter().any(|volume| volume.from.is_some()) {
             let message = format!("volume {name} already exists");
-            return Err(conflict(message).hint("set replace=true to replace the existing data"));
+            return Err(conflict(message).hint("set `replace=true` to replace the existing data"));
         }
         let (node, options) = (
             parse_node_id(&step.node_id)?,

@@ -79,7 +79,7 @@ async fn require_quorum(context: &ApiContext) -> Result<(), ApiError> {
         return Ok(());
     }
     let message = format!(
-        "no quorum: a key rotation needs a majority of the {} nodes",
+        "no quorum: a key rotation needs a majority of the {} nodes to be reachable",
         members.len()
     );
     let hint = "start the offline nodes, or remove lost nodes with `maelctl node rm`. Use --force \

@@ -161,7 +161,7 @@ pub(super) fn notes(source: &Source) -> Vec<String> {
     }
     match next_times(source, DEFAULT_NEXT_RUNS) {
         times if times.is_empty() => vec!["the schedule has no future runs".to_owned()],
-        times => vec![format!("next run at {}", times.join(", "))],
+        times => vec![format!("next runs at {}", times.join(", "))],
     }
 }
 

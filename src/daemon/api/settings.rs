@@ -228,6 +228,6 @@ fn setting_view(
 }
 
 fn too_large(key: &CfgKey, size: usize) -> ApiError {
-    let message = format!("{key} is {size} bytes; the limit for a setting is {VALUE_MAX}");
+    let message = format!("{key} is {size} bytes; the limit for a setting is {VALUE_MAX} bytes");
     ApiError::new(ErrorCode::TooLarge, message).hint("use a volume, or add the file to the image")
 }

@@ -73,9 +73,8 @@ pub(super) async fn start_snapshot(
     context.may_change_volume(&name)?;
     require_volume(&context, &name)?;
     let Some(node) = await_owner(&context, &name).await else {
-        let message = format!("volume {name} is not bound to a node");
-        let hint =
-            "the volume's component has not started yet, or has a separate volume on each node";
+        let message = format!("cannot snapshot volume {name}: it is not bound to a node");
+        let hint = "start the component that mounts the volume, then try again; volumes with a separate copy on each node cannot be snapshotted";
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     };
     await_restart(&context, Some(node)).await?;

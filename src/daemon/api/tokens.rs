@@ -127,10 +127,10 @@ fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
     let takes_hosts = spec.role == Role::Certificates;
     let problem = if takes_hosts && let Some(invalid) = spec.only.iter().find(|text| !is_host(text))
     {
-        format!("token scope (--only): {invalid:.80} is not a lowercase hostname or *.DOMAIN")
+        format!("token scope (--only): `{invalid:.80}` is not a lowercase hostname or `*.DOMAIN`")
     } else if !takes_hosts && let Some(invalid) = spec.only.iter().find(|text| !is_pattern(text)) {
         format!(
-            "token scope (--only): invalid pattern {invalid:.80}: expected a name or a prefix followed by *"
+            "token scope (--only): invalid pattern `{invalid:.80}`: expected a name, or a prefix such as `shop-*`"
         )
     } else if spec.only.len() > PATTERNS_MAX {
         format!(
@@ -138,7 +138,7 @@ fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
             spec.only.len()
         )
     } else if spec.role == Role::Admin && !spec.only.is_empty() {
-        "token scope (--only): admin tokens cannot be scoped; use the deploy or view role"
+        "token scope (--only): admin tokens cannot be scoped; use the `deploy` or `view` role"
             .to_owned()
     } else if !LIFETIME_RANGE.contains(&Duration::from_millis(spec.valid_ms)) {
         "the token lifetime must be between 1s and 3650d".to_owned()

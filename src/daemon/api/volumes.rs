@@ -85,7 +85,7 @@ pub(super) async fn remove_volume(
     };
     let last = context.catalog.read().volume_moves.get(&name).cloned();
     if volume.moving || last.as_ref().is_some_and(|last| last.is_in_progress()) {
-        let message = format!("volume {name} is being moved");
+        let message = format!("volume {name} is being moved; try again after the move");
         return Err(ApiError::new(ErrorCode::Conflict, message));
     }
     let user = volume.components.iter().find_map(existing);
@@ -94,7 +94,7 @@ pub(super) async fn remove_volume(
             "cannot remove volume {name}: it was recreated outside Maelstrom and may contain manually restored data"
         );
         let hint = format!(
-            "to use the volume's current contents, run `maelctl volume accept {name} --on {}`",
+            "to remove the volume anyway, first remove the components that use it; to keep its data, run `maelctl volume accept {name} --on {}`",
             volume.node
         );
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
@@ -193,8 +193,11 @@ pub(super) async fn accept_volume(
         found => found?,
     };
     if volume.stale {
-        let message = format!("volume {name} on node {} is a stale copy", volume.node);
-        let hint = format!("`maelctl volume restore {name}` restores the latest snapshot");
+        let message = format!(
+            "cannot accept a stale copy of {name} (node {})",
+            volume.node
+        );
+        let hint = format!("to recover from a snapshot, run `maelctl volume restore {name}`");
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
     if volume.node_outage.is_some() {

@@ -109,7 +109,7 @@ impl BindingResolver {
 pub(crate) enum BindError {
     #[error("volumes: a component's volumes must be on the same node, but are on nodes {}", .0.join(" and "))]
     VolumeNodeConflict(Vec<String>),
-    #[error("constraints: node={name} is ambiguous, because {} nodes have this name", .nodes.len())]
+    #[error("constraints: `node={name}` is ambiguous because {} nodes have this name", .nodes.len())]
     AmbiguousNode { name: String, nodes: Vec<NodeId> },
 }
 

@@ -58,7 +58,7 @@ pub enum IdentityError {
     Advertise { address: String, problem: String },
     /// The stored secret has a wrong length.
     #[error(
-        "the cluster key in the data directory is corrupt: {0}; restore the directory, or start with an empty one"
+        "the cluster key in the data directory is corrupt: {0}; restore the directory from a backup, or rejoin the cluster with an empty data directory"
     )]
     Damaged(String),
     /// The data directory cannot be used.
@@ -184,10 +184,10 @@ pub(crate) fn address(
             .map_err(|error| invalid(error.to_string()))?;
         let address = found
             .next()
-            .ok_or_else(|| invalid("does not resolve to an address".to_owned()))?;
+            .ok_or_else(|| invalid("the hostname has no IP address".to_owned()))?;
         if address.ip().is_unspecified() {
             return Err(invalid(
-                "is not an address that other nodes can reach".to_owned(),
+                "other nodes cannot reach a wildcard address".to_owned(),
             ));
         }
         return Ok(address);

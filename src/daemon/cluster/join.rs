@@ -132,7 +132,7 @@ pub fn join(data_dir: &Path, token: &AnyToken, more: &[String]) -> Result<bool, 
         };
         let timed_out = |_| {
             not_reloaded(io::Error::other(
-                "see the maelstromd log; the node will join on its next start",
+                "timed out; check the maelstromd log, or restart maelstromd to finish joining",
             ))
         };
         tokio::time::timeout(RELOAD_TIMEOUT, taken)

@@ -64,7 +64,7 @@ impl AlertDefinition {
         let plain = catalog.cluster_key.decrypt(&AlertRows::key(name)?, row)?;
         // Discard the parser's error, which could quote the secret URL.
         serde_json::from_slice(&plain)
-            .map_err(|_| "was written by a newer version of Maelstrom".into())
+            .map_err(|_| "was written by a newer version of Maelstrom; upgrade this node".into())
     }
 }
 

@@ -30,7 +30,7 @@ impl Monitor {
             let text = format!(
                 "The node will not start components with volumes until it has synced with a majority of \
                  nodes, because its volumes may have been restored elsewhere. Start the other nodes. \
-                 If they are lost and no volume was restored, run `maelctl node unfence {node}`."
+                 If they are permanently lost and no volume was restored, run `maelctl node unfence {node}`."
             );
             problems.push(problem(ProblemKind::Fenced, text));
         }
@@ -42,7 +42,7 @@ impl Monitor {
             let text = format!(
                 "This node's diverged copy of volume {} may contain writes missing from the volume \
                  restored on another node. Export the copy with `maelctl volume export {first} FILE --on {node}`, \
-                 then run `maelctl volume rm {first} --on {node}`.",
+                 then delete it with `maelctl volume rm {first} --on {node}`.",
                 diverged.join(", ")
             );
             problems.push(problem(ProblemKind::DivergedVolume, text));

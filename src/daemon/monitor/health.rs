@@ -59,7 +59,7 @@ impl Monitor {
             subject: name.to_string(),
             since: since.wall,
             text: if fault == Fault::Missing {
-                "The component does not exist but is referenced by an event source.".to_owned()
+                "The component does not exist but is referenced by an event source. Deploy the component or remove the event source.".to_owned()
             } else {
                 fault.sentence()
             },

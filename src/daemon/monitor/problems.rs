@@ -43,7 +43,7 @@ const HISTORY: [&str; 2] = [
     "find a revision to roll back to",
 ];
 
-const RESTORE_PURPOSE: &str = "fail over (loses writes made after the snapshot)";
+const RESTORE_PURPOSE: &str = "restore volumes on another node (loses writes since the snapshot)";
 
 fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
     let subject = subject.to_owned();
@@ -452,7 +452,7 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
         "show the error and the next retry",
     ];
     const NODES: [&str; 2] = ["maelctl node ls", "check node status"];
-    const REMOVE: [&str; 2] = ["maelctl node rm {}", "only if the node is permanently lost"];
+    const REMOVE: [&str; 2] = ["maelctl node rm {}", "remove the node if permanently lost"];
     match kind {
         ProblemKind::Crash => (
             "component",
@@ -472,7 +472,11 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
         ProblemKind::Slow => ("component", "{} has high latency", &[LOGS, HISTORY]),
         ProblemKind::FailedRun => ("source", "The last run of {} failed", &[RUNS, RUN]),
         ProblemKind::MissingRun => ("source", "A scheduled run of {} is overdue", &[RUNS, RUN]),
-        ProblemKind::Queue => ("source", "{} has a queue backlog", &[QUEUES, LOGS]),
+        ProblemKind::Queue => (
+            "source",
+            "Queue of {} is backlogged or unreadable",
+            &[QUEUES, LOGS],
+        ),
         ProblemKind::DeadLetter => ("source", "{} has dead-lettered messages", &[QUEUES, LOGS]),
         ProblemKind::Listener => (
             "source",
@@ -519,7 +523,7 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
                 NODES,
                 [
                     "maelctl node unfence {}",
-                    "unsafe if the node's volumes were restored on another node",
+                    "unfence the node (unsafe if its volumes were restored on another node)",
                 ],
             ],
         ),

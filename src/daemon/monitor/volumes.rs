@@ -290,7 +290,7 @@ pub(super) fn recovery(
     if let Some(command) = &command {
         let ages = ages.join(", ");
         text = format!(
-            " If the node is permanently lost, {action} `{command}`. Snapshot age: {ages}."
+            " If the node is permanently lost, {action} `{command}`. Snapshot age by volume: {ages}."
         );
     }
     if !without.is_empty() {
@@ -405,7 +405,9 @@ mod tests {
             ..volume(Protection::Disabled)
         };
         let (text, _) = recovery(&[&data], NOW, false);
-        assert!(text.ends_with("`maelctl volume restore --from n1`. Snapshot age: data 12m."));
+        assert!(
+            text.ends_with("`maelctl volume restore --from n1`. Snapshot age by volume: data 12m.")
+        );
         let (text, command) = recovery(&[&cache, &data], NOW, false);
         assert_eq!(command.as_deref(), Some("maelctl volume restore data"));
         assert!(text.ends_with("with no reachable snapshot: cache."));

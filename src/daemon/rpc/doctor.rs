@@ -128,7 +128,7 @@ async fn clock(node: &LocalNode) -> Finding {
     let Some(skew) = node.monitor.clock_skew().await else {
         return Finding::unknown(
             "timed out querying the clocks of other nodes",
-            "fix any UDP connectivity errors, and try again",
+            "check that firewalls allow UDP between the nodes, then try again",
         );
     };
     let detail = format!("clock offset from other nodes: {skew:+} ms");

@@ -170,7 +170,9 @@ fn search_warnings(found: &SearchResult, kind: LogKind, node: &str) -> Vec<LogLi
         warnings.push(missing(node, text));
     }
     let damaged = found.damaged.iter();
-    warnings.extend(damaged.map(|file| missing(node, format!("node {node} cannot read {file}"))));
+    warnings.extend(
+        damaged.map(|file| missing(node, format!("node {node} cannot read log file {file}"))),
+    );
     warnings
 }
 

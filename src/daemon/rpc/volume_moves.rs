@@ -99,8 +99,9 @@ async fn begin_move(
             started.map_err(|error| refused(error.to_string()))?;
         }
     }
-    move_view(services, name)
-        .ok_or_else(|| refused("the move was not recorded in the cluster state".to_owned()))
+    move_view(services, name).ok_or_else(|| {
+        refused("the move was not recorded in the cluster state; try again".to_owned())
+    })
 }
 
 /// Returns the most recent move of a volume, according to the local registry replica.
@@ -161,7 +162,7 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, N
         }
         [] => (
             format!("volume {name} is not bound to a node"),
-            "the volume's component has not become ready yet, or has a separate volume on each node",
+            "wait for the volume's component to become ready; if it has a separate volume on each node, those volumes cannot be moved",
         ),
         [one, other, ..] => (
             format!(
@@ -223,7 +224,7 @@ async fn check_host_paths(
 pub(crate) enum FitError {
     #[error("component {0} is pinned to its current node by a host path mount")]
     BindMount(ComponentName),
-    #[error("{component} cannot run on the destination: node {node} {reason}")]
+    #[error("component {component} cannot run on the destination: node {node} {reason}")]
     Ineligible {
         component: ComponentName,
         node: String,

@@ -215,8 +215,9 @@ async fn invoke(
         }
         "DryRun" => StatusCode::NO_CONTENT.into_response(),
         other => {
-            let message =
-                format!("invalid invocation type {other:?}; use RequestResponse, Event or DryRun");
+            let message = format!(
+                "invalid invocation type {other:?}; use `RequestResponse`, `Event` or `DryRun`"
+            );
             let kind = "InvalidParameterValueException";
             return Err(LambdaError::new(StatusCode::BAD_REQUEST, kind, message));
         }
@@ -401,10 +402,14 @@ fn result(response: http::Response<proxy::Body>) -> Result<Response, LambdaError
         StatusCode::INTERNAL_SERVER_ERROR => true,
         StatusCode::PAYLOAD_TOO_LARGE => {
             return Err(LambdaError::too_large(
-                "the payload exceeds the max_body limit",
+                "the payload exceeds the `max_body` limit",
             ));
         }
-        status => return Err(LambdaError::busy(format!("the function returned {status}"))),
+        status => {
+            return Err(LambdaError::busy(format!(
+                "the function returned HTTP {status}"
+            )));
+        }
     };
     let mut answer = Response::new(Body::new(body));
     let headers = answer.headers_mut();

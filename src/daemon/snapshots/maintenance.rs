@@ -250,7 +250,7 @@ async fn evict(services: &Services, volume: &str) -> Result<(), SnapshotError> {
         }
     });
     if services.registry_writer.edit(edit).await?.changed {
-        let text = "older snapshot replicas were evicted because the disk is nearly full";
+        let text = "older snapshot replicas were evicted from this node because its disk is nearly full; those snapshots still have replicas elsewhere";
         let subject = Subject::Volume(volume.to_owned());
         let events = &services.event_log;
         events.note(EventKind::Pruned, subject, None, text);

@@ -89,7 +89,7 @@ pub(crate) enum OffsiteError {
     Timeout,
     #[error("no backup of the cluster state found in the backup repository")]
     Empty,
-    #[error("{reason}; select one of these backups with --at ID:{choices}")]
+    #[error("{reason}; select one of these backups with `--at ID`:{choices}")]
     Ambiguous {
         reason: &'static str,
         choices: String,

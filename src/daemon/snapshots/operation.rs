@@ -167,7 +167,7 @@ impl Operations {
         }
         if running.len() >= RUNNING_MAX {
             let message = format!(
-                "node {} is already running {RUNNING_MAX} volume operations",
+                "node {} is already running {RUNNING_MAX} volume operations; try again when one finishes",
                 self.name
             );
             return Err(ApiError::new(ErrorCode::Busy, message));

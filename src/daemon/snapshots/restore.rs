@@ -42,7 +42,9 @@ pub(crate) enum RestoreError {
     Unavailable(String),
     #[error("on node {0}, {1}")]
     Unsupported(String, SnapshotSupport),
-    #[error("another restore or move has changed volume {0} since this restore was planned")]
+    #[error(
+        "another restore or move has changed volume {0} since this restore was planned; check `maelctl volume ls` before trying again"
+    )]
     Outdated(String),
     #[error(
         "snapshot {id} of volume {volume} has expired, or has not replicated to the target node yet"
@@ -58,7 +60,7 @@ pub(crate) enum RestoreError {
     Archive(CopyError),
     #[error(
         "cannot take a snapshot of the current data before overwriting it, so nothing was changed: \
-         {0}. Fix the cause, or use --no-snapshot to overwrite the data with no way to undo"
+         {0}. Fix the cause, or use `--no-snapshot` to overwrite the data with no way to undo"
     )]
     UndoSnapshot(SnapshotError),
     #[error(transparent)]

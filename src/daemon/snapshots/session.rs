@@ -85,7 +85,7 @@ pub(crate) enum StoreError {
     )]
     DiskFull,
     #[error(
-        "snapshot quota of {} (25% of the disk) reached; reduce retention with `maelctl volume set --keep`",
+        "snapshot quota of {} (25% of the disk) reached; reduce retention with `maelctl volume set VOLUME --keep DURATION`",
         round_bytes(*.0)
     )]
     QuotaExceeded(u64),

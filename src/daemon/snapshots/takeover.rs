@@ -31,7 +31,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 pub(crate) enum TakeoverError {
     #[error(
         "no quorum: a restore needs a majority of the {0} nodes. Start the unreachable nodes, or \
-         confirm that they are powered off and use --force"
+         confirm that they are powered off and use `--force`"
     )]
     NoQuorum(usize),
     #[error(
@@ -45,7 +45,7 @@ pub(crate) enum TakeoverError {
     #[error("a volume was moved to another node during the restore; try again")]
     OwnerChanged,
     #[error(
-        "volume name conflict: several nodes use a volume named {0}; restore under a new name with --as"
+        "volume name conflict: several nodes use a volume named {0}; restore under a new name with `--as`"
     )]
     Ambiguous(String),
     #[error("volumes {0} and {1} must be on the same node; restore them together")]

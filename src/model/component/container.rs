@@ -194,7 +194,7 @@ fields! { ContainerOptions {
     cpu_shares: "cpu_shares" whole(0..=262_144),
     /// CPUs that the container may use, such as 0-3
     #[flag(Resources, 30, "CPUS")]
-    cpuset: "cpuset" parsed(|text| values::key(text, "a list of CPUs")),
+    cpuset: "cpuset" parsed(|text| values::key(text, "CPU numbers, such as 0-3 or 0,2")),
     /// Limit of memory plus swap, or -1 for unlimited swap [default: the memory limit]
     #[flag(Resources, 30, "SIZE")]
     memswap_limit: "memswap_limit" parsed(swap_limit),

@@ -53,7 +53,11 @@ impl DeviceRequest {
         let count = device_count(&field, e);
         let device_ids = words(&object.get("device_ids"), e);
         if count.is_some() && !device_ids.is_empty() {
-            field.reject(e, "conflicts with device_ids", "only one of the two fields");
+            field.reject(
+                e,
+                "conflicts with `device_ids`",
+                "only one of the two fields",
+            );
         }
         let capabilities = object.get("capabilities").with(e, words);
         Self {
@@ -110,7 +114,7 @@ pub struct VolumeDriver {
 
 impl VolumeDriver {
     pub(super) fn read_all(field: &Field<'_>, e: &mut Errors) -> Vec<Self> {
-        let items = field.items(e, "a list of objects with volume, driver and options");
+        let items = field.items(e, "a list of objects with `volume`, `driver` and `options`");
         Vec::from_iter(items.iter().filter_map(|item| item.object(e, Self::read)))
     }
 

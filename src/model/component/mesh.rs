@@ -232,7 +232,7 @@ fn read_set<T: Ord>(
     parse: fn(&str) -> Option<T>,
 ) -> Vec<T> {
     let parse =
-        |text: &str| parse(text).ok_or_else(|| ValueError::new("has an invalid name", form));
+        |text: &str| parse(text).ok_or_else(|| ValueError::new("is not a valid entry", form));
     let items = field.items(e, form);
     let all = BTreeSet::from_iter(items.iter().filter_map(|one| one.parsed(e, parse)));
     if all.len() > USES_MAX {
@@ -270,7 +270,7 @@ fn parse(text: &str) -> Result<ServiceDependency, ValueError> {
     let component = component_name(component)?;
     if !ServiceDependency::is_valid_name(name) {
         return Err(ValueError::new(
-            format!("{name:?} is not a valid hostname for a component"),
+            format!("uses the name {name:?}, which is not a valid hostname"),
             "NAME=COMPONENT where NAME consists of a-z, 0-9, -, _ and . and contains a letter, such as db=shop-db",
         ));
     }

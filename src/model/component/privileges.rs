@@ -45,7 +45,7 @@ impl FromStr for User {
             }
             _ => Err(ValueError::new(
                 "is not a valid user",
-                "auto (the working directory's owner, or a dedicated user if the owner is root), own (a dedicated user for the component), USER or USER:GROUP",
+                "`auto` (the working directory's owner, or a dedicated user if the owner is root), `own` (a dedicated user for the component), USER or USER:GROUP",
             )),
         }
     }

@@ -123,12 +123,12 @@ impl Component {
         {
             (
                 "cannot be combined with scale-to-zero or freezing, because traffic to a published port does not start or resume an instance",
-                "instances.min of at least 1 with idle.freeze disabled, or a tcp event source instead of `publish`",
+                "`instances.min` of at least 1 with `idle.freeze: never`, or a `tcp` event source instead of `publish`",
             )
         } else if self.spans_nodes() && !self.is_global && self.has_shared_writes() {
             (
-                "cannot be combined with multiple replicas and writable volumes, because each replica would run on a different node with separate data",
-                "instances.max: 1, or a tcp event source instead of `publish`",
+                "cannot be combined with multiple instances and writable volumes, because each instance would run on a different node with separate data",
+                "`instances.max: 1`, or a `tcp` event source instead of `publish`",
             )
         } else {
             return;
@@ -148,7 +148,7 @@ pub(super) fn read_mappings(field: &Field<'_>, e: &mut Errors) -> Vec<PortMappin
         field.reject(
             e,
             "has too many ports",
-            format!("at most {PUBLISH_MAX}, or network: host"),
+            format!("at most {PUBLISH_MAX} ports, or `network: host` instead of `publish`"),
         );
     }
     Vec::from_iter(all)

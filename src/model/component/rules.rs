@@ -50,12 +50,12 @@ impl Component {
             let problem = format!(
                 "causes a port conflict: multiple instances would listen on port {port} on the same node"
             );
-            per_node.reject(e, problem, "1, unless you remove the fixed port");
+            per_node.reject(e, problem, "1, unless you remove the fixed host port");
         }
         if self.network.as_deref() == Some("none") && self.kind != Kind::Worker {
             let problem = "is supported only for workers, because services and jobs are invoked over the network";
             top.get("network")
-                .reject(e, problem, "omit this field, or set kind: worker");
+                .reject(e, problem, "omit this field, or set `kind: worker`");
         }
         if let Workload::Image(image) = &self.workload
             && image.container.internal
@@ -65,7 +65,7 @@ impl Component {
             top.get("internal").reject(
                 e,
                 problem,
-                "false, or remove the `network` and `publish` fields",
+                "`false`, or remove the `network` and `publish` fields",
             );
         }
         let health = &self.health;
@@ -74,8 +74,8 @@ impl Component {
             ("health.headers", !health.headers.is_empty()),
         ] {
             if is_given && health.path.is_none() {
-                let problem = "requires health.path, which is not set";
-                (top.get(field)).reject(e, problem, "omit this field, or set health.path");
+                let problem = "requires `health.path`, which is not set";
+                (top.get(field)).reject(e, problem, "omit this field, or set `health.path`");
             }
         }
         let is_process = matches!(self.workload, Workload::Command(_));
@@ -94,7 +94,7 @@ impl Component {
         ] {
             if is_given && is_process {
                 let problem =
-                    "requires an image; a host process uses the node's filesystem and network";
+                    "requires an image; it applies only to containers, not to host processes";
                 (top.at(field)).reject(e, problem, "omit this field, or set an image");
             }
         }
@@ -138,7 +138,7 @@ impl Component {
                 (top.get(field)).reject(
                     e,
                     problem,
-                    format!("omit this field, or set kind: {kind}"),
+                    format!("omit this field, or set `kind: {kind}`"),
                 );
             }
         };
@@ -199,7 +199,7 @@ impl Component {
             .iter()
             .filter(|(_, is_set)| self.is_global && *is_set)
         {
-            let problem = "conflicts with instances.global, which runs one instance on each node";
+            let problem = "conflicts with `instances.global`, which runs one instance on each node";
             top.get(field)
                 .reject(e, problem, "only one of the two fields");
         }
@@ -214,12 +214,12 @@ impl Component {
         }
         if self.memory_limit.is_some_and(|limit| limit < reserve) {
             let reserve = format_bytes(reserve);
-            let problem = format!("must not be less than memory.reserve ({reserve})");
+            let problem = format!("must not be less than `memory.reserve` ({reserve})");
             (top.get("memory.limit")).reject(e, problem, format!("{reserve} or more"));
         }
         let limit = self.concurrency;
         if self.concurrency_target > limit {
-            let problem = format!("must not exceed concurrency.limit ({limit})");
+            let problem = format!("must not exceed `concurrency.limit` ({limit})");
             (top.get("concurrency.target")).reject(e, problem, format!("1 to {limit}"));
         }
         let (min, max) = (self.min_instances, self.max_instances.get());
@@ -230,19 +230,21 @@ impl Component {
         for (field, number) in [("instances.min", min), ("instances.max", max)] {
             let field = top.get(field);
             if self.singleton != Singleton::No && number > 1 && field.is_given() {
-                let problem = format!("is {number}, but a singleton has at most one instance");
-                field.reject(e, problem, "at most 1, unless you remove singleton");
+                let problem = format!(
+                    "requests {number} instances, but a singleton has at most one instance"
+                );
+                field.reject(e, problem, "at most 1, unless you remove `singleton`");
             }
         }
         let stop = self.idle_timeout;
         if self.freeze_after.is_some_and(|freeze| freeze >= stop) {
             let stop = format_duration(stop);
-            let problem = format!("must be less than idle.stop ({stop})");
+            let problem = format!("must be less than `idle.stop` ({stop})");
             (top.get("idle.freeze")).reject(e, problem, format!("less than {stop}, or `never`"));
         }
         if self.queue_limit == 0 && min == 0 {
             let problem = "is too small to queue a request during a cold start";
-            let allowed = "at least 1, or set instances.min to at least 1";
+            let allowed = "at least 1, or set `instances.min` to at least 1";
             top.get("queue").reject(e, problem, allowed);
         }
     }
@@ -272,7 +274,7 @@ impl Component {
                 field.reject(
                     e,
                     problem,
-                    "variable names that are unique across cfg and env",
+                    "variable names that are unique across `cfg` and `env`",
                 );
             }
             let InjectionMode::File { path, .. } = &one.to else {

@@ -7,8 +7,7 @@ use crate::model::fields::ToDocValue;
 use crate::model::reader::{Errors, Field, Object};
 use crate::model::schema::{FieldSpec, FieldType};
 
-const SETTING_SYNTAX: &str =
-    "a list of NAME, NAME=VARIABLE, NAME=/path or NAME=./file, or of objects with name, env, file";
+const SETTING_SYNTAX: &str = "a list of NAME, NAME=VARIABLE, NAME=/path or NAME=./file, or of objects with `name`, `env`, `file`";
 
 /// Parses the `cfg` list.
 pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<SettingRef> {

@@ -282,7 +282,7 @@ fn a_singleton_has_one_instance_and_a_strict_one_is_replaced_old_one_first() {
         json!({"command": ["server"], "singleton": "best-effort", "instances": {"min": 2}}),
     );
     assert!(
-        kept.field == "instances.min" && kept.allowed.contains("remove singleton"),
+        kept.field == "instances.min" && kept.allowed.contains("remove `singleton`"),
         "{kept:?}"
     );
     let overlap = validation_error(
@@ -447,7 +447,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             "entrypoint",
             json!([{}]),
             "entrypoint[0]",
-            "an object of 0",
+            "an object with 0 field(s)",
             "not a string",
         ),
         ("port", json!(0), "port", "0", "out of range"),
@@ -490,14 +490,14 @@ fn validation_errors_name_field_value_and_allowed_values() {
             "cfg",
             json!(["A", "B=A"]),
             "cfg",
-            "a list of 2",
+            "a list of 2 item(s)",
             "variable A more than once",
         ),
         (
             "cfg",
             json!(["A=/x", "B=/x"]),
             "cfg",
-            "a list of 2",
+            "a list of 2 item(s)",
             "path /x more than once",
         ),
         ("cfg", json!([{"env": "A"}]), "cfg[0].name", "", "missing"),
@@ -541,7 +541,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"reserve": "2GiB", "limit": "1GiB"}),
             "memory.limit",
             "\"1GiB\"",
-            "less than memory.reserve (2GiB)",
+            "less than `memory.reserve` (2GiB)",
         ),
         ("cpu", json!(0), "cpu", "0", "cores"),
         ("cpu", json!(-1), "cpu", "-1", "cores"),
@@ -551,7 +551,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"limit": 5, "target": 6}),
             "concurrency.target",
             "6",
-            "exceed concurrency.limit (5)",
+            "exceed `concurrency.limit` (5)",
         ),
         (
             "instances",
@@ -580,9 +580,15 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"freeze": "5m"}),
             "idle.freeze",
             "\"5m\"",
-            "less than idle.stop (5m)",
+            "less than `idle.stop` (5m)",
         ),
-        ("idle", json!(["5m"]), "idle", "a list of 1", "not a string"),
+        (
+            "idle",
+            json!(["5m"]),
+            "idle",
+            "a list of 1 item(s)",
+            "not a string",
+        ),
         (
             "start_timeout",
             json!("1ms"),
@@ -696,7 +702,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"options": {"a b": 1}}),
             "log.options.a b",
             "\"a b\"",
-            "not a valid key",
+            "invalid character",
         ),
         (
             "labels",
@@ -779,7 +785,7 @@ fn container_fields_are_rejected_for_a_process() {
     assert!(
         validation_error(json!({}))
             .problem
-            .contains("required unless command is set")
+            .contains("required unless `command` is set")
     );
     assert_eq!(validation_error(json!("nginx")).field, "document");
 }

@@ -144,11 +144,11 @@ pub(super) fn log_driver(text: &str) -> Result<String, ValueError> {
 
 /// Validates a container label key, rejecting the reserved prefix.
 pub(super) fn label(text: &str) -> Result<String, ValueError> {
-    let key = key(text, "a label key that does not start with maelstrom")?;
+    let key = key(text, "a label key")?;
     if key.to_ascii_lowercase().starts_with(RESERVED_LABEL_PREFIX) {
         return Err(ValueError::new(
             "is a label reserved by Maelstrom",
-            "a key that does not start with maelstrom",
+            "a key that does not start with `maelstrom`",
         ));
     }
     Ok(key)
@@ -159,7 +159,11 @@ pub(super) fn label(text: &str) -> Result<String, ValueError> {
 pub(super) fn key(key: &str, what: &str) -> Result<String, ValueError> {
     let fits =
         (1..=255).contains(&key.len()) && key.bytes().all(|b| b.is_ascii_graphic() && b != b'=');
-    let form = || format!("{what} of 1 to 255 visible ASCII characters, excluding `=`");
-    fits.then(|| key.to_owned())
-        .ok_or_else(|| ValueError::new("is not a valid key", form()))
+    let form = || format!("{what} (1 to 255 visible ASCII characters, excluding `=`)");
+    fits.then(|| key.to_owned()).ok_or_else(|| {
+        ValueError::new(
+            "is empty, too long or contains an invalid character",
+            form(),
+        )
+    })
 }

@@ -15,7 +15,7 @@ use crate::model::validation::ValueError;
 
 const MOUNT_SYNTAX: &str =
     "SOURCE:TARGET or SOURCE:TARGET:ro, where SOURCE is an absolute path or the name of a volume";
-const PATH_FORM: &str = "an absolute path such as /data, without . or .. segments";
+const PATH_FORM: &str = "an absolute path such as /data, without `.` or `..` segments";
 const NAME_FORM: &str = "[A-Za-z0-9][A-Za-z0-9_.-]*, at most 255 bytes";
 
 /// Maximum path length in bytes: Linux's `PATH_MAX` without the trailing NUL.
@@ -25,7 +25,10 @@ const PATH_MAX: usize = 4095;
 pub(super) fn read(field: &Field<'_>, e: &mut Errors) -> Vec<Volume> {
     let mut targets = BTreeSet::new();
     let mut volumes = Vec::new();
-    for item in field.items(e, &format!("a list of {MOUNT_SYNTAX}, or of objects")) {
+    for item in field.items(
+        e,
+        &format!("a list of mounts, each an object or {MOUNT_SYNTAX}"),
+    ) {
         let volume = if item.is_object() {
             item.object(e, long)
         } else {
@@ -83,7 +86,7 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
     let kind = object.get("type").choice(e).unwrap_or(guess);
     let from = if kind == VolumeKind::Tmpfs {
         if source.is_given() {
-            source.reject(e, "must not be set for a tmpfs mount", "nothing");
+            source.reject(e, "must not be set for a tmpfs mount", "omit this field");
         }
         None
     } else {
@@ -100,7 +103,7 @@ fn long(object: &Object<'_>, e: &mut Errors) -> Option<Volume> {
         } else {
             Err(ValueError::new(
                 "is supported only for named volumes",
-                "nothing",
+                "omit this field",
             ))
         }
     });
@@ -138,7 +141,7 @@ impl ToDocValue for Volume {
             FieldSpec::new("read_only", FieldType::Boolean)
                 .with_help("Mount the volume read-only [default: false]"),
             FieldSpec::scalar("options").with_help(
-                "Mount options, such as `size=64m` for tmpfs. For a bind mount, the option `create` creates the host directory if it does not exist, and `unpinned` lets the component run on any node, for example with a network file system. Propagation modes such as `rslave`, and `z` and `Z`, work as in Docker. For a volume, `nocopy` does not populate it from the image, and `file` mounts only the file named `content` in the volume",
+                "Mount options, such as `size=64m` for tmpfs. For a bind mount, the option `create` creates the host directory if it does not exist, and `unpinned` lets the component run on any node, for example with a network file system. Propagation modes (`rslave`) and SELinux labels (`z`, `Z`) work as in Docker. For a volume, `nocopy` does not populate it from the image, and `file` mounts a single file instead of a directory, stored in the volume as `content`",
             ),
             FieldSpec::scalar("seed").with_help("Uploaded files that a release merges into the volume. Set by `maelctl apply`"),
         ])
@@ -164,7 +167,7 @@ fn check_options(kind: VolumeKind, text: &str) -> Result<String, ValueError> {
             .all(|one| [CREATE, UNPINNED].contains(&one) || BIND_FLAGS.contains(&one)),
         VolumeKind::Volume | VolumeKind::Files => false,
     };
-    let allowed = "tmpfs: mount options such as size=64m,exec; bind: create, unpinned, z, Z or a propagation mode; volume: nocopy or file";
+    let allowed = "tmpfs: mount options such as `size=64m,exec`; bind: `create`, `unpinned`, `z`, `Z` or a propagation mode; volume: `nocopy` or `file`";
     let error = || ValueError::new("is not a valid option for this mount type", allowed);
     fits.then(|| text.to_owned()).ok_or_else(error)
 }
@@ -196,7 +199,7 @@ pub(in crate::model) fn absolute_path(text: &str) -> Result<String, ValueError> 
         .iter()
         .any(|segment| matches!(*segment, "." | ".."))
     {
-        return reject("contains a . or .. segment");
+        return reject("contains a `.` or `..` segment");
     }
     Ok(format!("/{}", segments.join("/")))
 }

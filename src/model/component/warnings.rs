@@ -20,14 +20,14 @@ impl Component {
             warnings.push(
                 "this component writes to a volume, so it defaults to one instance, and a rollout \
                  stops the old instance before starting the new one. If concurrent writers are \
-                 safe, set update_order: start-first to avoid downtime"
+                 safe, set `update_order: start-first` to avoid downtime"
                     .to_owned(),
             );
         }
         if self.has_shared_writes() && !is_single && !self.is_global {
             warnings.push(format!(
                 "up to {} instances may write to the volumes at the same time; for a database, \
-                 set instances.max: 1 to prevent data corruption",
+                 set `instances.max: 1` to prevent data corruption",
                 self.max_instances
             ));
         }
@@ -37,8 +37,8 @@ impl Component {
             && self.update_order == UpdateOrder::StartFirst
         {
             warnings.push(
-                "during a rollout, two instances run briefly even though instances.max is 1; set update_order: \
-                 stop-first to prevent the overlap"
+                "during a rollout, two instances run briefly even though `instances.max` is 1; set `update_order: \
+                 stop-first` to prevent the overlap"
                     .to_owned(),
             );
         }
@@ -52,7 +52,7 @@ impl Component {
         }
         if self.kind == Kind::Service && self.min_instances == 0 {
             warnings.push(format!(
-                "an instance stops after being idle for {}; set instances.min: 1 if the application relies on timers \
+                "an instance stops after being idle for {}; set `instances.min: 1` if the application relies on timers \
                  or in-memory state",
                 format_duration(self.idle_timeout)
             ));
@@ -67,14 +67,14 @@ impl Component {
         let reason = if self.max_instances.get() > 1
             && before.persistent_image_volumes().next().is_some()
         {
-            ", because each instance gets empty, ephemeral volumes if instances.max is greater than 1"
+            ", because each instance gets empty, ephemeral volumes if `instances.max` is greater than 1"
         } else {
             ""
         };
         let names = Vec::from_iter(left).join(", ");
         (!names.is_empty()).then(|| {
             format!(
-                "new instances start without the data in volume {names}{reason}. The data remains on its \
+                "new instances start without the data in volume {names}{reason}. The volume is kept on its \
                  node until you run `maelctl volume rm`"
             )
         })

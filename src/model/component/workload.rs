@@ -18,7 +18,7 @@ impl Workload {
             let reference = top.get("image.reference");
             if !image.is_given() {
                 let allowed = "an image such as nginx:1, or a command such as \"server\"";
-                image.reject(e, "is required unless command is set", allowed);
+                image.reject(e, "is required unless `command` is set", allowed);
             } else if !reference.is_given() {
                 reference.reject(e, "is missing", "an image such as nginx:1");
             }
@@ -26,7 +26,7 @@ impl Workload {
             if image.pull == PullPolicy::Cluster && image.pinned.is_none() {
                 let problem = "applies only to images uploaded by `maelctl apply`";
                 top.get("pull")
-                    .reject(e, problem, "missing, always or never");
+                    .reject(e, problem, "`missing`, `always` or `never`");
             }
             return Self::Image(image);
         }
@@ -136,7 +136,7 @@ impl Credentials {
             all.reject(
                 e,
                 "is not an object",
-                "an object with username and password",
+                "an object with `username` and `password`",
             );
         }
         if !username.is_given() && !password.is_given() {

@@ -71,7 +71,7 @@ impl CronExpression {
         fields.insert(0, "0");
         if (fields[DAY] == "?") == (fields[WEEKDAY] == "?") {
             return Err(ValueError::new(
-                "must use ? in exactly one of the day-of-month and day-of-week fields",
+                "must use `?` in exactly one of the day-of-month and day-of-week fields",
                 AWS_FORM,
             ));
         }
@@ -125,7 +125,7 @@ impl CronExpression {
         if schedules.is_empty() {
             return Err(ValueError::new(
                 "has a day that does not exist in the selected months",
-                "a date that exists, such as 0 0 28 2 *",
+                "a date that exists, such as `0 0 28 2 *`",
             ));
         }
         Ok(Self(schedules))
@@ -225,7 +225,7 @@ impl CronFieldSpec {
                 self.name
             ),
             format!(
-                "{} to {}{names}, *, ranges a-b, steps */n, lists a,b",
+                "{} to {}{names}, `*`, a range (`a-b`), a step (`*/n`) or a list (`a,b`)",
                 self.min, self.max
             ),
         )

@@ -115,7 +115,7 @@ fn parse_missed(text: &str) -> Result<CatchUpPolicy, ValueError> {
         .filter(|count| (1..=MISSED_MAX).contains(count))
         .map(CatchUpPolicy::All)
         .ok_or_else(|| {
-            let allowed = format!("none, latest, all, all:N with N from 1 to {MISSED_MAX}");
+            let allowed = format!("`none`, `latest`, `all` or `all:N` (N: 1 to {MISSED_MAX})");
             ValueError::new("is not a supported value", allowed)
         })
 }
@@ -134,7 +134,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 fields! { Cron {
     expression: "schedule"
-        required("a schedule such as */5 * * * * or @daily", schedule::parse) = String::new(),
+        required("a schedule such as `*/5 * * * *` or `@daily`", schedule::parse) = String::new(),
     // Defaults to UTC, which has no DST transitions and is the same on every node.
     timezone: "timezone" parsed(schedule::parse_zone) = "UTC".to_owned(),
     // By default, a job whose time is skipped when DST starts still runs, as in Vixie cron.

@@ -181,20 +181,20 @@ impl TriggerSection for Http {
         let host = object.get("host");
         if !host.is_given() && !object.get("path").is_given() {
             let allowed = "a hostname, a path or both; use `path: /` to match every request";
-            host.reject(e, "is required unless path is set", allowed);
+            host.reject(e, "is required unless `path` is set", allowed);
         }
         let auth = object.get("forward_auth");
         if !auth.is_given() && !self.guards.forward_auth_headers.is_empty() {
             auth.reject(
                 e,
-                "is required if forward_auth_headers is set",
+                "is required if `forward_auth_headers` is set",
                 "COMPONENT[:PORT]/PATH",
             );
         }
         if self.options.async_retries.is_some() && !self.options.is_async {
             object
                 .get("async")
-                .reject(e, "is required if async_retries is set", "true");
+                .reject(e, "must be `true` if `async_retries` is set", "true");
         }
         let RouteOptions { redirect, cors, .. } = &self.options;
         if redirect
@@ -209,10 +209,10 @@ impl TriggerSection for Http {
         }
         if self.options.cors_credentials && (cors.is_empty() || cors.iter().any(|one| one == "*")) {
             let allowed =
-                "specific origins in cors (* would let any site send authenticated requests)";
+                "specific origins in `cors` (`*` would let any site send authenticated requests)";
             object.get("cors_credentials").reject(
                 e,
-                "requires explicit origins in the cors field",
+                "requires explicit origins in `cors`",
                 allowed,
             );
         }

@@ -64,7 +64,7 @@ fn url_of(arn: &str) -> Option<String> {
 /// Parses the name, URL or ARN of a queue, or the start of queue names if `prefix`. An ARN is
 /// converted to its URL.
 pub(super) fn parse_queue(text: &str, prefix: bool) -> Result<String, ValueError> {
-    let form = "a queue URL, ARN or name ([A-Za-z0-9_-], at most 80 bytes, ending in .fifo for a \
+    let form = "a queue URL, ARN or name ([A-Za-z0-9_-], at most 80 bytes, ending in `.fifo` for a \
                 FIFO queue)";
     if text.starts_with("arn:") && !prefix {
         let url = url_of(text).ok_or_else(|| {
@@ -119,7 +119,7 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
     }
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     if host.contains('@') {
-        return reject("must not contain credentials (use sqs.credentials)");
+        return reject("must not contain credentials (use `sqs.credentials`)");
     }
     let (name, port) = match host.rsplit_once(':') {
         Some((name, port)) if !port.ends_with(']') => (name, Some(port)),

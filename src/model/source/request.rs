@@ -61,8 +61,8 @@ fn parse_method(text: &str) -> Result<String, ValueError> {
 
 /// Checks the name of a header and returns it in lower case.
 pub(in crate::model) fn header_name(text: &str) -> Result<String, ValueError> {
-    let form = "a header name such as content-type, but not maelstrom-* or a framing header such \
-                as content-length";
+    let form = "a header name such as `content-type`, but not `maelstrom-*` or a framing header such \
+                as `content-length`";
     let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     if text.is_empty() || text.len() > HEADER_MAX || !text.bytes().all(token) {
         return Err(ValueError::new("is not a valid header name", form));

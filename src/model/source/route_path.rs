@@ -63,15 +63,15 @@ pub(super) fn parse(text: &str) -> Result<String, ValueError> {
     let mut names = BTreeSet::new();
     for segment in path.split('/').filter(|one| one.contains(['{', '}'])) {
         let Some(name) = Segment::parameter_name(segment).filter(is_name) else {
-            return reject(format!("has the invalid parameter {segment}"));
+            return reject(format!("has the invalid parameter `{segment}`"));
         };
         if !names.insert(name) {
-            return reject(format!("has the duplicate parameter {name}"));
+            return reject(format!("has the duplicate parameter `{name}`"));
         }
     }
     if path.contains("+}/") {
         return reject(
-            "must not have path segments after a greedy parameter such as {path+}".to_owned(),
+            "must not have path segments after a greedy parameter such as `{path+}`".to_owned(),
         );
     }
     if names.len() > PARAMETERS_MAX {

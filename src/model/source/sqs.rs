@@ -126,7 +126,7 @@ impl TriggerSection for Sqs {
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
         let limit = self.concurrency;
         if u32::from(self.batch) > limit.get() {
-            let problem = format!("must not exceed sqs.concurrency ({limit})");
+            let problem = format!("must not exceed `sqs.concurrency` ({limit})");
             (object.get("batch")).reject(e, problem, format!("1 to {limit}"));
         }
         if self.queue.ends_with(".fifo") && !self.window.is_zero() {
@@ -134,7 +134,7 @@ impl TriggerSection for Sqs {
             window.reject(e, "does not apply to a FIFO queue", "omit this field");
         }
         if self.credentials.is_some() && self.endpoint.is_none() && self.region.is_none() {
-            let problem = "is required if sqs.credentials is set";
+            let problem = "is required if `sqs.credentials` is set";
             (object.get("region")).reject(e, problem, "a region such as eu-central-1");
         }
         let differs = |region: &&str| self.region.as_deref() != Some(*region);

@@ -49,7 +49,7 @@ impl Tcp {
     pub const LOCAL_ONLY: &str = "remote clients are rejected because the component uses the host \
         network, where they would appear to connect from localhost and \
         could bypass authentication; if the application grants no special \
-        access to localhost, allow them with tcp.appear_local (--appear-local)";
+        access to localhost, allow them with `tcp.appear_local` (`--appear-local`)";
 
     /// Whether only loopback clients are accepted. The PROXY protocol makes no difference, because
     /// a server that does not expect the header may skip it, as Redis does.
@@ -65,7 +65,7 @@ impl Tcp {
         (!self.appear_local && self.proxy_protocol.is_none()).then_some(
             "client IP addresses are not preserved: the application sees the node's address, so it \
              must not grant access based on a local source IP; to preserve client addresses, set \
-             tcp.proxy_protocol or use the component's `publish` field",
+             `tcp.proxy_protocol` or use the component's `publish` field",
         )
     }
 }

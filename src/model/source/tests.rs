@@ -186,7 +186,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({}),
             "http.host",
             "",
-            "required unless path is set",
+            "required unless `path` is set",
         ),
         (
             "http",
@@ -263,7 +263,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             "cron",
             json!({"schedule": "@daily", "path": "/", "body": {}}),
             "cron.body",
-            "an object of 0",
+            "an object with 0 field(s)",
             "not a string",
         ),
         (
@@ -377,7 +377,7 @@ fn validation_errors_name_field_value_and_allowed_values() {
             json!({"queue": "q", "path": "/", "concurrency": 2, "batch": 3}),
             "sqs.batch",
             "3",
-            "exceed sqs.concurrency (2)",
+            "exceed `sqs.concurrency` (2)",
         ),
         (
             "sqs",

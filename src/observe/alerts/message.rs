@@ -154,7 +154,7 @@ impl AlertMessage {
         let left_out = self.marks.len() + self.more - parts.len();
         if left_out > 0 {
             parts.push(format!(
-                "{left_out} more not shown. Run `maelctl status` to list all open problems."
+                "Problems not shown: {left_out}. Run `maelctl status` to list all open problems."
             ));
         }
         parts.join("\n\n")

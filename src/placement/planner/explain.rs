@@ -101,7 +101,7 @@ impl fmt::Display for UnschedulableReason {
             ),
             Self::Bound { load, limit } => write!(
                 f,
-                "has reached its load limit: {} of memory reserved, soft limit {} (to spread load, the scheduler prefers nodes below 125% of their proportional share of all memory reservations)",
+                "has reached its load limit: {} of memory reserved, soft limit {} (125% of its fair share of the cluster's reserved memory)",
                 round_bytes(*load),
                 round_bytes(*limit)
             ),
@@ -243,7 +243,7 @@ impl fmt::Display for Explanation {
         if self.unplaced > 0 {
             writeln!(
                 f,
-                "{} unschedulable: no node can run more instances",
+                "{} unschedulable instance(s): no node can run more instances",
                 self.unplaced
             )?;
         }

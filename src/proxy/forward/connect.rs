@@ -43,7 +43,7 @@ const SECONDARY_PORT_GRACE: Duration = Duration::from_secs(10);
 /// Backoff after a refused connection.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
-const REPLICA_UNAVAILABLE: &str = "the requested replica is unavailable";
+const REPLICA_UNAVAILABLE: &str = "the requested instance is unavailable";
 
 /// A connection that an instance has accepted.
 #[derive(Debug)]

@@ -182,7 +182,7 @@ impl HttpSender<'_> {
             }
             Err(mut error) => {
                 let reason = format!(
-                    "{} (gRPC needs HTTP/2 without TLS, unless the route sets upstream_tls)",
+                    "{} (for gRPC, the instance must serve HTTP/2 without TLS, unless the route sets `upstream_tls`)",
                     with_causes(error.error())
                 );
                 Err(match error.take_message() {

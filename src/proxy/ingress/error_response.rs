@@ -64,7 +64,7 @@ pub enum RequestRejection {
     BodyTimeout,
     #[error("the request body is incomplete or invalid")]
     BrokenBody,
-    #[error("the request body exceeds the limit of {0} bytes (max_body)")]
+    #[error("the request body exceeds the limit of {0} bytes (`max_body`)")]
     BodyTooLarge(u64),
     #[error(transparent)]
     Enqueue(#[from] EnqueueError),

@@ -291,7 +291,7 @@ fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Opti
             return None;
         }
         let what = "was redirected to HTTPS, because X-Forwarded-Proto is ignored from untrusted \
-                    clients; if the client is your proxy, add its address to --trusted-proxies";
+                    clients; if the client is your proxy, add its address to `--trusted-proxies`";
         server.limited(connection.info.client.ip().into(), what);
     }
     let target = request.uri().path_and_query().map(|target| target.as_str());

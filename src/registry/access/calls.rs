@@ -119,7 +119,7 @@ impl CallingInstance {
                 message: format!(
                     "preview environment {preview} is isolated, so {caller} may not invoke {name}"
                 ),
-                hint: "to invoke a function in the same preview environment, use the name ${COMPOSE_PROJECT_NAME}-SERVICE"
+                hint: "to invoke a function in the same preview environment, use the name `${COMPOSE_PROJECT_NAME}-SERVICE` in the Compose file"
                     .to_owned(),
             });
         }
@@ -127,7 +127,7 @@ impl CallingInstance {
             .restricted_by(definitions, name)
             .ok_or_else(|| Denied {
                 message: "access denied: this Lambda API endpoint belongs to an instance that runs as another user".to_owned(),
-                hint: "use the function's own AWS_ENDPOINT_URL_LAMBDA, or the node's lambda_api address"
+                hint: "use the calling instance's own `AWS_ENDPOINT_URL_LAMBDA`, or the node's `lambda_api` address"
                     .to_owned(),
             })?;
         let explain = |denied: Denied| Denied {

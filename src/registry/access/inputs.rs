@@ -88,7 +88,7 @@ fn check_author(component: &Component, input: &Input, author: &Token) -> Result<
     };
     Err(Denied {
         message: format!(
-            "component {} may not depend on {what}, which was written by token {} (not an admin): that would let the token control an admin-only component (restricted option: {privilege})",
+            "component {} may not use {what}, which was written by token {} (not an admin): only an admin may control a component with a restricted option ({privilege})",
             component.name, author.name
         ),
         hint: input.remedy(),

@@ -172,10 +172,10 @@ impl Change<'_> {
                 if old.user == new.user && (old.user != Some(User::Auto) || old.cwd == new.cwd));
             if !is_kept {
                 let hint = format!(
-                    "set `user: own` to run the component as a dedicated user, or ask an admin to set the user once: `maelctl comp set {name} --user USER`"
+                    "set `user: own` to run the component as a dedicated user, or ask an admin to make this change, for example with `maelctl comp set {name} --user USER`"
                 );
                 return Err(token.deny(
-                    "choose the user that a host process runs as (`user: auto` counts as a choice, because it selects the owner of the working directory)",
+                    "choose the user that a host process runs as, or change its working directory while `user` is `auto`",
                     &hint,
                 ));
             }
@@ -277,8 +277,8 @@ impl Change<'_> {
                 .check_reference(token, owner, &key.name, false)
                 .map_err(|_| {
                     token.deny(
-                        &format!("remove {} while component {owner} references it", key.name),
-                        "remove the reference first",
+                        &format!("remove setting {} while component {owner} references it", key.name),
+                        "first update the component and its event sources to stop using the setting",
                     )
                 });
         }
@@ -308,7 +308,7 @@ impl Change<'_> {
     fn check_volume(&self, token: &Token, volume: &str) -> Result<(), Denied> {
         let (owners, action) = (
             self.volume_owners(volume),
-            format!("use volume {volume} of"),
+            format!("use volume {volume}, which belongs to"),
         );
         owners
             .iter()
@@ -370,7 +370,7 @@ impl Change<'_> {
             // The requests come from the node, which reaches more than the token's containers do.
             Trigger::Sqs(sqs) if sqs.endpoint.is_some() && sqs.server().is_none() => Err(token
                 .deny(
-                    "set sqs.endpoint to a server outside the cluster",
+                    "set `sqs.endpoint` to a server outside the cluster",
                     ASK_ADMIN,
                 )),
             Trigger::Sqs(_) | Trigger::Http(_) | Trigger::Cron(_) | Trigger::Once(_) => Ok(()),

@@ -69,7 +69,7 @@ impl Input {
             }
         };
         format!(
-            "an admin must review that dependency and resubmit it with `maelctl {command} ...`, or else remove it"
+            "an admin must review what the token wrote and resubmit it with `maelctl {command} ...`, or else remove it"
         )
     }
 }

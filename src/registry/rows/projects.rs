@@ -287,7 +287,7 @@ impl From<BeginRelease> for Edit {
                 if row.bytes.len() > ROW_MAX {
                     return Err(EditError::Rejected(format!(
                         "project {name} is too large: definitions and secrets total {} bytes, and \
-                         the limit is {ROW_MAX}; split the project",
+                         the limit is {ROW_MAX} bytes; split the project",
                         row.bytes.len()
                     )));
                 }

@@ -207,7 +207,10 @@ pub(crate) fn rollback_target(
                 "has no earlier successful revision that differs from revision {}; choose a revision with --to N",
                 now.number
             ),
-            Some(number) => format!("has no revision {number}; available: {}", kept.join(", ")),
+            Some(number) => format!(
+                "has no revision {number}; available revisions: {}",
+                kept.join(", ")
+            ),
         }));
     };
     let doc = found

@@ -358,7 +358,9 @@ fn check_tcp(definitions: &Definitions, source: &Source, all: &[&Source]) -> Res
         } else if port == CALL_PORT {
             format!("tcp.listen: port {port} is reserved for the service mesh; choose another port")
         } else if others.len() >= TCP_SOURCES_MAX {
-            format!("the cluster has reached its limit of {TCP_SOURCES_MAX} TCP event sources")
+            format!(
+                "the cluster has reached its limit of {TCP_SOURCES_MAX} TCP event sources; remove one with `maelctl es rm`"
+            )
         } else if component.kind != ComponentKind::Service {
             let name = &component.name;
             format!("component {name} is not a service, so it cannot accept connections")

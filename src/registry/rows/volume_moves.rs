@@ -192,7 +192,7 @@ pub(super) fn revived(
         let mut node_bindings = definitions.node_bindings.having(volume);
         if let Some((_, other)) = node_bindings.find(|(_, other)| !removed.contains(&other.node)) {
             return Err(EditError::Rejected(format!(
-                "constraints: the selected node has only a stale copy, and volume {volume} is on node {}; move the volume \
+                "constraints: the selected node has only a stale copy of the data: volume {volume} is on node {}; move the volume \
                  with `maelctl volume move {volume} {}`",
                 other.name, binding.name
             )));

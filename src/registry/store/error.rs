@@ -45,7 +45,7 @@ pub enum StoreError {
     /// The database is corrupt. The file is left untouched.
     #[error(
         "{} is corrupt ({why}). Restore the node from a backup, or move the file elsewhere and \
-         restart with an empty state. If the node was in a cluster, add --join HOST:PORT --token-file FILE to recover the state from a peer",
+         restart with an empty state. If the node was in a cluster, restart with `--join HOST:PORT --token-file FILE` to recover the state from a peer",
         path.display()
     )]
     Damaged {
@@ -63,7 +63,7 @@ pub enum StoreError {
     },
     #[error(
         "cannot {doing} {}: permission denied or read-only file system; make sure that the \
-         daemon's user owns the directory and its contents",
+         daemon's user owns the directory and its contents, and that the file system is writable",
         path.display()
     )]
     Permission {

@@ -43,7 +43,11 @@ impl BlobStore {
     /// # Errors
     /// They differ, or a blob is missing or malformed.
     pub fn verify_layers(&self, manifest: &Manifest) -> io::Result<()> {
-        let mismatch = || io::Error::other("the image layers do not match rootfs.diff_ids");
+        let mismatch = || {
+            io::Error::other(
+                "the image layers do not match the digests in the image configuration (`rootfs.diff_ids`)",
+            )
+        };
         let open = |digest| File::open(self.path(digest)).map(BufReader::new);
         let config: Config = serde_json::from_reader(open(manifest.config)?.take(CONFIG_MAX))?;
         // Docker matches JSON keys case-insensitively.

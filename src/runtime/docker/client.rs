@@ -302,7 +302,7 @@ fn open(host: &str, version: &ClientVersion) -> Result<Docker, CallError> {
         Docker::connect_with_http(host, BOLLARD_TIMEOUT_S, version)
     } else {
         let message = format!(
-            "Docker host {host:?} is not supported; use a path, unix://PATH or tcp://HOST:PORT"
+            "Docker host {host:?} is not supported; use a socket path, `unix://PATH` or `tcp://HOST:PORT`"
         );
         return Err(CallError {
             status: None,
@@ -340,7 +340,7 @@ fn explain(host: &str, operation: &str, error: &Error) -> CallError {
         format!("Docker rejected `{operation}`: {}", message.trim())
     } else if io_kind(error) == Some(io::ErrorKind::PermissionDenied) {
         format!(
-            "permission denied while connecting to Docker at {location}: add the daemon's user to the docker group"
+            "permission denied while connecting to Docker at {location}: add the user that runs maelstromd to the `docker` group"
         )
     } else if matches!(
         error,

@@ -128,7 +128,7 @@ pub(super) fn body(
     {
         let reason = format!(
             "network {network:?} is not supported, because instances need an IP address; use \
-             bridge, host or a named network"
+             `bridge`, `host` or a named network"
         );
         return Err(RuntimeError::new(Phase::Start, reason));
     }

@@ -26,11 +26,9 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
     let name = image.reference.as_str();
     let reference = ImageReferenceParts::of(name);
     let query = |login: Option<DockerCredentials>| {
-        client.call(
-            "inspect the image in its registry",
-            REGISTRY_TIMEOUT,
-            async move |docker| docker.inspect_registry_image(name, login).await,
-        )
+        client.call("manifest inspect", REGISTRY_TIMEOUT, async move |docker| {
+            docker.inspect_registry_image(name, login).await
+        })
     };
     let login = login::find(image, &reference).await;
     let mut response = query(login.clone().map(|login| login.credentials)).await;
@@ -92,11 +90,9 @@ pub(super) async fn verify_pull_access(client: &Client, image: &Image) -> Result
         None => (None, "without credentials"),
     };
     let credentials = login.map(|login| login.credentials);
-    let call = client.call(
-        "inspect the image in its registry",
-        VERIFY_TIMEOUT,
-        async |docker| docker.inspect_registry_image(&name, credentials).await,
-    );
+    let call = client.call("manifest inspect", VERIFY_TIMEOUT, async |docker| {
+        docker.inspect_registry_image(&name, credentials).await
+    });
     call.await.map(drop).map_err(|error| {
         let reason = format!(
             "cannot verify pull access to registry {} {how} ({error})",

@@ -52,7 +52,7 @@ pub(super) async fn load(
     let files = all.iter().map(|one| (one.hex(), blobs.store().path(*one)));
     let archive = archive(files.collect(), index.to_string().into());
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
-    let call = client.call("load the image", LOAD_TIMEOUT, async |docker| {
+    let call = client.call("load", LOAD_TIMEOUT, async |docker| {
         let docker = bollard::Docker::clone(&docker).with_timeout(LOAD_TIMEOUT);
         let lines = docker.import_image(options, bollard::body_try_stream(archive), None);
         lines.try_collect::<Vec<_>>().await

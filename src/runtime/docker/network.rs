@@ -133,7 +133,7 @@ impl PrivateNetwork {
         blocked.map_err(|error| CallError {
             status: None,
             message: format!(
-                "cannot block container access to the cloud metadata service: {error}; install iptables, or allow metadata access with `network: bridge` (in a Compose file, under x-maelstrom)"
+                "cannot block container access to the cloud metadata service: {error}; install iptables, or allow metadata access with `network: bridge` (in a Compose file, under `x-maelstrom`)"
             ),
             unavailable: false,
         })

@@ -161,7 +161,7 @@ pub(super) async fn claim(
     spec: &InstanceSpec,
     is_canceled: impl Fn() -> bool,
 ) -> Result<Option<(Arc<Instance>, SocketAddr)>, RuntimeError> {
-    let unusable = || failed("the pre-started container is outdated or was removed");
+    let unusable = || failed("the parked container is outdated or was removed");
     let parked = {
         let state = shared.pool.state.lock();
         match state.parked.get(&spec.id) {

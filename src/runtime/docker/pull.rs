@@ -247,7 +247,7 @@ fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str)
     }
     if has(&["toomanyrequests", "too many requests", "rate limit"]) {
         return format!(
-            "registry {registry} is rate limiting pulls of image {image}; set credentials, or try \
+            "registry {registry} is rate limiting pulls of image {image}; set registry credentials on the component, or try \
              again later"
         );
     }
@@ -267,7 +267,9 @@ fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str)
                 "the registry rejected the credentials stored by `docker login` on this node; log \
                  in again, or set credentials on the component"
             }
-            Some(_) => "the registry rejected the component's credentials",
+            Some(_) => {
+                "the registry rejected the component's credentials; check that they are valid and grant pull access"
+            }
             None => {
                 "image not found or pull access denied; check the image name. For a private \
                  image, set credentials on the component or run `docker login` on each node"

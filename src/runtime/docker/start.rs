@@ -122,7 +122,7 @@ pub(super) fn find_supervisor(
     spec: &InstanceSpec,
 ) -> Result<PathBuf, RuntimeError> {
     let reason = if !shared.client.is_local() {
-        "not supported with a remote Docker host"
+        "jobs, functions and the service mesh are not supported with a remote Docker host"
     } else if let Some(binary) = supervisor::installed() {
         return Ok(binary);
     } else {
@@ -267,7 +267,7 @@ pub(super) async fn prepare(
 ) -> Result<ContainerPlan, RuntimeError> {
     let Workload::Image(image) = &spec.component.workload else {
         let reason = format!(
-            "cannot run component {} as a host process: this node runs only containers (--runtime docker)",
+            "cannot run component {} as a host process: this node runs only containers (`--runtime docker`); use an image, or a node with `--runtime process`",
             spec.component.name
         );
         return Err(RuntimeError::new(Phase::Start, reason));

@@ -48,7 +48,7 @@ pub(super) fn command_of(component: &Component) -> Result<&CommandSpec, RuntimeE
         Workload::Command(command) => Ok(command),
         Workload::Image(image) => Err(failed(format!(
             "cannot run component {} from an image ({}): this node runs only host processes; \
-             start maelstromd with --runtime docker, or replace the image with a command",
+             start maelstromd with `--runtime docker`, or replace the image with a command",
             component.name, image.reference
         ))),
     }
@@ -296,7 +296,9 @@ pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Accou
     });
     let hint = match wanted.user {
         Some(User::Named(..)) => "",
-        None | Some(User::Auto | User::Own) => "; override with --user",
+        None | Some(User::Auto | User::Own) => {
+            "; to change the user, set `--user` on the component"
+        }
     };
     let user = format!("running as user {}{hint}", account.name);
     [user]
@@ -393,7 +395,7 @@ fn program(
             file.display()
         ),
         (None, Some(local)) => {
-            format!("command {name:?} not found in PATH; did you mean {local}?")
+            format!("command {name:?} not found in PATH; did you mean `{local}`?")
         }
         (None, None) => format!(
             "command {name:?} not found in PATH ({})",
@@ -412,13 +414,13 @@ pub(super) fn explain(command: &Command, error: &io::Error) -> RuntimeError {
         {
             Some(rustix::io::Errno::NOENT) => {
                 format!(
-                    "cannot run command {program}: the #! interpreter or dynamic loader is \
+                    "cannot run command {program}: its `#!` interpreter or dynamic loader is \
                      missing"
                 )
             }
             Some(rustix::io::Errno::NOEXEC) => {
                 format!(
-                    "cannot run command {program}: exec format error (no #! line, or built for \
+                    "cannot run command {program}: exec format error (no `#!` line, or built for \
                      another architecture)"
                 )
             }
@@ -446,6 +448,6 @@ mod tests {
         let mode = fs::Permissions::from_mode(0o755);
         fs::set_permissions(folder.join("flask"), mode).expect("a mode");
         let reason = refused().expect_err("not in PATH").reason;
-        assert!(reason.contains("did you mean .venv/bin/flask"), "{reason}");
+        assert!(reason.contains("mean `.venv/bin/flask`"), "{reason}");
     }
 }

@@ -38,7 +38,7 @@ pub enum CopyError {
     FreezeBudget { volume: String, budget: Duration },
     #[error(
         "cannot freeze the containers that write to volume {volume}: {cause}; try again, or set a \
-         dump command with `maelctl volume set {volume} --command`"
+         dump command with `maelctl volume set {volume} --command COMMAND`"
     )]
     Freeze { volume: String, cause: io::Error },
     #[error("volume {volume} is in use by container {container}; stop the container and try again")]

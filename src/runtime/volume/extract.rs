@@ -183,7 +183,7 @@ impl Member {
                 .filter(|_| !xattrs.contains_key(name))
             {
                 let acl = acl::from_text(text).ok_or_else(|| {
-                    invalid("the ACL lacks numeric IDs; use `tar --xattrs` instead of `--acls`")
+                    invalid("the ACL lacks numeric IDs; create the archive with `tar --xattrs` instead of `--acls`")
                 })?;
                 xattrs.insert(name.to_vec(), acl);
             }
@@ -215,7 +215,7 @@ impl Member {
         create_parents(path, attributes, writer)?;
         let device = |kind| {
             if origin != Origin::Move {
-                return Err(invalid("device nodes are not allowed"));
+                return Err(invalid("device files are not allowed"));
             }
             let major = self.header.device_major()?.unwrap_or(0);
             let minor = self.header.device_minor()?.unwrap_or(0);

@@ -54,7 +54,9 @@ pub(crate) fn record(volume: &Path, attributes: &[&str], index: Digest) -> io::R
 pub(crate) fn link_file(volume: &Path, link: &Path) -> io::Result<()> {
     let inode = Tree::open(volume)?.pin(Path::new(CONTENT_ENTRY))?;
     if inode.stat.kind != FileType::RegularFile {
-        return Err(io::Error::other("not a regular file"));
+        return Err(io::Error::other(
+            "cannot mount a single-file volume: its content is not a regular file",
+        ));
     }
     if link
         .symlink_metadata()
@@ -206,7 +208,9 @@ impl Comparison {
             && stat.kind != FileType::Directory
             && self.stats.get(path).map(state) != Some(state(stat))
         {
-            return Err(io::Error::other("a container is writing to the file"));
+            return Err(io::Error::other(
+                "a container is writing to the file; stop the container and try again",
+            ));
         }
         Ok(inode)
     }

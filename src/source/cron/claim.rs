@@ -87,7 +87,7 @@ impl Ballot {
             granted, needed, ..
         } = self;
         format!(
-            "no quorum: {granted} nodes granted the lock for this run, but at-most-once delivery requires {needed}"
+            "no quorum: {granted} of the {needed} nodes required for at-most-once delivery granted the lock for this run; check for unreachable nodes"
         )
     }
 }

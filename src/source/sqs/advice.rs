@@ -30,8 +30,8 @@ pub fn advice(
         Some(redrive) => {
             if redrive.max_receives < RECEIVES_MIN {
                 warnings.push(format!(
-                    "queue {queue} has a low maxReceiveCount ({}), so node restarts or rollouts \
-                     may move unprocessed messages to dead-letter queue {}; set maxReceiveCount to at least \
+                    "queue {queue} has a low `maxReceiveCount` ({}), so node restarts or rollouts \
+                     may move unprocessed messages to dead-letter queue {}; set `maxReceiveCount` to at least \
                      {RECEIVES_MIN}",
                     redrive.max_receives,
                     redrive.name()
@@ -89,12 +89,12 @@ mod tests {
             true,
             &["no redrive policy", "same effect as `retry`"],
         );
-        check("jobs", Some(("dead", 1)), false, &["maxReceiveCount (1)"]);
+        check("jobs", Some(("dead", 1)), false, &["`maxReceiveCount` (1)"]);
         check(
             "jobs.fifo",
             Some(("dead", 2)),
             false,
-            &["maxReceiveCount (2)", "FIFO"],
+            &["`maxReceiveCount` (2)", "FIFO"],
         );
     }
 }

@@ -9,7 +9,7 @@ use crate::model::cfg::CfgName;
 use crate::model::failure::Failure;
 
 #[derive(Debug, thiserror::Error)]
-#[error("secret {0} is missing, or is not of the form ACCESS_KEY_ID:SECRET_ACCESS_KEY")]
+#[error("secret {0} is missing, or is not of the form `ACCESS_KEY_ID:SECRET_ACCESS_KEY`")]
 pub(super) struct InvalidSecret(pub(super) CfgName);
 
 /// Classification of a failed SQS call.
@@ -129,7 +129,7 @@ impl SqsError {
         let action = self.action;
         match self.cause {
             SqsErrorKind::NoCredentials => {
-                "set --credentials on the event source, or configure AWS \
+                "set `--credentials` on the event source, or configure AWS \
                                      credentials for maelstromd (AWS_ACCESS_KEY_ID and \
                                      AWS_SECRET_ACCESS_KEY, AWS_PROFILE, or an IAM role)"
                     .to_owned()
@@ -141,11 +141,11 @@ impl SqsError {
             }
             SqsErrorKind::Denied => {
                 format!(
-                    "grant sqs:{action} on this queue to the IAM user or role of the node or event source"
+                    "grant `sqs:{action}` on this queue to the IAM user or role of the node or event source"
                 )
             }
             SqsErrorKind::NoRegion => {
-                "set --region on the event source, or AWS_REGION in the environment of \
+                "set `--region` on the event source, or AWS_REGION in the environment of \
                  maelstromd"
                     .to_owned()
             }

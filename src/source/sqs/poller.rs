@@ -182,7 +182,7 @@ impl PollerTask {
     fn apply_change(&mut self) {
         let source = Arc::clone(&self.partition.source.borrow_and_update());
         let Trigger::Sqs(new) = &source.trigger else {
-            return self.begin_stop("the event source is no longer of type sqs");
+            return self.begin_stop("the event source is no longer of type `sqs`");
         };
         // The name of a secret is resolved for the component.
         let is_other_secret = new.credentials.is_some() && source.component != self.component;

@@ -35,7 +35,7 @@ enum InvalidResponse {
     Head(serde_json::Error),
     #[error("invalid body: {0}")]
     Body(base64::DecodeError),
-    #[error("statusCode: {0} is not a valid HTTP status")]
+    #[error("invalid `statusCode`: {0}")]
     Status(Json),
     #[error("invalid header {0}: {1}")]
     Header(String, Json),
@@ -59,7 +59,7 @@ pub(super) fn response(
     };
     response.unwrap_or_else(|fault| {
         log::note(&format!(
-            "RequestId: {id}: the result is not a valid HTTP response: {fault}"
+            "RequestId: {id}: the function's result is not a valid HTTP response: {fault}"
         ));
         failure()
     })

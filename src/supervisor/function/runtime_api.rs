@@ -153,7 +153,7 @@ async fn response(
     } else {
         let max = instance.settings.max_body;
         let Some(result) = collect(body, max).await? else {
-            let message = format!("the response exceeds {max} bytes");
+            let message = format!("the response exceeds the limit of {max} bytes");
             let error = FunctionError::new("Function.ResponseSizeTooLarge", message.clone());
             instance.finish(id, InvocationOutcome::Error(error));
             let status = StatusCode::PAYLOAD_TOO_LARGE;
@@ -192,7 +192,7 @@ async fn register(
     let json = collect(body, BODY_MAX).await?.unwrap_or_default();
     let registration: Registration = serde_json::from_slice(&json).unwrap_or_default();
     let Some(name) = text_of(headers, "lambda-extension-name") else {
-        let text = "the Lambda-Extension-Name header is missing";
+        let text = "the `Lambda-Extension-Name` header is missing";
         return Ok(error_response(
             StatusCode::FORBIDDEN,
             "Extension.InvalidExtensionName",

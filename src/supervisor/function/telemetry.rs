@@ -52,9 +52,9 @@ pub(super) struct Subscriber {
 pub(super) enum SubscribeError {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
-    #[error("destination.URI is not valid")]
+    #[error("`destination.URI` is not a valid URI")]
     InvalidUri,
-    #[error("only HTTP destinations are supported")]
+    #[error("`destination.URI` must start with `http://`")]
     NotHttp,
     #[error("too many telemetry subscriptions")]
     TooMany,

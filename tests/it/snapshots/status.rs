@@ -79,7 +79,8 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
         "{listing}"
     );
     fleet.fails(peer, "volume rm data", "is down");
-    let advice = format!("`maelctl volume restore --from n{owner} --force`. Snapshot age: data ");
+    let advice =
+        format!("`maelctl volume restore --from n{owner} --force`. Snapshot age by volume: data ");
     fleet.until("the alert has the restore command", || {
         webhook::alerts(&requests)
             .iter()

@@ -412,7 +412,7 @@ async fn a_put_warns_about_problems_of_its_queue_and_is_never_refused() {
         (
             "once",
             &server.endpoint(),
-            "warning: queue once has a low maxReceiveCount (1)",
+            "warning: queue once has a low `maxReceiveCount` (1)",
         ),
         (
             "bare",
@@ -446,7 +446,7 @@ async fn service_error_is_shown_with_a_hint() {
         (Fault::Expired, ["expired", "renew the credentials"]),
         (Fault::Throttled, ["throttling", "try again"]),
         (Fault::Unavailable, ["GetQueueUrl failed", "try again"]),
-        (Fault::Denied, ["not authorized", "grant sqs:GetQueueUrl"]),
+        (Fault::Denied, ["not authorized", "grant `sqs:GetQueueUrl`"]),
     ] {
         proxy.set(fault, &[], 1000);
         let (code, _, error) = maelctl(&daemon, &["queue", "peek", "jobs"]);

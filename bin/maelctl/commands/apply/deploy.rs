@@ -174,7 +174,7 @@ pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Fa
         .push(AllowRule::Kind(PermissionKind::HostProcess));
     if app["build"].is_object() {
         context.print_status(
-            "note: dependencies are installed with the local Docker daemon; use --no-install to skip this step",
+            "note: dependencies are installed with the local Docker daemon; add --no-install if the code already includes them",
         );
     }
     super::apply(apply, context).await
@@ -288,7 +288,7 @@ fn check_build_context(dir: &Path) -> Result<(), Failure> {
         ),
     )
     .hint(
-        "nothing was changed; add each file to .dockerignore. If a file belongs in the image, add it as `!NAME` instead",
+        "nothing was changed; add each file to .dockerignore. If a file belongs in the image, list it in .dockerignore as `!NAME`",
     ))
 }
 

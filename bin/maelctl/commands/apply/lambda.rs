@@ -64,10 +64,10 @@ impl Runtime {
         };
         let Some((module, _)) = handler.rsplit_once('.').filter(|_| !exists(handler)) else {
             return Err(Failure::usage(format!(
-                "invalid handler {handler}: missing function name"
+                "invalid handler `{handler}`: missing function name"
             ))
             .hint(
-                "use FILE.FUNCTION, such as app.handler for `handler` in app.py; for \
+                "use FILE.FUNCTION, such as `app.handler` for the function `handler` in app.py; for \
                     compiled languages, add --runtime",
             ));
         };
@@ -77,7 +77,7 @@ impl Runtime {
             .find(|(suffix, ..)| exists(&format!("{module}{suffix}")));
         let (_, language, version) = found.ok_or_else(|| {
             Failure::usage(format!(
-                "cannot find handler {handler}: {} contains no {module}.py, .js, .mjs, .cjs or .rb",
+                "cannot find handler `{handler}`: {} contains no {module}.py, .js, .mjs, .cjs or .rb",
                 code.display()
             ))
             .hint("check the handler name; for other languages, or a handler in a Lambda layer, add --runtime")

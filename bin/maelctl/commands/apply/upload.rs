@@ -190,7 +190,7 @@ impl LocalArtifacts {
         );
         if let Some(other) = others.first() {
             let problem = format!(
-                "platform mismatch: image {name} is built for {architecture}, but the nodes run {}",
+                "platform mismatch: image {name} is built for {architecture}, but the cluster has {} nodes",
                 others.join(" and ")
             );
             if !self.architectures.contains(architecture) {
@@ -244,7 +244,7 @@ impl LocalArtifacts {
         if !missing.is_empty() {
             let (count, of) = (missing.len(), all.blobs.len());
             context.print_status(&format!(
-                "uploading {}: {count} of {of} layers and files are not yet in the cluster",
+                "uploading {} ({count} of {of} layers and files)",
                 round_bytes(total)
             ));
         }

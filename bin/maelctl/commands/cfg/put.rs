@@ -80,7 +80,7 @@ fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Fa
     let mut all = read_env_file(&text, path, input::environment(), &diagnostics);
     if all.remove("PORT").is_some() {
         context.print_status(
-            "note: skipped PORT, which is a reserved variable; set a component's port with `maelctl comp set NAME --port`",
+            "note: skipped `PORT`, which is a reserved variable; set a component's port with `maelctl comp set NAME --port PORT`",
         );
     }
     let all = report_diagnostics(

@@ -26,7 +26,7 @@ async fn confirm(args: &Args, context: &Context) -> Result<bool, Failure> {
     for name in &args.names {
         let component = context.client.component(name).await?;
         let instances: u32 = component.instances.values().sum();
-        context.print_status(&format!("component {name} with {instances} instances"));
+        context.print_status(&format!("component {name} (instances: {instances})"));
         for source in &component.sources {
             context.print_status(&format!("  event source {source}"));
         }

@@ -213,7 +213,7 @@ pub(in crate::commands) async fn check_error_rate(
         return Ok(());
     };
     let text = format!(
-        "component {name}: revision {revision} is deployed, but {} of {} requests failed; it was not rolled back, because too few clients or requests are affected so far",
+        "component {name}: revision {revision} is deployed, but {} of {} requests failed; too few clients or requests are affected so far to trigger an automatic rollback",
         bake.failed, bake.answers
     );
     Err(Failure::new(Exit::Unhealthy, text).hint(format!(

@@ -25,8 +25,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .wide("VERSION", |source| &source.version)
         .column("AGE", |source| context.ago(&source.updated_at))
         .wide("PROBLEM", |source| optional(source.problem.as_ref()));
-    let empty =
-        "no event sources; create one with `maelctl es put NAME --component C --http-path /PATH`";
+    let empty = "no event sources; create one with `maelctl es put NAME --component COMPONENT --http-path /PATH`";
     context.list(&list, &table, empty)
 }
 

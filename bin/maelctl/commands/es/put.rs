@@ -313,7 +313,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
     let kind = kinds.next();
     if let (Some((first, ..)), Some((second, ..))) = (&kind, kinds.next()) {
         return Err(
-            Failure::usage(format!("{first} flags and {second} flags cannot be combined")).hint(
+            Failure::usage(format!("`{first}` and `{second}` flags cannot be combined")).hint(
                 "an event source has exactly one type; see `maelctl es put --help` for the flags of each type",
             ),
         );
@@ -346,7 +346,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
             .find(|name| !["http", "tcp"].contains(name) && doc.has(name))
         else {
             return Err(Failure::usage(format!("{flag} requires --cron or --sqs"))
-                .hint("for an HTTP route, use --http-path"));
+                .hint("for an HTTP route, use --http-path to match a path, or `maelctl comp set NAME --request-timeout DURATION` to set a timeout"));
         };
         doc.set(&format!("{section}.{field}"), value);
     }

@@ -37,7 +37,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     context.warn_missing(&source.missing_nodes);
     for poller in &source.pollers {
         let mut line = format!(
-            "{} polled by node {} (partition {}): {} in flight (concurrency limit {}), {} received, {} deleted, {} failed",
+            "{} polled by node {} (partition {}): {} messages in flight (concurrency limit {}), {} received, {} deleted, {} failed",
             poller.queue,
             poller.node,
             poller.partition,

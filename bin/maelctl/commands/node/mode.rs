@@ -145,8 +145,9 @@ async fn offer_moves(
         node.proposed_moves.retain(|one| *one != proposal);
     }
     if args.moves_volumes() && !node.proposed_moves.is_empty() {
-        let text =
-            format!("node {name} is draining, but still stores volumes that have not been moved");
+        let text = format!(
+            "node {name} is draining, but still stores volumes that have not been moved; fix the errors above, then retry the drain"
+        );
         return Err(Failure::new(Exit::Partial, text));
     }
     Ok(())
@@ -200,9 +201,7 @@ async fn warn_bound_components(node: &NodeView, force: bool, context: &Context) 
                 "the component will be stopped at the end of the drain, and will remain stopped until you run `maelctl node uncordon {name}`"
             )
         } else {
-            format!(
-                "the component keeps running unless you run `maelctl node drain {name} --force`"
-            )
+            format!("it keeps running there; to stop it, run `maelctl node drain {name} --force`")
         };
         context.print_status(&format!(
             "component {component} can only run on {name}: {what}"
@@ -210,7 +209,7 @@ async fn warn_bound_components(node: &NodeView, force: bool, context: &Context) 
         let view = context.client.component(component).await;
         if view.is_ok_and(|view| is_pinned_by_ports(&view)) {
             context.print_status(&format!(
-                "{component} is pinned to {name} because it publishes ports there; to move the \
+                "component {component} is pinned to node {name} because it publishes ports there; to move the \
                  component, run `maelctl comp set {component} --constraint node=OTHER` and point \
                  the clients to the new node"
             ));
@@ -242,9 +241,8 @@ async fn poll_drained(
 /// Error for a drain that leaves pinned components behind.
 fn partial_drain_error(node: &NodeView, can_move: bool) -> Failure {
     let (name, bound) = (&node.name, node.bound.join(", "));
-    let text = format!(
-        "drain incomplete: node {name} still runs {bound}: no other node can run these components"
-    );
+    let text =
+        format!("drain incomplete: node {name} still runs {bound}, which no other node can run");
     let remedy = if can_move {
         format!("move the volumes with `maelctl node drain {name} --move-volumes`, or ")
     } else {

@@ -42,7 +42,7 @@ async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<
             if !binding.paths.is_empty() {
                 context.print_status(&format!(
                     "component {name} cannot start: its data is on removed node {node} (host path \
-                     {paths}). Rejoin the host, or start the component on another node without \
+                     {paths}). Rejoin that host to the cluster, or start the component on another node without \
                      that data by running `maelctl comp set {name} --constraint node=OTHER`",
                     name = component.name,
                     node = binding.node,
@@ -53,7 +53,7 @@ async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<
         }
         context.print_status(&format!(
             "component {name} cannot start: its data is on removed node {node} (volume \
-             {volumes}). Rejoin the host with its volumes, or restore the latest snapshot on \
+             {volumes}). Rejoin that host to the cluster, or restore the latest snapshot on \
              another node with `maelctl volume restore {volumes}`",
             name = component.name,
             node = binding.node,

@@ -28,7 +28,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     };
     if let Some(component) = queue.strip_suffix(".async") {
         if args.group.is_some() {
-            return Err(Failure::usage("--group is only supported for SQS queues"));
+            return Err(Failure::usage("`--group` is only supported for SQS queues"));
         }
         let event = InvokeRequest {
             method: http::Method::POST,

@@ -72,7 +72,7 @@ pub(crate) async fn move_volume(
     if finished.state == MoveState::Stalled {
         let text = format!("node {from}, which stores volume {volume}, is down");
         let hint = "the volume move cannot finish until the source node is back online; if the \
-             node is permanently lost, run `maelctl volume restore`";
+             node is permanently lost, run `maelctl volume restore VOLUME`";
         return Err(Failure::new(Exit::Failure, text).hint(hint));
     }
     if let Some(problem) = &finished.problem {

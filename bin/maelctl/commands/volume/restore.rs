@@ -181,9 +181,11 @@ pub(super) fn print_plan(plan: &RestorePlan, options: &RestoreOptions, context: 
                 ),
             };
             let effect = match &volume.from {
-                None => format!("new volume on node {to}"),
-                Some(from) if from == to => format!("in place on node {to}; {loss}"),
-                Some(from) => format!("from node {from} to node {to}; {loss}"),
+                None => format!("to be created as a new volume on node {to}"),
+                Some(from) if from == to => {
+                    format!("replacing the data in place on node {to}; {loss}")
+                }
+                Some(from) => format!("relocating from node {from} to node {to}; {loss}"),
             };
             context.print_status(&format!("volume {}: {content}, {effect}", volume.name));
         }
@@ -262,7 +264,7 @@ pub(super) async fn wait_until_ready(
         for name in &step.restarted {
             context.print_status(&format!("waiting for component {name} to become ready"));
             let ready = wait_for_component(name, step, wait, context);
-            interrupt::detach_on_interrupt(ready, "the components are still starting").await?;
+            interrupt::detach_on_interrupt(ready, "data restored; components are starting").await?;
         }
     }
     Ok(())

@@ -76,7 +76,7 @@ pub(super) async fn take(args: &TakeArgs, context: &Context) -> Result<(), Failu
             let done = operation::watch(context, started).await?;
             captured.extend_from_slice(&done.volumes);
             let id = done.snapshot.as_deref().unwrap_or_default();
-            let text = format!("snapshot {id} of {} saved", done.volumes.join(", "));
+            let text = format!("snapshot {id} of volume {} saved", done.volumes.join(", "));
             if let Ok(list) = context.client.snapshots(Some(volume)).await
                 && list.items.iter().any(|one| one.id == id && one.stored_on == [done.node.as_str()])
             {

@@ -21,7 +21,7 @@ pub(crate) enum MoveError {
     #[error("the process runtime does not support volumes")]
     Unsupported,
     #[error(
-        "another container is using volume {name}; find the container with `docker ps -a --filter volume={name}` on node {node}"
+        "another container is using volume {name}; find the container with `docker ps -a --filter volume={name}` on node {node}, remove that container and try again"
     )]
     InUse { name: String, node: String },
     #[error(

@@ -293,7 +293,7 @@ impl NodeTask {
             }
             Event::Frozen(true) => tracing::error!(
                 "more than a third of the nodes became unreachable at once, possibly due to a \
-                 network partition; rescheduling is paused until the nodes are back online"
+                 network partition; rescheduling is paused until they are back online or presumed lost"
             ),
             Event::Frozen(false) => tracing::info!(
                 "the unreachable nodes have recovered or are presumed lost; resuming rescheduling"

@@ -219,9 +219,9 @@ pub(super) fn authorize(
             (None, Cluster | Component | Instance | Metrics | Session | Source | Setting) => {}
         }
         if scope == Setting && component.is_none() && !caller.has_all() {
-            return Err(caller
-                .deny("use a shared setting")
-                .hint("add --component NAME"));
+            return Err(caller.deny("use a shared setting").hint(
+                "add --component NAME to use the setting of a component within the token's scope",
+            ));
         }
     }
     let own = || {
@@ -252,7 +252,7 @@ pub(super) fn authorize(
         "volumes/{name}/snapshots" => (Subject::Volume(name), "a snapshot was requested"),
         "volumes/{name}/accept" => (
             Subject::Volume(name),
-            "current data was marked as valid with `maelctl volume accept`",
+            "the volume's current contents were accepted with `maelctl volume accept`",
         ),
         "volumes/{name}/export" => (Subject::Volume(name), "an export was started"),
         "volumes/{name}/import" => (Subject::Volume(name), "an import was started"),

@@ -65,9 +65,9 @@ impl<'a> ComponentRelease<'a> {
     }
 
     pub(super) fn describe_snapshots(&self) -> impl Iterator<Item = String> {
-        self.snapshots
-            .keys()
-            .map(|volume| format!("a snapshot of volume {volume} will be taken first"))
+        self.snapshots.keys().map(|volume| {
+            format!("a snapshot of volume {volume} will be taken before the change is applied")
+        })
     }
 
     /// Whether anything must precede the change. If not, the caller writes it directly.
@@ -169,8 +169,9 @@ impl<'a> ComponentRelease<'a> {
                 )
             }
             Some(job) => {
-                let message =
-                    format!("nothing was changed, because pre-deploy job {job} failed: {text}");
+                let message = format!(
+                    "the component was not changed, because pre-deploy job {job} failed: {text}"
+                );
                 ApiError::new(ErrorCode::Upstream, message).hint(format!(
                     "view the job output with `maelctl logs {job}`{restore}"
                 ))

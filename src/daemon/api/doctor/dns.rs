@@ -101,7 +101,7 @@ async fn check_address(host: &str, address: SocketAddr, nodes: &[NodeView]) -> F
         None => Finding::unknown(
             format!("no response from {address}"),
             &format!(
-                "{FIX_RECORDS}, and open the port; behind NAT, test the hostname from an external network"
+                "{FIX_RECORDS}, and open the HTTP port in the firewall; if the nodes are behind NAT, test the hostname from an external network"
             ),
         ),
     }

@@ -128,9 +128,9 @@ impl ApiContext {
             let names = Vec::from_iter(nodes.into_iter().map(|node| self.node_bindings.name(node)))
                 .join(" and ");
             ApiError::invalid(format!(
-                "volumes: volumes that must be on the same node are on different nodes: {names}"
+                "volumes that are used together must be on the same node, but are on different nodes: {names}"
             ))
-            .hint("move the data to one node, or choose a node with the constraint node=NAME")
+            .hint("move the data to one node (see `maelctl volume move`), or use only one node's data by setting the constraint `node=NAME`")
         })
     }
 

@@ -138,7 +138,7 @@ impl ApiContext {
                 ));
             } else {
                 plan.warnings.push(format!(
-                    "component {name} is no longer in the project but was kept; remove it with --prune"
+                    "component {name} is no longer in the project but was kept; remove it with `--prune`"
                 ))
             }
         }
@@ -332,7 +332,7 @@ fn data_warnings(old: &Component, new: &Component, is_undo: bool) -> Vec<String>
         if old.named_volumes().any(|one| one.source == *name)
             && old.volume_driver(name) != new.volume_driver(name)
         {
-            all.push(format!("cannot change the driver or options of existing volume {name}; set a different `name` to create a new volume"));
+            all.push(format!("cannot change the driver or options of existing volume {name}; set a different `name` on the volume to create a new one (data is not copied)"));
         }
     }
     all.iter()
@@ -475,7 +475,7 @@ fn check_names(
             Some((other, _)) => format!("belongs to project {other}"),
             None => "already exists and is not managed by this project".to_owned(),
         };
-        let hint = "give the project another name with --project-name, or rename the service";
+        let hint = "give the project another name with `--project-name`, or rename the service";
         Err(ApiError::new(ErrorCode::Conflict, format!("{what} {whose}")).hint(hint))
     };
     let is_claimed = |is_member: &dyn Fn(&ProjectResources) -> bool| {
@@ -544,9 +544,9 @@ fn source_changes(
                 listens_to(source, definitions, https_port)
             );
             let hint = if before.sources.contains_key(other) {
-                "use --prune to remove resources that are no longer in the project"
+                "use `--prune` to remove resources that are no longer in the project"
             } else {
-                "choose another hostname with --host, or publish another port"
+                "choose another hostname with `--host`, or publish another port"
             };
             return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
         }

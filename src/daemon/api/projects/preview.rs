@@ -17,7 +17,8 @@ use crate::registry::rows::releases::ProjectSnapshot;
 const TTL_MAX_SECONDS: u64 = 90 * 24 * 3600;
 
 fn conflict(message: String) -> ApiError {
-    ApiError::new(ErrorCode::Conflict, message).hint("nothing was changed; choose another name")
+    ApiError::new(ErrorCode::Conflict, message)
+        .hint("nothing was changed; to deploy a separate environment, choose another name")
 }
 
 impl ApiContext {
@@ -43,7 +44,7 @@ impl ApiContext {
             }
             (Some(_), None) => {
                 return Err(conflict(format!(
-                    "project {name} is a preview environment; use --preview to update it"
+                    "project {name} is a preview environment; use `--preview` to update it"
                 )));
             }
             (None, Some(_)) if exists => {

@@ -118,7 +118,7 @@ impl ApiContext {
                     plan.warnings.push(format!("volume {volume}: deleting files that were deleted locally (a rollback restores them): {deleted}"));
                 }
                 if !retained.is_empty() {
-                    plan.warnings.push(format!("volume {volume}: keeping files that are not in the local directory, because they may be application data: {retained}"));
+                    plan.warnings.push(format!("volume {volume}: keeping files that are not in the mount's local source directory, because they may be application data: {retained}"));
                 }
                 let resolution = Resolution {
                     answer,
@@ -135,8 +135,10 @@ impl ApiContext {
                 let (cause, hint) = explain(obstacle);
                 let problem = format!("volume {volume}: {cause}: {conflicts}");
                 let outcome = match (answer, obstacle) {
-                    (Some(OnConflict::Overwrite), None) => "overwriting the files in the volume",
-                    (Some(OnConflict::Keep), None) => "keeping the files in the volume",
+                    (Some(OnConflict::Overwrite), None) => {
+                        "applying the local changes and deletions to these files"
+                    }
+                    (Some(OnConflict::Keep), None) => "keeping the volume's version of these files",
                     (
                         Some(OnConflict::Keep),
                         Some(Obstacle::BinaryFiles | Obstacle::Directory | Obstacle::NoAccess),
@@ -162,7 +164,7 @@ impl ApiContext {
                         "unmounting volume {} would hide files that a container has written: {}",
                         request.volume, found.conflicts
                     ));
-                    hints.insert("copy the files that you want to keep to the local directory with `maelctl cp`, then add `--on-conflict overwrite` to unmount the volume without deleting it");
+                    hints.insert("if the container still needs these files, copy them to the new mount's local source directory with `maelctl cp`. To continue, add `--on-conflict overwrite`; the old volume is unmounted but not deleted");
                 }
             }
         }
@@ -183,11 +185,11 @@ fn explain(obstacle: Option<Obstacle>) -> (&'static str, &'static str) {
         ),
         Some(Obstacle::BinaryFiles) => (
             "binary files have changed both locally and in the volume; merging could corrupt a database",
-            "add the database files to .maelignore, or use `--on-conflict keep` to leave the volume unchanged. To replace the volume's data, use `maelctl volume import`",
+            "add the database files to `.maelignore`, or use `--on-conflict keep` to leave the volume unchanged. To replace the volume's data, use `maelctl volume import`",
         ),
         Some(Obstacle::HiddenFiles) => (
             "a new nested mount would hide files that a container has written",
-            "copy those files to the local directory with `maelctl cp`, then delete the originals with `maelctl exec`",
+            "copy those files to the new mount's source with `maelctl cp`, then delete the originals with `maelctl exec`",
         ),
         Some(Obstacle::Directory) => (
             "a local file would replace a directory that contains files written by a container",
@@ -195,7 +197,7 @@ fn explain(obstacle: Option<Obstacle>) -> (&'static str, &'static str) {
         ),
         Some(Obstacle::NoAccess) => (
             "maelstromd must run as root on the Docker host to update a writable mount",
-            "add :ro to the mount, or run maelstromd as root. To skip updating a mounted directory, use `--on-conflict keep`",
+            "add `:ro` to the mount, or run maelstromd as root. To skip updating a mounted directory, use `--on-conflict keep`",
         ),
     }
 }

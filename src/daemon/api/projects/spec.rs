@@ -41,7 +41,7 @@ impl ApiContext {
         if !(1..=COMPONENTS_MAX).contains(&spec.components.len()) {
             let count = spec.components.len();
             return Err(ApiError::invalid(format!(
-                "project {project} has {count} components; must have 1 to {COMPONENTS_MAX}"
+                "project {project} has {count} components; a project must have 1 to {COMPONENTS_MAX}"
             )));
         }
         let mut kept = Vec::new();

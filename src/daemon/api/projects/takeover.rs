@@ -73,8 +73,9 @@ impl ApiContext {
                 ..
             } = mount;
             let subject = format!("container {container} on node {}", self.cluster.name(*node));
-            let discard =
-                format!("to start without the container's data, run `docker rm {container}`");
+            let discard = format!(
+                "to start without the container's data, run `docker rm {container}` on that node"
+            );
             if mount.is_running {
                 conflicts.insert(format!("{subject} is running and can still write to its volumes; run `docker compose stop` in {origin} on that node"));
             } else if let Some(source) = &mount.source {

@@ -163,7 +163,7 @@ impl<'a> Planner<'a> {
         } = selector;
         if (*import || clone_as.is_some()) && volumes.len() != 1 {
             return Err(ApiError::invalid(
-                "a clone or an import requires exactly one volume",
+                "restoring under a new name (`--as`) or importing requires exactly one volume",
             ));
         }
         let is_unknown =
@@ -580,7 +580,8 @@ impl<'a> Planner<'a> {
         };
         let node = self.context.node_bindings.name(source);
         let advice = if source == to {
-            "restore its snapshot with --at".to_owned()
+            "find its snapshot with `maelctl volume snapshots` and restore it with `--at`"
+                .to_owned()
         } else {
             format!(
                 "run `maelctl volume export {volume} {volume}.tar --on {node}` and `maelctl volume import {volume} {volume}.tar`"
@@ -592,7 +593,7 @@ impl<'a> Planner<'a> {
             .then(|| {
                 format!(
                     "the stale copy of volume {volume} on node {node} is newer than the latest \
-                 snapshot; to recover that copy, {advice} after this restore"
+                 snapshot; to recover that copy after this restore, {advice}"
                 )
             })
     }

@@ -66,7 +66,7 @@ impl Receiver {
                 return Ok(Self { format, url, to });
             }
             (_, true) => {
-                return Err("must be mailto:ADDRESS[,ADDRESS...] for the mail format");
+                return Err("must be mailto:ADDRESS[,ADDRESS...] for the `mail` format");
             }
             (Some(_), false) => return Err("is a mailto: URL, which requires the `mail` format"),
         }

@@ -63,7 +63,7 @@ fn resolve(
     before: &ProjectSnapshot,
     target: &ProjectSnapshot,
 ) -> Result<(Component, WritePrecondition), EditError> {
-    let conflict = || EditError::Rejected("the component was modified concurrently".to_owned());
+    let conflict = || EditError::Rejected("the component changed mid-deploy; retry".to_owned());
     let parse = |content: &ProjectSnapshot| {
         let wanted = content.components.get(name);
         wanted

@@ -242,7 +242,7 @@ impl CallerSockets {
                 let (name, all) = (&callee.name, ports.iter().map(u16::to_string));
                 let all = all.collect::<Vec<_>>().join(", ");
                 self.log_once(format!(
-                    "{name} is reachable on port {all}; to use other ports, add them to the `expose` field of {name}"
+                    "{name} is reachable on port(s) {all}; to use other ports, add them to the `expose` field of {name}"
                 ));
                 for port in ports {
                     wanted.insert(at(callee.address, port), name.clone());

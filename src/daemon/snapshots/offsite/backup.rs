@@ -85,7 +85,7 @@ impl Offsite<'_> {
                 .flat_map(|one| one.value.kept_volumes());
             kept.filter(|name| existing.contains(*name) && !owners.contains_key(*name))
                 .map(|name| {
-                    format!("volume {name} has no snapshot yet: waiting for the component to become ready")
+                    format!("volume {name} has no snapshot yet: its component has not become ready")
                 })
                 .collect::<Vec<_>>()
         };

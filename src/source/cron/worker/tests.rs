@@ -310,7 +310,7 @@ fn at_most_once_run_needs_own_vote_and_majority() {
             continue;
         }
         assert!(outputs[0].ends_with(
-            "1 nodes granted the lock for this run, but at-most-once delivery requires 2"
+            "1 of the 2 nodes required for at-most-once delivery granted the lock for this run; check for unreachable nodes"
         ));
         assert_eq!(outputs[1], "record");
         node.recorded(second * 1000);
@@ -321,7 +321,7 @@ fn at_most_once_run_needs_own_vote_and_majority() {
     let refused = Input::Vote(id(&node, 180), false);
     let outputs = node.at(180_000, refused);
     assert!(
-        outputs[0].contains("skipped: no quorum: 0 nodes"),
+        outputs[0].contains("skipped: no quorum: 0 of the"),
         "{outputs:?}"
     );
 }
