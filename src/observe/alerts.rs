@@ -356,8 +356,7 @@ impl Notifier {
         if !self.acts(now.mono) || self.sending.is_some() {
             return;
         }
-        let current = self.observations.values().filter(|one| one.last == now);
-        for ObservedProblem { problem, .. } in current {
+        for ObservedProblem { problem, last, .. } in self.observations.values() {
             let Some(entry) = self
                 .log
                 .marks
@@ -366,6 +365,14 @@ impl Notifier {
             else {
                 continue;
             };
+            let is_editable = !entry.is_told && self.sends.failures == 0;
+            if *last != now {
+                // The text advises a failover, which is wrong once the node is back.
+                if is_editable && problem.kind == Node {
+                    "The node was down, but is no longer reported as down. Check `maelctl node ls`.".clone_into(&mut entry.problem.text);
+                }
+                continue;
+            }
             // Nodes disagree slightly on when one occurrence began.
             let has_recurred = problem.since.since(entry.problem.since) >= LASTING_OUTAGE;
             let is_lasting_outage =
@@ -379,7 +386,7 @@ impl Notifier {
                     || Some(problem.since) > self.log.delivered);
             if entry.is_told && (is_new_rollout || (has_recurred && is_lasting_outage)) {
                 self.log.open(problem, now.wall);
-            } else if !entry.is_told && self.sends.failures == 0 {
+            } else if is_editable {
                 entry.problem.text = problem.bounded_text();
             }
         }

@@ -168,6 +168,17 @@ fn failed_rollout_right_after_a_notification_is_notified() {
 }
 
 #[test]
+fn notification_says_if_a_node_has_already_returned() {
+    let rig = NotifierScenario {
+        kind: ProblemKind::Node,
+        ..rig(AlertFormat::Ntfy, &[("a", 100..105), ("b", 100..200)])
+    };
+    let entries = rig.run(120).remove(0).1.marks;
+    let has_returned = [0, 1].map(|index| entries[index].problem.text.contains("no longer"));
+    assert_eq!(has_returned, [true, false]);
+}
+
+#[test]
 fn retry_after_is_honored_and_missed_notifications_are_sent() {
     let rig = NotifierScenario {
         busy_until: 450,
