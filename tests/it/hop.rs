@@ -75,6 +75,24 @@ async fn when_a_node_dies_with_a_request_a_post_fails_and_a_get_is_retried() {
 }
 
 #[tokio::test]
+async fn a_post_that_fails_over_has_reached_no_instance() {
+    let (held, seen) = silent().await;
+    let harness = two_nodes(&[held]).await;
+    entrance(&harness).drops_replies.send_replace(true);
+    let mut client = harness.connect().await;
+    client.send(POST).await;
+    tokio::time::timeout(Duration::from_secs(1), client.read_response())
+        .await
+        .expect_err("no response yet");
+    let (here, _) = well_behaved().await;
+    harness.set_here(&[here]);
+    entrance(&harness).silence.send_replace(true);
+    let response = client.read_response().await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    assert_eq!(seen.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
 async fn only_retryable_requests_fail_over_from_an_unresponsive_node() {
     let (held, seen) = silent().await;
     let harness = two_nodes(&[held]).await;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Method, Request, StatusCode, Version};
-use tokio::io::AsyncWrite;
 use tokio::time::error::Elapsed;
 
 use super::attempt::{Attempt, AttemptStart};
@@ -28,7 +27,7 @@ use crate::proxy::body::{Payload, UploadProgress};
 use crate::proxy::deliver::{AttemptOutcome, Delivery, ProtocolSender};
 use crate::proxy::headers;
 use crate::proxy::hop::call::{HopOutcome, HopRequest};
-use crate::proxy::hop::serve::request_body;
+use crate::proxy::hop::serve::BodyOwner;
 use crate::proxy::retry::{AttemptError, RetryBudget};
 use crate::proxy::upstream_tls;
 
@@ -56,7 +55,7 @@ pub(super) struct HttpSender<'a> {
     pub(super) retries: RetryBudget,
     /// Stream on which to request the body from the forwarding peer; `None` once it has been
     /// requested.
-    pub(super) body_owner: Option<&'a mut Box<dyn AsyncWrite + Send + Unpin>>,
+    pub(super) body_owner: Option<BodyOwner<'a>>,
     /// Set if the next exchange keeps its permit when canceled; see [`super::orphan`].
     pub(super) orphan_start: Option<AttemptStart>,
     /// Connect time of the last attempt; see [`Timing`].
@@ -158,7 +157,9 @@ impl ProtocolSender for HttpSender<'_> {
         mut request: Request<Payload>,
     ) -> Result<AttemptOutcome<Self>, Failure> {
         if let Some(peer) = self.body_owner.take() {
-            request_body(peer).await;
+            tokio::time::timeout(delivery.remaining(), peer.request_body())
+                .await
+                .map_err(|_| delivery.deadline_passed(Phase::Queue))?;
         }
         let (component, remaining) = (delivery.component, delivery.remaining());
         headers::set_remaining(request.headers_mut(), remaining);

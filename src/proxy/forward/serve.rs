@@ -8,6 +8,7 @@ use bytes::BytesMut;
 use http::StatusCode;
 use hyper::upgrade::OnUpgrade;
 use tokio::io::AsyncWrite;
+use tokio::sync::oneshot;
 
 use super::response::{LocalResponse, UpstreamResponse};
 use super::{AcceptedConnection, Forwarder};
@@ -20,7 +21,7 @@ use crate::placement::dispatch::{DispatchScope, DispatchState};
 use crate::proxy::admission::{ForwardGuard, Permit};
 use crate::proxy::body::Payload;
 use crate::proxy::deliver::DeliveryOutcome;
-use crate::proxy::hop::serve::{BodyReader, FirstFrame};
+use crate::proxy::hop::serve::{BodyOwner, BodyReader, FirstFrame};
 use crate::proxy::hop::wire::{RequestHead, ResponseHead};
 use crate::proxy::hop::{self, IncomingRpc, PeerStream};
 use crate::proxy::upstream::UpstreamHandle;
@@ -84,10 +85,11 @@ impl Forwarder {
             ));
         }
         let (mut body_reader, payload) = BodyReader::new(frames, &head);
+        let commitment = body_reader.commitment();
         let switched = tokio::select! {
             biased;
             // Box the future, or its memory would stay allocated for the lifetime of a WebSocket.
-            switched = Box::pin(self.serve_one(live, head, payload, &mut send)) => switched,
+            switched = Box::pin(self.serve_one(live, head, payload, commitment, &mut send)) => switched,
             () = body_reader.run() => None,
             () = abandoned => None,
         };
@@ -108,6 +110,7 @@ impl Forwarder {
         live: Result<(Arc<Component>, Arc<EndpointSet>), Failure>,
         head: RequestHead,
         payload: Payload,
+        commitment: Option<oneshot::Receiver<()>>,
         send: &mut Box<dyn AsyncWrite + Send + Unpin>,
     ) -> Option<(OnUpgrade, Permit, UpstreamHandle)> {
         let mut buf = BytesMut::with_capacity(hop::HEAD_BUFFER_CAPACITY);
@@ -115,12 +118,15 @@ impl Forwarder {
         let served = match &live {
             Err(failure) => Err(failure.clone()),
             Ok(live) => {
-                let (port, limit, has_body) = (head.port, head.remaining, head.has_body);
+                let (port, limit) = (head.port, head.remaining);
                 let dispatch = &mut DispatchState::new(DispatchScope::Node, head.instance.clone());
                 let request = head.into_request(payload);
                 let (mut delivery, mut sender) =
                     self.prepare(live, port, limit, &request, dispatch);
-                sender.body_owner = has_body.then_some(&mut *send);
+                sender.body_owner = commitment.map(|commitment| BodyOwner {
+                    send: &mut *send,
+                    commitment,
+                });
                 delivery.run(&mut sender, dispatch, request).await
             }
         };

@@ -188,7 +188,7 @@ impl HopRequest<'_> {
                 None => "the peer closed the stream".to_owned(),
             };
             return match payload {
-                // A request with a body reaches no instance until the peer requests that body, so
+                // A request with a body reaches no instance until this node echoes `Continue`, so
                 // it is safe to retry.
                 Some(payload) if head.has_body => {
                     back(head, payload, reason, PeerRejection::Unreachable)
@@ -263,29 +263,19 @@ fn pump(mut payload: Payload, mut send: Box<dyn AsyncWrite + Send + Unpin>) -> S
     let done = CancellationToken::new();
     let hold = SendHalfGuard::Task(done.clone().drop_guard());
     telemetry::spawn("hop body", async move {
+        let mut buf = BytesMut::with_capacity(WRITE_BATCH_BYTES);
+        wire::put_continue(&mut buf);
         // Ignore write errors: they mean that the peer stopped reading, and its response gives the
         // reason. The peer treats a body without its final frame as aborted.
         let _ = done
-            .run_until_cancelled(send_body(&mut payload, &mut send))
+            .run_until_cancelled(send_rest(&mut payload, &mut send, &mut buf))
             .await;
     });
     hold
 }
 
-/// Writes all frames of a body and closes the stream. Frames that are available at once are written
-/// together, up to about [`WRITE_BATCH_BYTES`] bytes.
-pub(crate) async fn send_body<B>(
-    body: &mut B,
-    send: &mut Box<dyn AsyncWrite + Send + Unpin>,
-) -> std::io::Result<()>
-where
-    B: http_body::Body<Data = bytes::Bytes> + Unpin,
-{
-    let mut buf = BytesMut::with_capacity(WRITE_BATCH_BYTES);
-    send_rest(body, send, &mut buf).await
-}
-
-/// Like [`send_body`], but first writes the bytes already in `buf`.
+/// Writes `buf` and all frames of a body, and closes the stream. Frames that are available at once are
+/// written together, up to about [`WRITE_BATCH_BYTES`] bytes.
 pub(crate) async fn send_rest<B>(
     body: &mut B,
     send: &mut Box<dyn AsyncWrite + Send + Unpin>,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::codec::FramedRead;
 
 use super::body::FrameReader;
@@ -51,6 +51,8 @@ pub(crate) async fn read_first(
 pub(crate) struct BodyReader {
     frames: FrameReader,
     pieces: Option<mpsc::Sender<BodyChunk>>,
+    /// Signals the echo of [`Frame::Continue`].
+    committed: Option<oneshot::Sender<()>>,
     /// More frames are expected.
     is_open: bool,
 }
@@ -62,6 +64,7 @@ impl BodyReader {
                 Self {
                     frames,
                     pieces: None,
+                    committed: None,
                     is_open: head.is_upgrade,
                 },
                 Payload::default(),
@@ -79,10 +82,19 @@ impl BodyReader {
             Self {
                 frames,
                 pieces: Some(pieces),
+                committed: None,
                 is_open: true,
             },
             Payload::pieces(receiver, length),
         )
+    }
+
+    /// Completes when the peer commits to this node. `None` if the request has no body.
+    pub(crate) fn commitment(&mut self) -> Option<oneshot::Receiver<()>> {
+        self.pieces.as_ref()?;
+        let (sender, receiver) = oneshot::channel();
+        self.committed = Some(sender);
+        Some(receiver)
     }
 
     /// Passes the body on to the instance. Returns only if the peer violates the protocol or ends
@@ -92,6 +104,12 @@ impl BodyReader {
             let Some(Ok(frame)) = self.frames.next().await else {
                 return;
             };
+            if let Some(committed) = self.committed.take() {
+                _ = committed.send(());
+                if matches!(frame, Frame::Continue) {
+                    continue;
+                }
+            }
             let chunk = match frame {
                 Frame::Data(data) => BodyChunk::Frame(http_body::Frame::data(data)),
                 Frame::Trailers(trailers) => BodyChunk::Frame(http_body::Frame::trailers(trailers)),
@@ -124,10 +142,20 @@ pub(crate) fn into_raw(frames: FrameReader) -> Box<dyn AsyncRead + Send + Unpin>
     Box::new(std::io::Cursor::new(parts.read_buf.freeze()).chain(parts.io))
 }
 
-/// Requests the body from the peer once a permit is held. A failure means that the peer
-/// disconnected, which the stream's reader detects.
-pub(crate) async fn request_body(send: &mut Box<dyn AsyncWrite + Send + Unpin>) {
-    let mut buf = bytes::BytesMut::new();
-    wire::put_continue(&mut buf);
-    let _ = super::call::write(send, &mut buf, false).await;
+/// The peer that holds a forwarded request's body.
+pub(crate) struct BodyOwner<'a> {
+    pub(crate) send: &'a mut Box<dyn AsyncWrite + Send + Unpin>,
+    pub(crate) commitment: oneshot::Receiver<()>,
+}
+
+impl BodyOwner<'_> {
+    /// Requests the body once a permit is held, and waits for the peer's commitment. Until then, the
+    /// peer may retry elsewhere, so not even the headers may reach an instance.
+    pub(crate) async fn request_body(self) {
+        let mut buf = bytes::BytesMut::new();
+        wire::put_continue(&mut buf);
+        // If the peer disconnects, the stream's reader cancels the request.
+        let _ = super::call::write(self.send, &mut buf, false).await;
+        let _ = self.commitment.await;
+    }
 }

@@ -66,7 +66,8 @@ pub(crate) enum WireError {
 pub(crate) enum Frame {
     /// The first frame of a request or a response.
     Head(Bytes),
-    /// From the serving side: the instance is ready for the body.
+    /// From the serving side: the instance is ready for the body. The forwarding side echoes it ahead
+    /// of the body, and so promises not to retry the request elsewhere.
     Continue,
     /// From the serving side, instead of a response: another node should take the request.
     Redirect,

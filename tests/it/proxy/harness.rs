@@ -164,7 +164,9 @@ impl IngressNode {
     ) -> Self {
         let (near, remote) = (quic(1), quic(2));
         let silence = watch::Sender::new(false);
+        let drops_replies = watch::Sender::new(false);
         let peers = QuicPeers {
+            drops_replies: drops_replies.subscribe(),
             transport: near,
             address: remote.local_addr(),
             silence: silence.clone(),
@@ -179,6 +181,7 @@ impl IngressNode {
             endpoints: local_endpoints,
             far: remote.clone(),
             silence,
+            drops_replies,
         };
         *entry.admission.destinations.lock().expect("no panic") = vec![NodeId(2)];
         let (far, live) = (
@@ -263,6 +266,8 @@ pub(crate) struct IngressNode {
     pub(crate) far: Transport,
     /// Whether the other node is reported as unresponsive.
     pub(crate) silence: watch::Sender<bool>,
+    /// Whether new streams receive nothing from the other node, as in a one-way partition.
+    pub(crate) drops_replies: watch::Sender<bool>,
 }
 
 /// Opens streams to the other node over real QUIC.
@@ -271,6 +276,7 @@ struct QuicPeers {
     transport: Transport,
     address: SocketAddr,
     silence: watch::Sender<bool>,
+    drops_replies: watch::Receiver<bool>,
 }
 
 impl PeerStreamOpener for QuicPeers {
@@ -280,7 +286,12 @@ impl PeerStreamOpener for QuicPeers {
                 .transport
                 .open_data(node, self.address, STEP_TIMEOUT)
                 .await;
-            let (receive, send) = stream.map_err(std::io::Error::other)?.into_halves();
+            let (mut receive, send) = stream.map_err(std::io::Error::other)?.into_halves();
+            if *self.drops_replies.borrow() {
+                // The chain blocks on its first reader, and keeps the others open.
+                let (blocked, idle) = tokio::io::duplex(1);
+                receive = Box::new(blocked.chain(idle).chain(receive));
+            }
             Ok((PeerStream { send, receive }, self.silence.subscribe()))
         })
     }
