@@ -229,7 +229,7 @@ fn built_here(sample: &SampleProject<'_>) {
     assert_has(&sample.apply(0, ""), &["no changes"]);
     sample.laptop.write("07/hello", "a second build");
     // The manifest, the configuration, one layer, and the mount's index and archive are uploaded.
-    assert_has(&sample.apply(0, ""), &["new digest", ": 5 of "]);
+    assert_has(&sample.apply(0, ""), &["new digest", "(5 of "]);
     assert_has(&sample.exec("web", "cat /src/hello"), &["a second build"]);
 }
 

@@ -148,7 +148,7 @@ fn a_writable_host_path_pins_its_writers_and_readers() {
     let drain = laptop.expect(9, node, &format!("node drain {owner} --wait"));
     assert_has(
         &drain,
-        &["shop_data: host path", "shop-proxy can only run on"],
+        &["it mounts host path", "shop-proxy can only run on"],
     );
     await_instances(&cluster, 2, owner);
 }
