@@ -105,7 +105,7 @@ impl ApiContext {
         };
         let ports = Vec::from_iter(mappings.iter().map(ToString::to_string)).join(", ");
         Ok((!mappings.is_empty()).then(|| {
-            format!("publishes {ports}, so the component {place} and updates stop the old instance before starting the new one")
+            format!("publishes {ports}, so the component {place} and uses stop-first updates")
         }))
     }
 

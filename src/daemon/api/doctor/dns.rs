@@ -92,7 +92,7 @@ async fn check_address(host: &str, address: SocketAddr, nodes: &[NodeView]) -> F
     match responses.last() {
         Some((status, _)) => Finding::failed(
             format!(
-                "requests to {ip} reach a server outside this cluster (HTTP {})",
+                "{ip} reaches a server outside this cluster (HTTP {})",
                 status.as_u16()
             ),
             FIX_RECORDS,
