@@ -82,8 +82,9 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Reserves a slot in which an event that no node accepts can wait for a restarting peer. `None`
-    /// if no such peer may run the component, or too many events are waiting.
+    /// Reserves a slot in which an event that no node accepts can wait for a restarting peer, or
+    /// for the component to restart on its volume's new node. `None` if neither applies, or too
+    /// many events are waiting.
     fn restart_slot(&self, component: &Component) -> Option<SemaphorePermit<'_>> {
         let _ = component;
         None

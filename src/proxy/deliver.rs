@@ -230,8 +230,8 @@ impl<'a> Delivery<'a> {
         Ok(DeliveryOutcome::Redirect(self.forwarding.take()))
     }
 
-    /// Waits one retry interval if the failure may be due to a restarting peer. Returns whether to
-    /// dispatch the event again.
+    /// Waits one retry interval if the failure may be due to a restarting peer or a volume
+    /// handover. Returns whether to dispatch the event again.
     async fn wait_for_restart(&mut self, failure: &Failure) -> bool {
         let may_retry = matches!(failure, Failure::Nowhere { .. })
             && self.failed.is_empty()

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, binary};
-use crate::support::disk::SmallDisk;
+use crate::support::disk::{SlowCommits, SmallDisk};
 use crate::support::engine::{Engine, IMAGE};
 use crate::support::machines::DockerHosts;
 use crate::support::maelctl::{self, code_and_text};
@@ -153,10 +153,11 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     cluster.start_again(from, killed);
     assert_eq!(together(&cluster, 3), from);
 
-    // Requests to both nodes wait for the end of a move.
+    // Requests to both nodes wait for the end of a move, even if the target learns of it late.
     let route = json!({"component": "db", "http": {"host": "db.localhost"}});
     cluster.nodes[0].put("sources", "db", &route.to_string());
     cluster.routed_everywhere("db");
+    let slow_commits = SlowCommits::inject(&cluster.nodes[to]);
     let mut command = maelctl::command(&maelctl::address(&cluster.nodes[to]), &move_it);
     let mut moving = command.spawn().expect("it runs");
     while moving.try_wait().expect("our child").is_none() {
@@ -166,6 +167,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
             }
         });
     }
+    drop(slow_commits);
     assert!(moving.wait().expect("it has ended").success());
     assert_eq!(together(&cluster, 3), to);
     assert_same(&old, &new);

@@ -1,9 +1,37 @@
-//! Small in-memory file systems, to test full disks. Needs root.
+//! Full and slow disks. Needs root.
 
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command};
+
+use super::daemon::{Daemon, kill};
+
+/// Delays each commit of a daemon's cluster state by a second, until dropped.
+pub struct SlowCommits(Child);
+
+impl SlowCommits {
+    pub fn inject(daemon: &Daemon) -> Self {
+        let pid = daemon.pid().to_string();
+        let strace = Command::new("strace")
+            .args(["-f", "-qq", "-p", &pid, "--trace=fdatasync"])
+            .arg("--inject=fdatasync:delay_exit=1s")
+            .spawn();
+        let injected = Self(strace.expect("strace runs"));
+        daemon.until("strace is attached", || {
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+            !status.expect("a process").contains("TracerPid:\t0\n")
+        });
+        injected
+    }
+}
+
+impl Drop for SlowCommits {
+    fn drop(&mut self) {
+        let _ = kill(self.0.id(), "TERM");
+        let _ = self.0.wait();
+    }
+}
 
 /// A mounted file system. Dropping it unmounts it.
 pub struct SmallDisk(PathBuf);

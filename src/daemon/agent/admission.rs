@@ -30,7 +30,7 @@ use crate::proxy::admission::{
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::Catalog;
 
-/// Maximum number of events that wait for restarting nodes.
+/// Maximum number of events that wait for restarting nodes and volume handovers.
 const RESTART_WAITERS_MAX: usize = 4096;
 
 /// The data plane's handle to the node task.
@@ -229,9 +229,16 @@ impl Admission for AdmissionHandle {
             None => !restarting.is_empty(),
         };
         let is_affected = is_affected || self.cluster.may_have_missed_restart(self.now());
+        let now = self.clock.now().wall;
+        let owner = self
+            .catalog
+            .read()
+            .volume_moves
+            .owner_in_handover(component, now);
+        let status = self.view.status();
+        let is_affected = is_affected || owner.is_some_and(|node| status.nodes.contains_key(&node));
         // Nodes that restart together would each wait for the other while draining their requests.
         let me = self.view.me();
-        let status = self.view.status();
         let is_stopping = status
             .nodes
             .get(&me)

@@ -5,11 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::node_bindings::{self, VolumeGroup};
 use super::{Definitions, Rows, json_row, values, volume_claims};
 use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::Wall;
 use crate::crdt::{Kind, Register, Write};
 use crate::model::Component;
 use crate::model::component::NodeBinding;
@@ -18,9 +20,13 @@ use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::runtime::VolumeState;
 
-/// The latest move of each volume, if one was ever attempted.
+/// Time allowed for a change of a volume's owner to take effect on all nodes. The new owner's disk
+/// may still be busy after the copy.
+const HANDOVER_WINDOW: Duration = Duration::from_secs(10);
+
+/// The latest move of each volume, if one was ever attempted, and the time of its last write.
 #[derive(Debug, Default)]
-pub(crate) struct VolumeMoveRows(BTreeMap<String, Arc<VolumeMove>>);
+pub(crate) struct VolumeMoveRows(BTreeMap<String, (Arc<VolumeMove>, Wall)>);
 
 /// Identifies one move of a volume group: maps each volume name to its move sequence number.
 pub(crate) type MoveSequenceNumbers = BTreeMap<String, u64>;
@@ -28,18 +34,19 @@ pub(crate) type MoveSequenceNumbers = BTreeMap<String, u64>;
 impl Rows for VolumeMoveRows {
     const KIND: Kind = Kind::MOVE;
     type Name = String;
-    type Value = VolumeMove;
+    type Value = (Arc<VolumeMove>, Wall);
 
-    fn read(_: &String, register: &Register) -> Option<VolumeMove> {
-        VolumeMove::read(values(register))
+    fn read(_: &String, register: &Register) -> Option<Self::Value> {
+        let last = VolumeMove::read(values(register))?;
+        Some((Arc::new(last), register.latest().wall()))
     }
 
-    fn set(definitions: &mut Definitions, volume: String, last: Option<VolumeMove>) {
+    fn set(definitions: &mut Definitions, volume: String, last: Option<Self::Value>) {
         for name in definitions.users(&volume) {
             definitions.components.invalidate(&name);
             definitions.node_bindings.note_changed(name);
         }
-        super::set(&mut definitions.volume_moves.0, volume, last.map(Arc::new));
+        super::set(&mut definitions.volume_moves.0, volume, last);
     }
 
     fn announce(catalog: &Catalog, _: String, changed: &mut Vec<ComponentName>) {
@@ -49,14 +56,28 @@ impl Rows for VolumeMoveRows {
 
 impl VolumeMoveRows {
     pub(crate) fn get(&self, volume: &str) -> Option<&VolumeMove> {
-        self.0.get(volume).map(|last| &**last)
+        self.0.get(volume).map(|(last, _)| &**last)
     }
 
     /// The last moves of the volumes that a component mounts.
     pub(crate) fn of(&self, component: &Component) -> Vec<Arc<VolumeMove>> {
         let volumes = component.named_volumes();
         let moves = volumes.filter_map(|volume| self.0.get(&volume.source));
-        moves.cloned().collect()
+        moves.map(|(last, _)| Arc::clone(last)).collect()
+    }
+
+    /// The owner of the component's volumes, if they are changing hands. Nodes learn of the change
+    /// at different times, so for a moment the old and the new owner may both reject events.
+    pub(crate) fn owner_in_handover(&self, component: &Component, now: Wall) -> Option<NodeId> {
+        component.named_volumes().find_map(|volume| {
+            let (last, written) = self.0.get(&volume.source)?;
+            let is_in_handover = match last.stage {
+                Stage::Copying => true,
+                Stage::Done => now.since(*written) < HANDOVER_WINDOW,
+                Stage::Preparing | Stage::Failed => false,
+            };
+            is_in_handover.then(|| last.holder())
+        })
     }
 
     /// Whether `check` holds for every volume in `numbers`. `check` receives the volume's latest
@@ -81,7 +102,7 @@ impl VolumeMoveRows {
 /// A hash that is equal on nodes that agree on the owner of every volume.
 pub(crate) fn ownership_digest(definitions: &Definitions) -> u64 {
     let moves = definitions.volume_moves.0.iter();
-    let moves = Vec::from_iter(moves.map(|(name, last)| (name, last.epoch, last.holder())));
+    let moves = Vec::from_iter(moves.map(|(name, (last, _))| (name, last.epoch, last.holder())));
     let bindings = definitions.node_bindings.iter();
     let bindings = Vec::from_iter(bindings.map(|(name, binding)| (name, binding.node)));
     hash64(&json_row(&(moves, bindings)).bytes)
@@ -146,7 +167,7 @@ pub(crate) fn repair(
     let (name, problem) = (name.to_owned(), problem.to_owned());
     let writes = move |definitions: &Definitions| {
         let (mut writes, removed) = (BTreeMap::new(), definitions.nodes.removed());
-        for (volume, last) in &definitions.volume_moves.0 {
+        for (volume, (last, _)) in &definitions.volume_moves.0 {
             let mut new = Vec::new();
             if last.is_moved_by(me) {
                 new.push(write(volume, &last.failed(&problem))?);
