@@ -333,7 +333,12 @@ impl Notifier {
         // now.
         for (key, entry) in entries.iter().filter(|(_, entry)| entry.is_open()) {
             let observation = self.observations.entry(key.clone());
-            observation.or_insert_with(|| new(&entry.problem)).is_logged = true;
+            let observation = observation.or_insert_with(|| {
+                let mut observation = new(&entry.problem);
+                observation.last.wall = entry.absent_since.unwrap_or(now.wall);
+                observation
+            });
+            observation.is_logged = true;
         }
     }
 
@@ -367,12 +372,17 @@ impl Notifier {
             };
             let is_editable = !entry.is_told && self.sends.failures == 0;
             if *last != now {
+                // The delay limits the log writes of a flapping problem.
+                if now.mono.since(last.mono) >= self.alert.wait {
+                    entry.absent_since.get_or_insert(last.wall);
+                }
                 // The text advises a failover, which is wrong once the node is back.
                 if is_editable && problem.kind == Node {
                     "The node was down, but is no longer reported as down. Check `maelctl node ls`.".clone_into(&mut entry.problem.text);
                 }
                 continue;
             }
+            entry.absent_since = None;
             // Nodes disagree slightly on when one occurrence began.
             let has_recurred = problem.since.since(entry.problem.since) >= LASTING_OUTAGE;
             let is_lasting_outage =

@@ -35,6 +35,7 @@ impl AlertMessage {
         let entry = NotificationEntry {
             problem,
             until: None,
+            absent_since: None,
             is_told: false,
             times: 1,
             first: now,

@@ -47,6 +47,10 @@ pub struct NotificationEntry {
     pub problem: Problem,
     /// Time at which the problem was last observed, or `None` while it is open.
     pub until: Option<Wall>,
+    /// Time at which an open problem was last observed, once it has disappeared. A notifier that
+    /// starts during the quiet period has no other way to know.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub absent_since: Option<Wall>,
     /// Whether the receiver is known to have been notified of the current state (open or resolved).
     pub is_told: bool,
     /// Number of occurrences since `first`.
@@ -132,6 +136,7 @@ impl NotificationLog {
                 ..problem.clone()
             },
             until: None,
+            absent_since: None,
             is_told: false,
             times: earlier
                 .as_ref()

@@ -14,6 +14,8 @@ struct NotifierScenario {
     is_disk_full: bool,
     /// Until this second, the receiver rejects messages with a `Retry-After` of 100 s.
     busy_until: u64,
+    /// The second at which the notifier loses its in-memory state.
+    restart_at: Option<u64>,
 }
 
 fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> NotifierScenario {
@@ -26,6 +28,7 @@ fn rig(format: AlertFormat, problems: &[(&str, Range<u64>)]) -> NotifierScenario
         problems: problems.collect(),
         is_disk_full: false,
         busy_until: 0,
+        restart_at: None,
     }
 }
 
@@ -35,6 +38,9 @@ impl NotifierScenario {
         let mut notifier = Notifier::new(Alert::with_defaults(self.format), Rng::from_seed(1));
         let (mut stored, mut sent) = (NotificationLog::default(), Vec::new());
         for second in 0..seconds {
+            if self.restart_at == Some(second) {
+                notifier = Notifier::new(Alert::with_defaults(self.format), Rng::from_seed(2));
+            }
             let now = Now {
                 mono: Mono(second * 1_000_000_000),
                 wall: Wall(second * 1000),
@@ -132,6 +138,17 @@ fn flap_suppression_does_not_hide_a_lasting_outage() {
         rig.titles(4000)[4..],
         ["1310 Flapping: a crashes", "2545 Flapping: a crashes"]
     );
+}
+
+#[test]
+fn resolution_time_survives_a_restart_during_the_quiet_period() {
+    let rig = NotifierScenario {
+        restart_at: Some(400),
+        ..rig(AlertFormat::Ntfy, &[("a", 100..150), ("a", 200..251)])
+    };
+    let sent = rig.run(1000);
+    let ends = Vec::from_iter(sent.iter().map(|(_, message)| message.marks[0].until));
+    assert_eq!(ends, [None, Some(Wall(250_000))]);
 }
 
 #[test]
