@@ -23,7 +23,7 @@ pub const REVISION_HISTORY_LIMIT: usize = 10;
 pub enum ChangeReason {
     /// Created by a user's write.
     Put,
-    /// A user restored an earlier revision.
+    /// A user or a project's rollback restored an earlier revision.
     Undo {
         /// Number of the revision whose definition was restored.
         to: u32,
@@ -43,7 +43,7 @@ impl fmt::Display for ChangeReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Put => f.write_str("put"),
-            Self::Undo { to } => write!(f, "manual rollback to revision {to}"),
+            Self::Undo { to } => write!(f, "rollback to revision {to}"),
             Self::Rollback { of, to, problem } => {
                 write!(f, "rollback of revision {of} to revision {to}: {problem}")
             }
@@ -558,7 +558,7 @@ mod tests {
     fn change_reason_displays_as_a_phrase() {
         assert_eq!(
             ChangeReason::Undo { to: 3 }.to_string(),
-            "manual rollback to revision 3"
+            "rollback to revision 3"
         );
         let back = ChangeReason::Rollback {
             of: 5,

@@ -206,7 +206,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
         &["comp", "rollout", "undo", "api", "--wait"],
     );
     assert!(
-        code == 0 && text.contains("manual rollback to revision 2"),
+        code == 0 && text.contains("rollback to revision 2"),
         "{code} {text}\n{}",
         cluster.logs()
     );
