@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::model::event_kind::EventKind;
-use crate::observe::events::{Entry, Subject};
+use crate::observe::events::{Entry, REDUNDANT_ROLLBACK, Subject};
 
 pub use outage::OutageDetector;
 
@@ -210,7 +210,7 @@ pub fn suspected_change(
         };
         let is_source = matches!(event.subject, Subject::Source(_));
         event.what == EventKind::Put
-            && event.text != "rolled back"
+            && event.text != REDUNDANT_ROLLBACK
             && !is_source
             && (is_own(event) || is_used())
     })?;
