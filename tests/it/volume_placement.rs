@@ -148,7 +148,11 @@ fn a_writable_host_path_pins_its_writers_and_readers() {
     let drain = laptop.expect(9, node, &format!("node drain {owner} --wait"));
     assert_has(
         &drain,
-        &["it mounts host path", "shop-proxy can only run on"],
+        &[
+            "cannot move volume shop_data",
+            "it mounts host path",
+            "shop-proxy can only run on",
+        ],
     );
     await_instances(&cluster, 2, owner);
 }
