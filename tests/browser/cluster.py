@@ -2,6 +2,7 @@
 
 With HTTPS=1 the nodes serve https themselves, and HAProxy only passes on the TCP connections.
 """
+import asyncio
 import json
 import os
 import shutil
@@ -130,17 +131,18 @@ class Cluster:
         await until(lambda: self.members(n + 1), 120, f'node{n} is a member')
 
     async def members(self, count):
-        nodes = await self.list('node', 'ls')
+        try:
+            nodes = await self.list('node', 'ls')
+        except Failure:
+            return False
         return sum(node['state'] == 'alive' for node in nodes) == count
 
     async def ctl(self, *command, **options):
         return await run(self.folder / 'maelctl', '--node', f'http://127.0.0.1:{self.api}', *command, **options)
 
     async def list(self, *command):
-        try:
-            return json.loads(await self.ctl(*command, '-o', 'json'))['items']
-        except (Failure, ValueError):
-            return []
+        # While a node is down, stderr has a warning that the list may be incomplete.
+        return json.loads(await self.ctl(*command, '-o', 'json', stderr=asyncio.subprocess.DEVNULL))['items']
 
     async def instances(self, component):
         """All instances of it by id, also those that still end."""

@@ -74,11 +74,11 @@ async def until(check, seconds, what):
         await asyncio.sleep(0.2)
 
 
-async def run(*command, check=True, **options):
+async def run(*command, check=True, stderr=asyncio.subprocess.STDOUT, **options):
     """Runs a command to its end and returns what it printed."""
     child = await asyncio.create_subprocess_exec(
         *map(str, command), stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT, start_new_session=True, **options)
+        stderr=stderr, start_new_session=True, **options)
     try:
         output = (await child.communicate())[0].decode(errors='replace')
     except asyncio.CancelledError:
