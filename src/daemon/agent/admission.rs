@@ -87,11 +87,10 @@ impl AdmissionHandle {
             && let Some(volume) = binding.volumes.first()
             && !self.view.status().nodes.contains_key(&binding.node)
         {
-            // Replaces the per-node reasons, because problem texts are truncated.
+            // Replaces the per-node reasons, because problem texts are truncated. Gives no advice to
+            // restore, because `status` still quotes this error after the node has returned.
             let node = &binding.name;
-            reason = format!(
-                "node {node}, which stores the volume, is unavailable; if the node is permanently lost, run `maelctl volume restore {volume}`"
-            );
+            reason = format!("node {node}, which stores volume {volume}, is unavailable");
         }
         Err(Failure::Nowhere {
             component: component.name.clone(),
