@@ -193,6 +193,8 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
         0,
         "removed",
     );
+    let again = ["volume", "rm", "data", "--on", &source];
+    check(node, &again, 5, "does not exist on node");
     check(node, &back, 0, "moved to");
     assert_eq!(together(&cluster, 3), from);
     assert_same(&old, &new);

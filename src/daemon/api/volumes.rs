@@ -316,7 +316,14 @@ async fn find_volume(
     }
     let Some(volume) = found.pop() else {
         let names = others.iter().map(|volume| volume.name.as_str());
-        return Err(context.note_missing(ApiError::not_found("volume", name, names), &missing));
+        let error = match &query.node {
+            Some(node) if names.clone().any(|other| other == name) => {
+                let message = format!("volume {name} does not exist on node {node}");
+                ApiError::new(ErrorCode::NotFound, message)
+            }
+            Some(_) | None => ApiError::not_found("volume", name, names),
+        };
+        return Err(context.note_missing(error, &missing));
     };
     if let Some(other) = found.pop() {
         let (one, other) = (volume.node, other.node);

@@ -64,7 +64,9 @@ impl Rpc for ListVolumes {
             stale: inherited.contains(&name)
                 || (moves.get(&name))
                     .is_some_and(|last| last.access(services.me.node) == VolumeAccess::Stale),
-            moving: moves.get(&name).is_some_and(|last| last.is_in_progress()),
+            moving: moves.get(&name).is_some_and(|last| {
+                last.is_in_progress() && [last.from, last.to].contains(&services.me.node)
+            }),
             missing: absent.contains(&name) || recreated.contains(&name),
             recreated: recreated.contains(&name),
             components: users.get(&name).into_iter().flatten().cloned().collect(),

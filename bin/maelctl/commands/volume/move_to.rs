@@ -24,7 +24,7 @@ const PROGRESS_EVERY: u32 = 10;
     after_help = "Components that mount the volume are stopped during the move, and their other volumes \
         move with them. Requests and other events for the stopped components are queued while the volume is \
         copied. If the move fails, the components restart on the original node. A stale copy of the volume \
-        stays on the original node until you remove it."
+        stays on the original node; remove it before you move the volume back."
 )]
 pub(crate) struct Args {
     /// Name of the volume
@@ -71,8 +71,10 @@ pub(crate) async fn move_volume(
     let from = &finished.from;
     if finished.state == MoveState::Stalled {
         let text = format!("node {from}, which stores volume {volume}, is down");
-        let hint = "the volume move cannot finish until the source node is back online; if the \
-             node is permanently lost, run `maelctl volume restore VOLUME`";
+        let hint = format!(
+            "the volume move cannot finish until the source node is back online; if the \
+             node is permanently lost, run `maelctl volume restore {volume}`"
+        );
         return Err(Failure::new(Exit::Failure, text).hint(hint));
     }
     if let Some(problem) = &finished.problem {
