@@ -1,6 +1,7 @@
 //! Foundations without domain logic: identifiers, time, randomness, hashing and the wire codec. With the feature
 //! `daemon`, also the system clock, blocking file IO, connection handling, task supervision and the data plane's threads.
 
+pub mod error;
 pub mod hash;
 pub mod id;
 pub mod mutants;

@@ -36,7 +36,7 @@ pub(crate) use function::fuzz;
 pub use settings::VARIABLE;
 use settings::{MeshSettings, Settings, SupervisorMode};
 
-use crate::model::failure::with_causes;
+use crate::base::error::with_causes;
 
 /// Exit code for supervisor or configuration errors, as in `docker run`.
 const SUPERVISOR_ERROR_CODE: u8 = 125;

@@ -19,8 +19,8 @@ use serde::de::DeserializeOwned;
 use super::connect::Stream;
 use super::{BodyStream, ClientError, Connection, LineStream, Target, connect, ssh};
 use crate::admin::api::{ApiError, ApiToken, CALL_ID_HEADER, ErrorCode, VersionPrecondition};
+use crate::base::error::with_causes;
 use crate::base::id::CallId;
-use crate::model::failure::with_causes;
 
 /// Timeout for a complete response: the server's timeout plus a network margin.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use crate::admin::api::{EventView, LogLine};
 use crate::admin::client::{ClientError, Target};
-use crate::model::failure::with_causes;
+use crate::base::error::with_causes;
 
 /// A streaming response body. Dropping it closes the connection.
 #[derive(Debug)]

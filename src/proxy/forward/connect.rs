@@ -13,11 +13,12 @@ use tokio::net::TcpStream;
 
 use super::{Forwarder, Timing};
 use crate::activation::endpoints::EndpointSet;
+use crate::base::error::with_causes;
 use crate::base::id::{InstanceId, NodeId};
 use crate::base::time::Backoff;
 use crate::model::Component;
 use crate::model::component::Kind;
-use crate::model::failure::{Failure, Phase, with_causes};
+use crate::model::failure::{Failure, Phase};
 use crate::placement::dispatch::{DispatchScope, DispatchState, PeerRejection};
 use crate::proxy::AllowedRevisions;
 use crate::proxy::admission::Permit;

@@ -11,8 +11,8 @@ use hyper::body::Incoming;
 
 use super::orphan::OrphanGuard;
 use super::sender::HttpSender;
+use crate::base::error::with_causes;
 use crate::model::Component;
-use crate::model::failure::with_causes;
 use crate::proxy::admission::{Admission, Permit};
 use crate::proxy::body::{Payload, UploadProgress};
 use crate::proxy::headers;
