@@ -2,7 +2,7 @@
 //! heal.
 //!
 //! Replay a mixed-fault seed with
-//! `MEMBERSHIP_SEED=n cargo test --no-default-features --test simulations membership::one_seed -- --nocapture`.
+//! `MEMBERSHIP_SEED=n cargo test --no-default-features --features core --test simulations membership::one_seed -- --nocapture`.
 
 use std::collections::BTreeSet;
 use std::thread;

@@ -2,7 +2,7 @@
 //! be lost, no deleted value resurrected, and all replicas must converge.
 //!
 //! Replay a seed with
-//! `REGISTRY_SEED=n cargo test --no-default-features --test simulations registry::one_seed -- --nocapture`.
+//! `REGISTRY_SEED=n cargo test --no-default-features --features core --test simulations registry::one_seed -- --nocapture`.
 
 pub mod disk;
 pub mod model;

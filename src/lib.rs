@@ -8,17 +8,29 @@
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
 
+#[cfg(feature = "core")]
 pub mod activation;
+#[cfg(feature = "core")]
 pub mod base;
+#[cfg(feature = "core")]
 pub mod crdt;
+#[cfg(feature = "core")]
 pub mod deploy;
+#[cfg(feature = "core")]
 pub mod gossip;
+#[cfg(feature = "core")]
 pub mod model;
+#[cfg(feature = "core")]
 pub mod node;
+#[cfg(feature = "core")]
 pub mod observe;
+#[cfg(feature = "core")]
 pub mod pki;
+#[cfg(feature = "core")]
 pub mod placement;
+#[cfg(feature = "core")]
 pub mod proxy;
+#[cfg(feature = "core")]
 pub mod source;
 
 #[cfg(feature = "client")]
@@ -37,3 +49,14 @@ pub mod runtime;
 pub mod supervisor;
 #[cfg(feature = "daemon")]
 pub mod transport;
+
+// The supervisor is also built alone, for every package. It needs only these files of the lower layers.
+#[cfg(all(feature = "supervisor", not(feature = "core")))]
+pub mod base {
+    pub mod error;
+    pub mod file_copy;
+}
+#[cfg(all(feature = "supervisor", not(feature = "core")))]
+pub mod model {
+    pub mod session;
+}

@@ -143,10 +143,11 @@ fn every_crate_comes_from_a_source_that_is_allowed() {
 fn state_machines_need_no_async_crate_and_maelctl_no_docker_aws_or_store() {
     for (features, unwanted) in [
         (
-            "",
+            "core",
             &["tokio", "hyper", "quinn", "mio", "async-std", "smol"][..],
         ),
         ("client", &["aws-", "bollard", "redb", "quinn"]),
+        ("supervisor", &["jiff", "foca", "clap", "rustls"]),
     ] {
         let tree = cargo(&[
             "tree",

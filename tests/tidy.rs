@@ -88,10 +88,10 @@ fn upward_and_sibling_imports_are_rejected() {
     assert_eq!(Vec::from_iter(allowed), [true, false, false, false]);
 }
 
-/// Checks that modules declared without a `cfg` attribute, which are the code that the simulator
+/// Checks that the modules of the `core` feature, which are the code that the simulator
 /// runs, use no IO APIs.
 #[test]
-fn modules_without_a_feature_are_sans_io() {
+fn core_modules_are_sans_io() {
     let mut pending = vec!["src/lib".to_owned()];
     while let Some(module) = pending.pop() {
         let text = fs::read_to_string(root().join(format!("{module}.rs"))).expect(&module);
@@ -107,7 +107,8 @@ fn modules_without_a_feature_are_sans_io() {
             if let Some((_, name)) = line
                 .strip_suffix(';')
                 .and_then(|line| line.split_once("mod "))
-                && !previous.starts_with("#[cfg")
+                && !line.starts_with(' ')
+                && (!previous.starts_with("#[cfg") || previous == r#"#[cfg(feature = "core")]"#)
             {
                 pending.push(format!("{}/{name}", module.trim_end_matches("/lib")));
             }
