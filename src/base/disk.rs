@@ -1,6 +1,7 @@
 //! Runs blocking file IO off the async worker threads. A disk can hang for minutes (network volume,
 //! worn SD card), which must not stall request handling.
 
+use std::any::Any;
 use std::io;
 
 use tokio::sync::Semaphore;
@@ -18,6 +19,14 @@ static PERMITS: Semaphore = Semaphore::const_new(MAX_DISK_THREADS);
 pub(crate) async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
+    let output = run_erased(Box::new(|| Box::new(work()))).await?;
+    output.downcast().ok().map(|output| *output)
+}
+
+type AnyOutput = Box<dyn Any + Send>;
+
+/// Not generic, so that tokio's task code is compiled once instead of for each of a hundred callers.
+async fn run_erased(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> Option<AnyOutput> {
     let permit = PERMITS.acquire().await.ok()?;
     let work = move || {
         let _permit = permit;

@@ -6,6 +6,7 @@ mod supervision;
 use std::future::Future;
 use std::io::IsTerminal as _;
 
+use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tracing::{Instrument as _, Level};
 use tracing_subscriber::filter::{LevelFilter, Targets, filter_fn};
@@ -121,12 +122,21 @@ pub fn init_tracing(format: Format, filter: &str) -> Result<(), TracingError> {
 ///
 /// The span is at DEBUG level, so it adds no per-poll cost under the default `info` filter. This
 /// matters for connection tasks on the warm path.
-#[expect(clippy::disallowed_methods, reason = "the one place that spawns")]
 pub fn spawn<F>(name: &'static str, future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
+    spawn_boxed(name, Box::pin(future))
+}
+
+/// Takes a trait object, so that tokio's task code is compiled once per output type instead of once
+/// per caller. That is several percent of the build time.
+#[expect(clippy::disallowed_methods, reason = "the one place that spawns")]
+fn spawn_boxed<T: Send + 'static>(
+    name: &'static str,
+    future: BoxFuture<'static, T>,
+) -> JoinHandle<T> {
     let guarded = async move {
         let _name = PanicLogGuard(name);
         future.await

@@ -35,12 +35,11 @@ impl<T> PartialResult<Vec<T>> {
 impl Cluster {
     /// Calls a node, which may be this one. Fails immediately if it is not a live member.
     pub(crate) async fn call<R: Rpc>(&self, node: NodeId, request: &R) -> RpcResult<R> {
-        if node == self.me {
-            return codec::decode(&self.rpc_queue.call(Request::new(request)?).await?)?;
-        }
-        let unreachable = || RpcError::Unreachable(format!("node {node} cannot be reached"));
-        let peer = self.live_peer(node).ok_or_else(unreachable)?;
-        self.call_peer(peer, request).await
+        codec::decode(
+            &self
+                .call_encoded(node, Request::new(request)?, R::TIMEOUT)
+                .await?,
+        )?
     }
 
     /// Calls a peer that may not be in the membership snapshot yet.
@@ -55,10 +54,12 @@ impl Cluster {
         nodes: BTreeSet<NodeId>,
         request: &R,
     ) -> BTreeMap<NodeId, RpcResult<R>> {
-        let calls = nodes
-            .into_iter()
-            .map(|node| async move { (node, self.call(node, request).await) });
-        join_all(calls).await.into_iter().collect()
+        let request = Request::new(request);
+        let mut results = BTreeMap::new();
+        for (node, response) in self.broadcast_encoded(nodes, &request, R::TIMEOUT).await {
+            results.insert(node, response.and_then(|bytes| codec::decode(&bytes)?));
+        }
+        results
     }
 
     /// Calls `nodes` concurrently and collects the successful responses. Nodes that are down count
@@ -98,6 +99,33 @@ impl Cluster {
             .exchange(peer, Envelope::Node(request), timeout)
             .await?;
         wire::decode::<_, MESSAGE_MAX>(&response).map_err(RpcError::codec)
+    }
+
+    // The remaining functions are not generic, so that they are not compiled again for each RPC.
+
+    async fn broadcast_encoded(
+        &self,
+        nodes: BTreeSet<NodeId>,
+        request: &Result<Request, RpcError>,
+        timeout: Duration,
+    ) -> Vec<(NodeId, Result<Bytes, RpcError>)> {
+        let call = |node| async move { self.call_encoded(node, request.clone()?, timeout).await };
+        let responses = join_all(nodes.iter().copied().map(call)).await;
+        nodes.into_iter().zip(responses).collect()
+    }
+
+    async fn call_encoded(
+        &self,
+        node: NodeId,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Bytes, RpcError> {
+        if node == self.me {
+            return self.rpc_queue.call(request).await;
+        }
+        let unreachable = || RpcError::Unreachable(format!("node {node} cannot be reached"));
+        let peer = self.live_peer(node).ok_or_else(unreachable)?;
+        self.exchange(peer, Envelope::Rpc(request), timeout).await
     }
 
     async fn exchange(

@@ -32,7 +32,7 @@ impl Envelope {
 }
 
 /// An encoded [`Rpc`].
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Request {
     pub(super) method: String,
     pub(super) body: Bytes,
