@@ -18,7 +18,6 @@ use super::close::{CloseCode, CloseReason, is_duplicate};
 use super::frame::{self, BUDGET_UNIT, FrameError, MESSAGE_MAX, MESSAGE_TIMEOUT};
 use super::hello::{PeerConnection, PeerInfo};
 use super::probe::PortProber;
-use super::settings::DATAGRAM_BUFFER_BYTES;
 use super::usage::LinkActivity;
 use crate::base::telemetry;
 
@@ -50,6 +49,8 @@ pub(super) struct Link {
     /// Received packet count at the time the ACK timeout was armed.
     received: AtomicU64,
     wake: Notify,
+    /// The free space of the empty datagram send buffer. quinn reports less than its configured size.
+    datagram_capacity: usize,
     /// Calls in flight, in both directions.
     calls: TaskTracker,
 }
@@ -57,6 +58,7 @@ pub(super) struct Link {
 impl Link {
     pub(super) fn new(connection: PeerConnection, peer: PeerInfo, dialled: bool) -> Self {
         Self {
+            datagram_capacity: connection.datagram_send_buffer_space(),
             connection,
             peer,
             dialled,
@@ -179,7 +181,7 @@ impl Link {
 
     /// Whether all datagrams have been put into packets.
     pub(super) fn has_sent_datagrams(&self) -> bool {
-        self.connection.datagram_send_buffer_space() >= DATAGRAM_BUFFER_BYTES
+        self.connection.datagram_send_buffer_space() >= self.datagram_capacity
     }
 
     fn packets(&self) -> u64 {

@@ -53,7 +53,7 @@ pub(super) const DATA_MTU_MAX: u16 = 6500;
 const DATA_INITIAL_WINDOW: u64 = 4 * DATA_MTU_MAX as u64;
 
 /// Datagram buffer size per connection and direction, enough for about 200 maximum-size datagrams.
-pub(super) const DATAGRAM_BUFFER_BYTES: usize = 256 << 10;
+const DATAGRAM_BUFFER_BYTES: usize = 256 << 10;
 
 /// The initial RTT estimate. quinn's default of 333 ms targets the internet; with 100 ms, a lost
 /// first packet is retransmitted after 0.3 s.

@@ -1014,7 +1014,10 @@ async fn messages_sent_before_graceful_close_arrive() {
         one.transport
             .send_datagram(two.id, two.at, Bytes::from_static(b"I leave"))
     );
-    one.transport.goodbye(TEST_TIMEOUT).await;
+    let goodbye = tokio::time::timeout(TEST_TIMEOUT, one.transport.goodbye(TEST_TIMEOUT * 10));
+    goodbye
+        .await
+        .expect("it ends once everything is sent, not at its deadline");
     let (mut pushes, mut datagrams) = (0, 0);
     loop {
         match two.next().await {
