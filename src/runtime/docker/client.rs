@@ -1,4 +1,6 @@
-//! Docker API client with version negotiation, per-call timeouts and actionable errors.
+//! Docker API client with per-call timeouts and actionable errors.
+//!
+//! bollard sends no version prefix, so every engine answers with its newest API.
 //!
 //! Must not depend on instances or components.
 
@@ -10,11 +12,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use bollard::errors::Error;
 use bollard::models::ContainerInspectResponse;
 use bollard::query_parameters::StatsOptionsBuilder;
-use bollard::{BollardRequest, ClientVersion, Docker};
+use bollard::{API_DEFAULT_VERSION, BollardRequest, Docker};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
 
@@ -24,14 +25,6 @@ use crate::model::instance::ResourceUsage;
 
 /// Docker's default socket on Linux.
 const SOCKET: &str = "/var/run/docker.sock";
-
-/// The Docker API version requested first: that of Docker 20.10, the oldest still in a Debian
-/// release. If a newer engine rejects it, the client switches to the engine's minimum supported
-/// version.
-const API_VERSION: ClientVersion = ClientVersion {
-    major_version: 1,
-    minor_version: 41,
-};
 
 /// Timeout for calls that Docker serves from memory (ping, inspect, list). They take 1-20 ms, or 2
 /// s on an engine busy with a hundred starts.
@@ -97,7 +90,7 @@ impl From<CallError> for RuntimeError {
 pub(super) struct Client {
     host: String,
     local: bool,
-    docker: ArcSwap<Docker>,
+    docker: Arc<Docker>,
     /// Whether Docker is unreachable. If so, all calls fail fast, including in-flight ones.
     is_lost: watch::Sender<bool>,
 }
@@ -111,26 +104,26 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Connects and negotiates the API version. `host` is a path, `unix://PATH`, `tcp://HOST:PORT`
-    /// or `http://HOST:PORT`.
+    /// Connects to `host`, which is a path, `unix://PATH`, `tcp://HOST:PORT` or `http://HOST:PORT`.
     pub(super) async fn connect(host: Option<&str>) -> Result<Self, CallError> {
         let host = match host {
             None | Some("") => format!("unix://{SOCKET}"),
             Some(path) if path.starts_with('/') => format!("unix://{path}"),
             Some(other) => other.to_owned(),
         };
-        let docker = negotiate(&host).await?;
+        let docker = open(&host)?;
+        ping(&host, &docker).await?;
         Ok(Self {
             local: host.starts_with("unix://"),
             host,
-            docker: ArcSwap::from_pointee(docker),
+            docker: Arc::new(docker),
             is_lost: watch::Sender::new(false),
         })
     }
 
-    /// Negotiates the API version again: a restarted Docker may be another release.
+    /// Allows calls again if Docker responds.
     pub(super) async fn reconnect(&self) -> Result<(), CallError> {
-        self.docker.store(Arc::new(negotiate(&self.host).await?));
+        ping(&self.host, &self.docker).await?;
         self.is_lost.send_replace(false);
         Ok(())
     }
@@ -182,7 +175,7 @@ impl Client {
 
     /// Returns the raw client for streaming calls. The caller enforces timeouts.
     pub(super) fn docker(&self) -> Arc<Docker> {
-        self.docker.load_full()
+        Arc::clone(&self.docker)
     }
 
     /// Makes one call with a deadline. `operation` names the call in errors.
@@ -260,18 +253,6 @@ fn timeout_error(operation: &str, deadline: Duration) -> CallError {
     }
 }
 
-async fn negotiate(host: &str) -> Result<Docker, CallError> {
-    let docker = open(host, &API_VERSION)?;
-    let Err(error) = ping(host, &docker).await else {
-        return Ok(docker);
-    };
-    let Some(version) = oldest_accepted(&error.message) else {
-        return Err(error);
-    };
-    let docker = open(host, &version)?;
-    ping(host, &docker).await.map(|()| docker)
-}
-
 async fn ping(host: &str, docker: &Docker) -> Result<(), CallError> {
     match tokio::time::timeout(SHORT_TIMEOUT, docker.ping()).await {
         Ok(Ok(_)) => Ok(()),
@@ -283,23 +264,11 @@ async fn ping(host: &str, docker: &Docker) -> Result<(), CallError> {
     }
 }
 
-/// Parses "Minimum supported API version is 1.44", with which a newer engine refuses an older
-/// client.
-fn oldest_accepted(message: &str) -> Option<ClientVersion> {
-    let version = message.split("inimum supported API version is ").nth(1)?;
-    let version = version.split([',', ' ']).next()?.trim_end_matches('.');
-    let (major, minor) = version.split_once('.')?;
-    Some(ClientVersion {
-        major_version: major.parse().ok()?,
-        minor_version: minor.parse().ok()?,
-    })
-}
-
-fn open(host: &str, version: &ClientVersion) -> Result<Docker, CallError> {
+fn open(host: &str) -> Result<Docker, CallError> {
     let docker = if host.starts_with("unix://") {
-        Docker::connect_with_unix(host, BOLLARD_TIMEOUT_S, version)
+        Docker::connect_with_unix(host, BOLLARD_TIMEOUT_S, API_DEFAULT_VERSION)
     } else if host.starts_with("tcp://") || host.starts_with("http://") {
-        Docker::connect_with_http(host, BOLLARD_TIMEOUT_S, version)
+        Docker::connect_with_http(host, BOLLARD_TIMEOUT_S, API_DEFAULT_VERSION)
     } else {
         let message = format!(
             "Docker host {host:?} is not supported; use a socket path, `unix://PATH` or `tcp://HOST:PORT`"
@@ -476,14 +445,5 @@ mod tests {
         client.reconnect().await.expect("it answers");
         let response = tokio::time::timeout(Duration::from_millis(100), call()).await;
         assert!(response.is_err(), "Docker is asked again");
-    }
-
-    #[test]
-    fn minimum_api_version_is_parsed_from_error() {
-        let text =
-            "client version 1.41 is too old. Minimum supported API version is 1.44, please upgrade";
-        let version = oldest_accepted(text).expect("a version");
-        assert_eq!((version.major_version, version.minor_version), (1, 44));
-        assert!(oldest_accepted("no such thing").is_none());
     }
 }

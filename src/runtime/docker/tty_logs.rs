@@ -38,9 +38,8 @@ pub(super) async fn open(
         hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
     // The connection ends when the response body is dropped, and reports its errors there.
     crate::base::telemetry::spawn("docker-tty-logs", async move { drop(connection.await) });
-    let version = client.docker().client_version();
     let uri = format!(
-        "/v{version}/containers/{container}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}"
+        "/containers/{container}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}"
     );
     let request = http::Request::get(uri).header(http::header::HOST, "docker");
     let response = sender
