@@ -256,6 +256,7 @@ fn advice(image: &str, registry: &str, login: Option<&RegistryAuth>, text: &str)
         "manifest for",
         "name unknown",
         "not found: manifest",
+        ": not found",
     ]) {
         return format!(
             "image {image} not found in registry {registry}; check the image name and tag (Docker: {text})"
@@ -478,6 +479,10 @@ mod tests {
             ),
             (
                 "manifest for r.example/x:9 not found: manifest unknown",
+                "not found in registry r.example",
+            ),
+            (
+                "failed to resolve reference \"r.example/x:9\": r.example/x:9: not found",
                 "not found in registry r.example",
             ),
             (
