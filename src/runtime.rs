@@ -340,7 +340,7 @@ pub type ProgressCallback = Arc<dyn Fn(Progress) + Send + Sync>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageDigest {
     pub digest: String,
-    /// Whether the image was built or loaded locally and is in no registry.
+    /// Whether `digest` is the ID of this node's image, because no registry returned a digest.
     pub is_local: bool,
 }
 
@@ -414,11 +414,17 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
 
     /// Resolves an image tag to its digest, which is the same on all nodes. Returns within seconds,
     /// with an explanation on failure.
+    ///
+    /// Without a digest from the registry, this node's image of that name is used, unless `image`
+    /// is already pinned or always pulled. The error is then `unavailable`, except if the registry
+    /// has no such tag.
     fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, RuntimeError>> {
         let _ = image;
         let name = self.name();
         let reason = format!("this node uses the {name} runtime, which does not support images");
-        Box::pin(async { Err(RuntimeError::new(Phase::Pull, reason)) })
+        let mut error = RuntimeError::new(Phase::Pull, reason);
+        error.unavailable = true;
+        Box::pin(async { Err(error) })
     }
 
     /// Checks that the registry serves an image to its own credentials, or anonymously. Uses

@@ -39,8 +39,8 @@ const CREDENTIAL_SUFFIXES: [&str; 13] = [
 pub enum DockerError {
     #[error("cannot run docker on this machine: {0}")]
     Spawn(io::Error),
-    #[error("`docker {command}` failed\n{stderr}")]
-    Failed { command: String, stderr: String },
+    #[error("`docker {command}` failed\n{output}")]
+    Failed { command: String, output: String },
     #[error("cannot save the image to {dir}: {0}", dir = std::env::temp_dir().display())]
     Archive(io::Error),
 }
@@ -87,15 +87,6 @@ pub struct LocalImage {
     id: String,
     /// CPU architecture, such as `amd64`.
     pub architecture: String,
-    repo_digests: Option<Vec<String>>,
-}
-
-impl LocalImage {
-    /// Whether the image has a repo digest and so may come from a registry. Always true on newer
-    /// engines.
-    pub fn has_digest(&self) -> bool {
-        self.repo_digests.iter().flatten().next().is_some()
-    }
 }
 
 /// Cached metadata of a saved image. Avoids another `docker save` while the cluster has its blobs.
@@ -127,13 +118,14 @@ fn run(arguments: &[&str], change: impl FnOnce(&mut Command)) -> Result<Vec<u8>,
     command.env_remove("MAEL_TOKEN");
     change(&mut command);
     let output = command.output().map_err(DockerError::Spawn)?;
-    let errors = String::from_utf8_lossy(&output.stderr);
     if output.status.success() {
         Ok(output.stdout)
     } else {
+        // The legacy builder prints the output of a failed step on stdout, and BuildKit on stderr.
+        let text = [output.stdout, output.stderr].concat();
         Err(DockerError::Failed {
             command: arguments[0].to_owned(),
-            stderr: errors.trim().to_owned(),
+            output: String::from_utf8_lossy(&text).trim().to_owned(),
         })
     }
 }
@@ -182,10 +174,8 @@ impl Docker {
             // Disable build attestations, which would change the image ID on every build.
             command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
             if self.is_verbose {
-                command.stdout(io::stderr()).stderr(Stdio::inherit())
-            } else {
-                command.arg("--quiet")
-            };
+                command.stdout(io::stderr()).stderr(Stdio::inherit());
+            }
         });
         built.map(drop)
     }

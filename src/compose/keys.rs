@@ -23,7 +23,7 @@ use KeySupport::{Harmless, Ignored, Supported, Unsupported};
 /// The keys of a service. `[]` stands for the items of a list, and `*` for any name.
 #[rustfmt::skip]
 pub(super) const SERVICE_KEYS: &[(&str, KeySupport)] = &[
-    ("image", Supported("Sets the component field `image`. A local image is uploaded to the cluster if no registry has it")),
+    ("image", Supported("Sets the component field `image`. Without `build`, the image comes from its registry if that has the tag. Otherwise, your local image is uploaded to the cluster")),
     ("build build.context build.dockerfile build.args build.target build.network build.pull build.no_cache build.dockerfile_inline build.extra_hosts build.shm_size build.ulimits build.isolation platform", Supported("The image is built by your local Docker daemon and uploaded to the cluster")),
     ("build.additional_contexts build.secrets build.ssh build.privileged build.entitlements", Supported("Passed to `docker build` and requires Buildx. SSH access and entitlements require `--allow build`. A `service:` context is rejected")),
     ("pull_policy pull_refresh_after", Supported("Image tags are resolved on every `maelctl apply`, regardless of the pull policy")),

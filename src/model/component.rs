@@ -351,6 +351,8 @@ pub enum PullPolicy {
     Never,
     /// Load from the cluster's blob store if not present. `pinned` is the manifest digest.
     Cluster,
+    /// Like `Missing`, but `pinned` is the ID of an image that was built or loaded on a node.
+    Local,
 }
 
 /// A command that runs directly on the host.

@@ -9,14 +9,14 @@ use super::catalog::Catalog;
 use crate::base::id::ComponentName;
 use crate::model::Component;
 use crate::model::component::{Image, PullPolicy, Workload};
-use crate::runtime::Runtime;
+use crate::runtime::{ImageDigest, Runtime};
 
 /// An image digest could not be resolved from a registry.
 #[derive(Debug)]
 pub(crate) struct UnresolvedDigest {
     /// User-facing warning.
     pub(crate) note: String,
-    /// Whether the currently pinned digest is retained.
+    /// Whether a registry digest is retained because its registry could not be asked.
     pub(crate) is_kept: bool,
 }
 
@@ -41,53 +41,44 @@ pub(crate) async fn pin(
         return (doc, None);
     }
     catalog.unseal_login(name, &mut image);
-    let mut is_kept = false;
-    let (digest, warning) = match runtime.digest(&image).await {
-        Ok(found) => {
-            let warning = found.is_local.then(|| {
-                format!(
-                    "image {} was built or loaded on this node; load the image on the other nodes too",
-                    image.reference
-                )
-            });
-            (Some(found.digest), warning)
-        }
-        Err(why) => match pinned_before(catalog, name, &image) {
-            Some(digest) => {
-                let warning = format!("image {} stays pinned to {digest}: {why}", image.reference);
-                is_kept = true;
-                (Some(digest), Some(warning))
-            }
-            None => (
-                None,
-                Some(format!(
-                    "image {} is not pinned to a digest: {why}",
-                    image.reference
-                )),
-            ),
-        },
+    let before = pinned_before(catalog, name, &image);
+    // The next build replaces a local image, but only its registry replaces a registry's image.
+    let of_registry = before.clone().filter(|before| !before.is_local);
+    image.pinned = of_registry.map(|before| before.digest);
+    let found = runtime.digest(&image).await;
+    let is_kept = image.pinned.is_some() && found.as_ref().is_err_and(|why| why.unavailable);
+    let note = match (&found, &before) {
+        (Ok(found), _) if !found.is_local => None,
+        (Ok(_), _) => Some(
+            "was built or loaded on this node; load the image on the other nodes too".to_owned(),
+        ),
+        (Err(why), Some(before)) => Some(format!("stays pinned to {}: {why}", before.digest)),
+        (Err(why), None) => Some(format!("is not pinned to a digest: {why}")),
     };
-    if let (Some(digest), Some(fields)) = (digest, doc.as_object_mut()) {
-        fields.insert(
-            "pinned".to_owned(),
-            format!("{}@{digest}", image.reference).into(),
-        );
+    if let (Some(pin), Some(fields)) = (found.ok().or(before), doc.as_object_mut()) {
+        let pinned = format!("{}@{}", image.reference, pin.digest);
+        fields.insert("pinned".to_owned(), pinned.into());
+        // An image ID looks like a digest, so the pull policy records which of them this is.
+        if pin.is_local {
+            if let Some(Value::Object(long_form)) = fields.get_mut("image") {
+                long_form.remove("pull");
+            }
+            fields.insert("pull".to_owned(), "local".into());
+        }
     }
-    (
-        doc,
-        warning.map(|warning| UnresolvedDigest {
-            note: warning,
-            is_kept,
-        }),
-    )
+    let note = note.map(|note| format!("image {} {note}", image.reference));
+    (doc, note.map(|note| UnresolvedDigest { note, is_kept }))
 }
 
 /// Returns the digest pinned for the same tag in the current definition.
-fn pinned_before(catalog: &Catalog, name: &ComponentName, image: &Image) -> Option<String> {
+fn pinned_before(catalog: &Catalog, name: &ComponentName, image: &Image) -> Option<ImageDigest> {
     match &catalog.read().component(name)?.value.workload {
         // The digest of an uploaded image is not valid in an image registry.
         Workload::Image(before) if before.pull == PullPolicy::Cluster => None,
-        Workload::Image(before) if before.reference == image.reference => before.pinned.clone(),
+        Workload::Image(before) if before.reference == image.reference => Some(ImageDigest {
+            digest: before.pinned.clone()?,
+            is_local: before.pull == PullPolicy::Local,
+        }),
         Workload::Image(_) | Workload::Command(_) => None,
     }
 }
@@ -103,8 +94,7 @@ mod tests {
     use crate::model::failure::Phase;
     use crate::registry::rows::{Definitions, json_row};
     use crate::runtime::{
-        AdoptedInstance, BoxFuture, ImageDigest, InstanceSpec, ProgressCallback, RunningInstance,
-        RuntimeError,
+        AdoptedInstance, BoxFuture, InstanceSpec, ProgressCallback, RunningInstance, RuntimeError,
     };
 
     const ONE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
@@ -232,6 +222,18 @@ mod tests {
         )
         .await;
         assert_eq!(runs(&other), "team/app:2");
+    }
+
+    #[tokio::test]
+    async fn local_pin_survives_a_put_through_a_node_without_the_image() {
+        let local = json!({"image": "app:1", "pinned": format!("app:1@{ONE}"), "pull": "local"});
+        let before = Component::parse(&name(), &local).expect("a component");
+        let doc = before.merged(&json!({"image": "app:1"}));
+        assert_eq!((doc.get("pinned"), doc.get("pull")), (None, None));
+
+        let (again, _) = put(Err("no such image"), &catalog(Some(&before)), doc).await;
+
+        assert_eq!(again, before);
     }
 
     #[tokio::test]

@@ -319,7 +319,7 @@ impl PlanArgs {
             plan = client.release(name, Some(&artifacts.spec), &query).await?;
         }
         let unknown = plan.unresolved.iter().map(|image| {
-            format!("image {image} not found locally or in a registry; only nodes that have the image cached can run it")
+            format!("image {image} is not on this machine, and no registry returned it; check its name and tag, because only nodes that have it cached can run it")
         });
         plan.warnings.extend(Vec::from_iter(unknown));
         Ok((artifacts, query, plan))

@@ -155,7 +155,7 @@ pub(super) async fn put_project(
     let mut spec: ProjectSpec = document.read()?;
     let ttl = spec.preview_ttl_seconds;
     let mut warnings = context.share_http_port(&mut spec);
-    let (mut target, mut unresolved) = context.check_spec(&name, spec).await?;
+    let (mut target, mut unresolved) = context.check_spec(&name, spec, &mut warnings).await?;
     warnings.extend(context.plan_preview(&name, &mut target, ttl).await?);
     warnings.extend(context.restrict_names(&mut target)?);
     target.prune = query.prune;

@@ -265,7 +265,7 @@ impl Component {
         {
             // Drop the pinned digest, which belongs to the previous image.
             fields.remove("pinned");
-            fields.retain(|name, value| name != "pull" || value != "cluster");
+            fields.retain(|name, value| name != "pull" || (value != "cluster" && value != "local"));
         }
         merge(&mut doc, changes);
         doc

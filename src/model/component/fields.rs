@@ -327,9 +327,9 @@ fields! { Image(credentials: Option<Credentials>) {
     #[flag(Runtime, 5, "BOOL", implicit_value = "true")]
     // Off by default, as in Docker and Compose: an image's own init (s6-overlay) must be PID 1.
     init: "init" flag() = false,
-    /// Image pull policy: `always`, `missing` or `never`. When `maelctl apply` uploads a local
-    /// image, it sets the pull policy to `cluster`, which makes nodes fetch the image from each
-    /// other instead of from a registry [default: missing]
+    /// Image pull policy: `always`, `missing` or `never`. Maelstrom sets it to `cluster` for an
+    /// image that `maelctl` uploaded, which nodes fetch from each other, and to `local` for an image
+    /// that it found only on a node [default: missing]
     #[flag(Runtime, 2, "WHEN")]
     pull: "pull" choice() = PullPolicy::Missing,
     ..container: ContainerOptions,

@@ -23,8 +23,10 @@ impl Workload {
                 reference.reject(e, "is missing", "an image such as nginx:1");
             }
             let image = Image::read(Credentials::read(top, e), top, e);
-            if image.pull == PullPolicy::Cluster && image.pinned.is_none() {
-                let problem = "applies only to images uploaded by `maelctl apply`";
+            if matches!(image.pull, PullPolicy::Cluster | PullPolicy::Local)
+                && image.pinned.is_none()
+            {
+                let problem = "is set by Maelstrom, and applies only to a pinned image";
                 top.get("pull")
                     .reject(e, problem, "`missing`, `always` or `never`");
             }

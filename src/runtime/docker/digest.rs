@@ -1,15 +1,17 @@
-//! Resolves an image tag to its registry digest, falling back to the locally pulled digest. Locally
-//! built images use their ID.
+//! Resolves an image tag to its registry digest, or else to the ID of the local image.
+//!
+//! Only the registry can tell whether it has an image: the containerd image store reports
+//! `RepoDigests` even for an image that was built here.
 
 use std::time::Duration;
 
 use bollard::auth::DockerCredentials;
 
-use super::client::Client;
+use super::client::{CallError, Client};
 use super::local_image;
 use super::login;
 use super::pull::{ImageReferenceParts, is_denied, is_unreachable};
-use crate::model::component::Image;
+use crate::model::component::{Image, PullPolicy};
 use crate::model::failure::Phase;
 use crate::model::image::ImageRef;
 use crate::runtime::{ImageDigest, RuntimeError};
@@ -21,7 +23,7 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer than [`REGISTRY_TIMEOUT`], because an access check has no fallback.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Resolves an image's digest. The error explains why resolution failed.
+/// See [`crate::runtime::Runtime::digest`].
 pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest, RuntimeError> {
     let name = image.reference.as_str();
     let reference = ImageReferenceParts::of(name);
@@ -38,9 +40,15 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         // Retry anonymously, as pulls do.
         response = query(None).await;
     }
+    let is_absent = response.as_ref().is_err_and(CallError::is_missing);
     let why = match response {
         Ok(found) => match found.descriptor.digest.filter(|digest| is_digest(digest)) {
-            Some(digest) => return Ok(of_registry(digest)),
+            Some(digest) => {
+                return Ok(ImageDigest {
+                    digest,
+                    is_local: false,
+                });
+            }
             None => format!(
                 "registry {} did not return a valid digest for the image",
                 reference.registry
@@ -55,6 +63,12 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
             reference.registry
         ),
     };
+    if image.pinned.is_some() || image.pull == PullPolicy::Always {
+        return Err(RuntimeError {
+            unavailable: !is_absent,
+            ..RuntimeError::new(Phase::Pull, why)
+        });
+    }
     let request = client.call("inspect", REGISTRY_TIMEOUT, async |docker| {
         docker.inspect_image(name).await
     });
@@ -62,9 +76,6 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
         let reason = format!("{why}, and this node does not have the image");
         return Err(RuntimeError::new(Phase::Pull, reason));
     };
-    if let Some(digest) = fetched(name, &local.repo_digests.unwrap_or_default()) {
-        return Ok(of_registry(digest));
-    }
     let Some(digest) = local.id.filter(|id| is_digest(id)) else {
         let reason = format!(
             "{why}; using this node's local image, which must also be loaded on the other nodes"
@@ -102,33 +113,6 @@ pub(super) async fn verify_pull_access(client: &Client, image: &Image) -> Result
     })
 }
 
-fn of_registry(digest: String) -> ImageDigest {
-    ImageDigest {
-        digest,
-        is_local: false,
-    }
-}
-
-/// The image's digest in the repository that `name` refers to.
-fn fetched(name: &str, digests: &[String]) -> Option<String> {
-    let wanted = repository(name);
-    let found = digests.iter().filter(|text| repository(text) == wanted);
-    found
-        .filter_map(|text| text.split_once('@'))
-        .map(|(_, digest)| digest.to_owned())
-        .find(|digest| is_digest(digest))
-}
-
-/// The name without tag and digest, in Docker's short form.
-fn repository(text: &str) -> &str {
-    let name = ImageReferenceParts::of(text).name;
-    let name = name
-        .strip_prefix("docker.io/")
-        .or_else(|| name.strip_prefix("index.docker.io/"))
-        .unwrap_or(name);
-    name.strip_prefix("library/").unwrap_or(name)
-}
-
 fn is_digest(text: &str) -> bool {
     ImageRef::parse(&format!("x@{text}")).is_ok()
 }
@@ -143,11 +127,24 @@ mod tests {
     const ONE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
     const TWO: &str = "sha256:2222222222222222222222222222222222222222222222222222222222222222";
 
-    async fn resolve(registry: (u16, String), local: (u16, String)) -> Result<String, String> {
+    /// Resolves `team/app:1` on an engine that has an image with the ID [`TWO`] under that name, if
+    /// `has_local`. As in the containerd store, the image has a repository digest.
+    async fn resolve(
+        registry: (u16, &str),
+        has_local: bool,
+        pinned: Option<&str>,
+    ) -> Result<(String, bool), RuntimeError> {
+        let registry = (registry.0, registry.1.to_owned());
         let engine = Engine::start(move |line| {
             let response = match line {
                 line if line.contains("/distribution/team/app:1/json") => registry.clone(),
-                line if line.contains("/images/team/app:1/json") => local.clone(),
+                line if line.contains("/images/team/app:1/json") && has_local => (
+                    200,
+                    format!(r#"{{"Id":"{TWO}","RepoDigests":["team/app@{TWO}"]}}"#),
+                ),
+                line if line.contains("/images/team/app:1/json") => {
+                    (404, r#"{"message":"no such image"}"#.to_owned())
+                }
                 _ => (200, "OK".to_owned()),
             };
             async { response }
@@ -157,54 +154,38 @@ mod tests {
         let Workload::Image(image) = &spec.component.workload else {
             panic!("it has an image")
         };
-        digest(&client, image)
+        let image = Image {
+            pinned: pinned.map(str::to_owned),
+            ..image.clone()
+        };
+        digest(&client, &image)
             .await
-            .map(|found| found.digest)
-            .map_err(|error| error.reason)
+            .map(|found| (found.digest, found.is_local))
     }
 
-    fn registry_down() -> (u16, String) {
-        (
-            500,
-            r#"{"message":"dial tcp: lookup registry-1.docker.io: no such host"}"#.to_owned(),
-        )
-    }
-
-    fn local_image(digests: &str) -> (u16, String) {
-        (
-            200,
-            format!(r#"{{"Id":"sha256:00","RepoDigests":{digests}}}"#),
-        )
-    }
+    const DOWN: (u16, &str) = (
+        500,
+        r#"{"message":"dial tcp: lookup registry-1.docker.io: no such host"}"#,
+    );
+    const ABSENT: (u16, &str) = (404, r#"{"message":"manifest unknown"}"#);
 
     #[tokio::test]
     async fn registry_digest_takes_precedence_over_local_image() {
         let body = format!(r#"{{"Descriptor":{{"digest":"{ONE}"}},"Platforms":[]}}"#);
-        let local = local_image(&format!(r#"["team/app@{TWO}"]"#));
-        assert_eq!(resolve((200, body), local).await, Ok(ONE.to_owned()));
+        let found = resolve((200, &body), true, None).await;
+        assert_eq!(found, Ok((ONE.to_owned(), false)));
     }
 
     #[tokio::test]
-    async fn unreachable_registry_falls_back_to_pulled_digest() {
-        let local = local_image(&format!(
-            r#"["mirror.example/team/app@{ONE}","team/app@{TWO}"]"#
-        ));
-        assert_eq!(resolve(registry_down(), local).await, Ok(TWO.to_owned()));
-        let reason = resolve(registry_down(), local_image("[]"))
+    async fn image_is_local_unless_the_registry_has_it() {
+        for registry in [DOWN, ABSENT] {
+            let found = resolve(registry, true, None).await;
+            assert_eq!(found, Ok((TWO.to_owned(), true)), "{registry:?}");
+        }
+        let reason = resolve(DOWN, false, None)
             .await
-            .expect_err("an image that was loaded has none");
-        assert!(
-            reason.contains("is unreachable") && reason.contains("loaded on the other nodes"),
-            "{reason}"
-        );
-        let built = (200, format!(r#"{{"Id":"{ONE}","RepoDigests":[]}}"#));
-        assert_eq!(resolve(registry_down(), built).await, Ok(ONE.to_owned()));
-        let reason = resolve(
-            registry_down(),
-            (404, r#"{"message":"no such image"}"#.to_owned()),
-        )
-        .await
-        .expect_err("it is not there");
+            .expect_err("it is not there")
+            .reason;
         assert!(
             reason.contains("registry docker.io is unreachable")
                 && reason.contains("does not have the image"),
@@ -212,19 +193,11 @@ mod tests {
         );
     }
 
-    #[test]
-    fn equivalent_image_names_are_recognized() {
-        let digests = [format!("nginx@{ONE}")];
-        for name in [
-            "nginx:1",
-            "library/nginx:1",
-            "docker.io/library/nginx",
-            "docker.io/nginx:2",
-        ] {
-            assert_eq!(fetched(name, &digests), Some(ONE.to_owned()), "{name}");
-        }
-        for name in ["other:1", "ghcr.io/nginx:1", "team/nginx:1"] {
-            assert_eq!(fetched(name, &digests), None, "{name}");
+    #[tokio::test]
+    async fn local_image_never_replaces_a_registry_pin() {
+        for (registry, is_outage) in [(DOWN, true), (ABSENT, false)] {
+            let found = resolve(registry, true, Some(ONE)).await;
+            assert_eq!(found.map_err(|error| error.unavailable), Err(is_outage));
         }
     }
 }

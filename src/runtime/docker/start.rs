@@ -183,7 +183,7 @@ async fn find_or_fetch(
     fetch(shared, spec, image, progress, reply).await?;
     let own = match image.pull {
         PullPolicy::Cluster => local_image::find(&shared.client, image).await,
-        PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never => None,
+        PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never | PullPolicy::Local => None,
     };
     Ok(own.unwrap_or_else(|| image.clone()))
 }

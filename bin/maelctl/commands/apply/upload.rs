@@ -9,6 +9,7 @@ use maelstrom::admin::api::{BlobList, ComponentSpec, ProjectSpec, PutResponse};
 use maelstrom::admin::client::ClientError;
 use maelstrom::compose::{Blob, Docker, LocalImage, Permission, Project};
 use maelstrom::model::blob::Digest;
+use maelstrom::model::image::ImageRef;
 use maelstrom::model::units::round_bytes;
 use serde_json::Value;
 
@@ -37,14 +38,13 @@ pub(crate) async fn upload_local_image(
     dry_run: bool,
     context: &Context,
 ) -> Result<(), Failure> {
-    let is_unpinned = doc.get("pinned").or_else(|| doc.get("pull")).is_none();
     // `--image` writes the long form, in which any other key configures a pull.
     let long = doc["image"].as_object().filter(|image| image.len() == 1);
     let name = long
         .and_then(|image| image.get("reference"))
         .unwrap_or_else(|| &doc["image"])
         .as_str()
-        .filter(|name| is_unpinned && local_docker().inspect(name).is_some());
+        .filter(|name| is_unpinned(doc) && local_docker().inspect(name).is_some());
     let Some(name) = name.map(str::to_owned) else {
         return Ok(());
     };
@@ -72,6 +72,11 @@ pub(crate) async fn upload_local_image(
         *doc = component.definition;
     }
     Ok(())
+}
+
+/// Whether a definition sets neither `pinned` nor `pull`.
+fn is_unpinned(doc: &Value) -> bool {
+    doc.get("pinned").or_else(|| doc.get("pull")).is_none()
 }
 
 fn local_docker() -> Docker {
@@ -102,7 +107,8 @@ fn list(sizes: impl IntoIterator<Item = (Digest, u64)>) -> BlobList {
 }
 
 impl LocalArtifacts {
-    /// Builds the images and pins those that exist only locally.
+    /// Builds and pins the images of services with `build`. Other images are uploaded only if no
+    /// registry has them; see [`Self::add_unresolved`].
     pub(super) async fn new(
         project: Project,
         builds: bool,
@@ -134,25 +140,9 @@ impl LocalArtifacts {
             architectures,
             blobs,
         };
-        for name in this.unpinned_images() {
-            let is_built = project.builds.contains_key(&name);
-            if let Some(image) = this
-                .docker
-                .inspect(&name)
-                .filter(|image| is_built || !image.has_digest())
-            {
-                this.add_image(&name, &image, context).await?;
-            }
-        }
+        let built = Vec::from_iter(project.builds.into_keys());
+        this.add_unresolved(&built, context).await?;
         Ok(this)
-    }
-
-    /// Images of components that set neither `pinned` nor `pull`.
-    fn unpinned_images(&self) -> BTreeSet<String> {
-        let docs = self.spec.components.values().map(|one| &one.definition);
-        let open = docs.filter(|doc| doc.get("pinned").or_else(|| doc.get("pull")).is_none());
-        open.filter_map(|doc| Some(doc["image"].as_str()?.to_owned()))
-            .collect()
     }
 
     /// Adds those `images` that exist locally to the upload. Returns whether any was added.
@@ -161,12 +151,16 @@ impl LocalArtifacts {
         images: &[String],
         context: &Context,
     ) -> Result<bool, Failure> {
+        // Nodes report `app` as `app:latest`.
+        let parse = |name: &str| ImageRef::parse(name).ok();
+        let docs = self.spec.components.values().map(|one| &one.definition);
+        let names: BTreeSet<String> = docs
+            .filter(|doc| is_unpinned(doc))
+            .filter_map(|doc| Some(doc["image"].as_str()?.to_owned()))
+            .filter(|name| images.iter().any(|image| parse(image) == parse(name)))
+            .collect();
         let mut is_added = false;
-        for name in self
-            .unpinned_images()
-            .iter()
-            .filter(|name| images.contains(name))
-        {
+        for name in &names {
             if let Some(image) = self.docker.inspect(name) {
                 self.add_image(name, &image, context).await?;
                 is_added = true;
@@ -226,9 +220,7 @@ impl LocalArtifacts {
             .components
             .values_mut()
             .map(|one| &mut one.definition);
-        for doc in docs.filter(|doc| {
-            doc["image"] == name && doc.get("pinned").or_else(|| doc.get("pull")).is_none()
-        }) {
+        for doc in docs.filter(|doc| doc["image"] == name && is_unpinned(doc)) {
             let plain = name.split('@').next().unwrap_or(name);
             (doc["image"], doc["pinned"]) = (plain.into(), format!("{plain}@{manifest}").into());
             doc["pull"] = "cluster".into();

@@ -206,12 +206,13 @@ impl ApiContext {
         let mut image = image.clone();
         self.catalog.unseal_login(&new.name, &mut image);
         if usage.owns_name(&image) {
-            let Some(pinned) = &image.pinned else {
+            let mut tag = image.clone();
+            let Some(pinned) = tag.pinned.take() else {
                 return Ok(());
             };
             // A digest that the client chose could select the retention tag of another image.
-            let current = self.runtime.digest(&image).await;
-            if current.is_ok_and(|current| current.digest == *pinned) {
+            let current = self.runtime.digest(&tag).await;
+            if current.is_ok_and(|current| current.digest == pinned) {
                 return Ok(());
             }
         }

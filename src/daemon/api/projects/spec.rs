@@ -14,9 +14,9 @@ use crate::base::time::Wall;
 use crate::daemon::api::{ApiContext, change};
 use crate::deploy::release::find_cycle;
 use crate::model::cfg::CfgKey;
-use crate::model::component::{Kind, RESTART_LABEL, Workload};
+use crate::model::component::{Kind, RESTART_LABEL};
 use crate::model::{Component, Source};
-use crate::registry::image_digest::pin;
+use crate::registry::image_digest::{UnresolvedDigest, pin};
 use crate::registry::rows::Rows as _;
 use crate::registry::rows::authors::Input;
 use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot, SettingRow};
@@ -32,11 +32,13 @@ fn parsed<T: FromStr<Err: Display>>(what: &str, text: &str) -> Result<T, ApiErro
 }
 
 impl ApiContext {
-    /// Validates a spec. Also returns the images not found in any registry.
+    /// Validates a spec. Also returns the images not found in any registry, and adds a warning for each
+    /// whose registry could not be asked.
     pub(super) async fn check_spec(
         &self,
         project: &ProjectName,
         spec: ProjectSpec,
+        warnings: &mut Vec<String>,
     ) -> Result<(ProjectSnapshot, Vec<String>), ApiError> {
         if !(1..=COMPONENTS_MAX).contains(&spec.components.len()) {
             let count = spec.components.len();
@@ -59,9 +61,13 @@ impl ApiContext {
             Ok::<_, ApiError>((self.check_component(&name, spec).await?, name))
         });
         let (mut content, mut unresolved) = (ProjectSnapshot::default(), BTreeSet::new());
-        for ((wanted, image), name) in try_join_all(checked).await? {
+        for ((wanted, unpinned), name) in try_join_all(checked).await? {
+            match unpinned {
+                Some(unpinned) if unpinned.is_kept => warnings.push(unpinned.note),
+                Some(_) => unresolved.extend(wanted.doc["image"].as_str().map(str::to_owned)),
+                None => {}
+            }
             content.components.insert(name, wanted);
-            unresolved.extend(image);
         }
         let after = content.components.iter();
         let after = BTreeMap::from_iter(after.map(|(name, one)| (name.clone(), one.after.clone())));
@@ -108,12 +114,12 @@ impl ApiContext {
         Ok((content, Vec::from_iter(unresolved)))
     }
 
-    /// Validates one component. Also returns its image if no registry has it.
+    /// Validates one component. Also returns why no registry resolved its image.
     async fn check_component(
         &self,
         name: &ComponentName,
         spec: ComponentSpec,
-    ) -> Result<(DesiredComponent, Option<String>), ApiError> {
+    ) -> Result<(DesiredComponent, Option<UnresolvedDigest>), ApiError> {
         // Authorize before the stored password is sent to an image registry.
         self.check_scope(name)?;
         let mut doc = spec.definition;
@@ -162,13 +168,7 @@ impl ApiContext {
                 .settings
                 .insert(setting, self.secret_row(&key, value)?);
         }
-        let image = match (&component.workload, unpinned) {
-            (Workload::Image(image), Some(unpinned)) if !unpinned.is_kept => {
-                Some(image.reference.clone())
-            }
-            (Workload::Image(_) | Workload::Command(_), _) => None,
-        };
-        Ok((wanted, image))
+        Ok((wanted, unpinned))
     }
 
     /// Builds a secret's row. Reuses the current row if the value is unchanged, to avoid replacing
