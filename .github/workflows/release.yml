@@ -31,7 +31,8 @@ jobs:
     needs: check
     strategy:
       matrix:
-        # The oldest supported glibc (2.35). Native runners, because profile-guided optimization runs the daemon.
+        # Only for its glibc (2.35): a package built on 24.04 may not install on Debian 12.
+        # Native runners, because profile-guided optimization runs the daemon.
         runner: [ubuntu-22.04, ubuntu-22.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90

@@ -18,8 +18,8 @@ use crate::exit::{Exit, Failure};
 #[command(
     before_help = "Examples:\n  maelctl node add ssh://admin@n2 ssh://admin@n3\n  maelctl node add ssh://admin@n2 --replace\n",
     after_help = "Installs Docker if needed, copies the package and the cluster-wide configuration from an \
-                  existing node, joins the cluster, and adds the hosts to the context. Hosts need Debian or \
-                  Ubuntu with systemd, and the SSH user must be root or have passwordless sudo. The command is \
+                  existing node, joins the cluster, and adds the hosts to the context. Hosts need Debian 12, \
+                  Ubuntu 24.04 or later, and the SSH user must be root or have passwordless sudo. The command is \
                   safe to repeat: for an existing member, it saves the address and applies --set."
 )]
 pub(crate) struct Args {

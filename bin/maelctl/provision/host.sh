@@ -71,11 +71,13 @@ apt_install() {
 # ---- steps that change nothing ----
 
 probe() {
-    system="$(. /etc/os-release && echo "${ID:-} ${ID_LIKE:-}/${PRETTY_NAME:-}")" || system="/$(uname -s)"
+    system="$(. /etc/os-release && echo "${ID:-}-${VERSION_ID:-} ${ID_LIKE:-}/${PRETTY_NAME:-}")" || system="/$(uname -s)"
     case "${system%%/*}" in
+    # The package depends on restic 0.14, which these releases lack.
+    debian-1[01]\ * | ubuntu-1* | ubuntu-2[0-3].*) false ;;
     *debian* | *ubuntu*) ;;
-    *) fail "${system#*/} is not supported; use Debian or Ubuntu, or install from the .tar.gz archive" ;;
-    esac
+    *) false ;;
+    esac || fail "${system#*/} is not supported; use Debian 12, Ubuntu 24.04 or later, or install from the .tar.gz archive"
     [ -d /run/systemd/system ] || fail "systemd is not running; Maelstrom is installed as a systemd service"
     [ ! -e /usr/local/bin/maelstromd ] || fail "Maelstrom was installed from the archive; manage it with install.sh"
     echo "hostname=$(uname -n)"

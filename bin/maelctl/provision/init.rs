@@ -17,7 +17,7 @@ use crate::exit::{Exit, Failure};
 #[command(
     before_help = "Examples:\n  maelctl cluster init ssh://admin@n1 --package maelstrom.deb --https\n",
     after_help = "Installs Docker if needed and Maelstrom, and saves the cluster as the current context. \
-                  The host needs Debian or Ubuntu with systemd, and the SSH user must be root or have \
+                  The host needs Debian 12, Ubuntu 24.04 or later, and the SSH user must be root or have \
                   passwordless sudo. The command is safe to repeat. Add more hosts with `maelctl node add`."
 )]
 pub(crate) struct Args {
