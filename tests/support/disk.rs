@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use super::daemon::{Daemon, kill};
+use super::daemon::Daemon;
 
 /// Delays each commit of a daemon's cluster state by a second, until dropped.
 pub struct SlowCommits(Child);
@@ -28,7 +28,8 @@ impl SlowCommits {
 
 impl Drop for SlowCommits {
     fn drop(&mut self) {
-        let _ = kill(self.0.id(), "TERM");
+        // The kernel then detaches it. On SIGTERM, strace deadlocks with a thread that is in vfork.
+        let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
