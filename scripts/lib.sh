@@ -7,6 +7,8 @@ export PATH="$MAELSTROM_TOOLS/docker-compose/bin:$PATH:/usr/sbin:/sbin"
 
 has() { command -v "$1" >/dev/null; }
 
+has_current_docker() { [[ "$(dockerd --version 2>/dev/null)" =~ version\ ([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge 28 ]; }
+
 # Runs a command as root, with this user's environment and Rust toolchain.
 as_root() {
     if [ "$(id -u)" -eq 0 ]; then

@@ -26,11 +26,12 @@ pub(crate) fn laptop() -> Workstation {
     };
     run("cp -r \"$0\" .");
     // Serialize image builds across tests, so that later builds hit the build cache and the tags
-    // keep pointing to the same images.
+    // keep pointing to the same images. Attestations would give each build a new ID.
     let _lock = crate::support::sample::lock(&samples);
     // The legacy builder's cache lookup for `FROM scratch` reads every image without a parent, and
     // fails if another test removes one meanwhile, so a failed build is retried.
     run("cd image; cp \"$(command -v busybox)\" busybox; cc -O2 -static -w -o tcp tcp.c; cp tcp proxy
+         export BUILDX_NO_DEFAULT_ATTESTATIONS=1
          build() { docker build -q --target $1 -t sample-$1:1 .; }
          for target in db cache web; do build $target || build $target || build $target; done");
     laptop

@@ -22,7 +22,7 @@ fn projects_behave_as_under_docker_compose() {
     // The last host runs Docker Compose, and builds the images for both tools.
     let machines = DockerHosts::start("parity", NODES as u8 + 1);
     let (cluster, laptop) = (machines.cluster_of(NODES), Workstation::new());
-    let engine = format!("unix://{}", machines.engines[NODES].socket().display());
+    let engine = machines.engines[NODES].host();
     let node = maelctl::address(&cluster.nodes[0]);
     let bash = |dir: PathBuf| {
         std::fs::create_dir_all(&dir).expect("a directory");
@@ -30,10 +30,9 @@ fn projects_behave_as_under_docker_compose() {
         command
             .current_dir(dir)
             .stdin(Stdio::null())
-            .envs([("DOCKER_HOST", &*engine), ("DOCKER_BUILDKIT", "0")])
+            .env("DOCKER_HOST", &engine)
             .env("MAELCTL", env!("CARGO_BIN_EXE_maelctl"))
             .env("MAEL_NODE", &node)
-            .env("DOCKER_CONFIG", laptop.path("docker"))
             .env("XDG_CONFIG_HOME", laptop.path("config"))
             .env("XDG_CACHE_HOME", laptop.path("cache"))
             .env("no_proxy", "*");

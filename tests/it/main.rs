@@ -39,6 +39,7 @@ mod dns;
 mod doctor;
 mod drain;
 mod edge;
+mod engines;
 mod event_log;
 mod event_queue;
 mod exec;

@@ -69,7 +69,7 @@ impl Fleet {
 
     /// Like [`Self::boot`], after `change` has modified the daemon's command.
     fn boot_with(&mut self, host: usize, change: impl FnOnce(&mut Command)) {
-        let socket = format!("unix://{}", self.machines.engines[host].socket().display());
+        let socket = self.machines.engines[host].host();
         let site = self.machines.hosts.site(host);
         let node = Daemon::launch(self.data_dir(host), "docker", site, |command| {
             command.args(["--name", &format!("n{host}"), "--docker-host", &socket]);

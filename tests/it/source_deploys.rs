@@ -203,10 +203,7 @@ struct Setup {
 impl Setup {
     fn start(test: &str, nodes: u8, images: &[&str]) -> Self {
         let machines = DockerHosts::start(test, nodes + 1);
-        let docker_host = format!(
-            "unix://{}",
-            machines.engines[usize::from(nodes)].socket().display()
-        );
+        let docker_host = machines.engines[usize::from(nodes)].host();
         let mut import = Command::new(format!("{ROOT}/tests/support/base-images.sh"));
         let (code, text) = outcome(
             import

@@ -41,10 +41,7 @@ fn compose_project_is_taken_over_with_its_data_and_handed_back() {
                     env!("CARGO_BIN_EXE_maelctl"),
                 ])
                 .current_dir(server.path(""))
-                .env(
-                    "DOCKER_HOST",
-                    format!("unix://{}", engine.socket().display()),
-                )
+                .env("DOCKER_HOST", engine.host())
                 .env("MAEL_NODE", address(node))
                 .env("MAEL_ALLOW", "host-paths")
                 .env("XDG_CONFIG_HOME", server.path(".config"))

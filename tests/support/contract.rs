@@ -492,7 +492,10 @@ pub async fn an_instance_that_ended_while_no_daemon_ran_is_cleaned_up(
     node.down();
     node.fixture.kill(&started).await;
     eventually("it is dead", || async {
-        TcpStream::connect(started.address).await.is_err()
+        // A bridge without containers drops the connection request instead of refusing it.
+        let connect = TcpStream::connect(started.address);
+        let connected = tokio::time::timeout(Duration::from_secs(1), connect).await;
+        !matches!(connected, Ok(Ok(_)))
     })
     .await;
     node.up().await;

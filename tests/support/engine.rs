@@ -8,6 +8,7 @@
 )]
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 
-use super::image;
+use super::{image, sample};
 
 /// Start and stop timeout. An engine starts in half a second on an idle machine.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,7 +26,48 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The image of the sample component.
 pub const IMAGE: &str = "maelstrom-chaos:1";
 
+/// The kind of engine, named after its image store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Store {
+    /// The current engine of `scripts/with-docker`, with the defaults of Docker 29.0. Without a
+    /// current engine, this is the same as `Classic`.
+    Containerd,
+    /// The engine that is installed on this machine.
+    Classic,
+}
+
+impl Store {
+    /// The `PATH` on which `dockerd` and its helpers are found.
+    fn path(self) -> OsString {
+        let (path, tools) = (
+            std::env::var_os("PATH").unwrap_or_default(),
+            sample::tools_dir(),
+        );
+        let dirs = std::env::split_paths(&path)
+            .filter(|dir| self == Self::Containerd || !dir.starts_with(&tools));
+        std::env::join_paths(dirs).expect("the parts of a PATH")
+    }
+
+    /// Makes a command that runs `dockerd` start this kind of engine.
+    fn configure(self, command: &mut Command) -> anyhow::Result<()> {
+        let version = Command::new("dockerd")
+            .env("PATH", self.path())
+            .arg("--version")
+            .output();
+        let version = String::from_utf8(version.context("dockerd is not installed")?.stdout)?;
+        let major = version.split([' ', '.']).find_map(|word| word.parse().ok());
+        command.env("PATH", self.path());
+        if major >= Some(28) {
+            let is_containerd = self == Self::Containerd;
+            command.arg(format!("--feature=containerd-snapshotter={is_containerd}"));
+            command.env("DOCKER_MIN_API_VERSION", "1.44");
+        }
+        Ok(())
+    }
+}
+
 pub struct Engine {
+    store: Store,
     dir: PathBuf,
     netns: String,
     child: Option<Child>,
@@ -33,9 +75,10 @@ pub struct Engine {
 
 impl Engine {
     /// Starts an engine with its data in `dir`, which must not be on an overlay file system.
-    pub fn start(dir: PathBuf, netns: String) -> anyhow::Result<Self> {
+    pub fn start(dir: PathBuf, netns: String, store: Store) -> anyhow::Result<Self> {
         std::fs::create_dir_all(&dir)?;
         let mut engine = Self {
+            store,
             dir,
             netns,
             child: None,
@@ -55,6 +98,9 @@ impl Engine {
         command
             .arg(format!("--net=/run/netns/{}", self.netns))
             .arg("dockerd");
+        self.store.configure(&mut command)?;
+        // Engines use the machine's containerd if it is running, and would share its images.
+        command.args(["--containerd-namespace", &self.netns]);
         for (flag, name) in [
             ("--data-root", "data"),
             ("--exec-root", "run"),
@@ -62,9 +108,13 @@ impl Engine {
         ] {
             command.arg(flag).arg(self.dir.join(name));
         }
-        command
-            .arg("--host")
-            .arg(format!("unix://{}", self.socket().display()));
+        // The test network, where registries have no certificates.
+        command.args([
+            "--host",
+            &self.host(),
+            "--insecure-registry",
+            "198.18.0.0/24",
+        ]);
         command
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -87,6 +137,11 @@ impl Engine {
 
     pub fn socket(&self) -> PathBuf {
         self.dir.join("docker.sock")
+    }
+
+    /// The value of `DOCKER_HOST` for this engine.
+    pub fn host(&self) -> String {
+        format!("unix://{}", self.socket().display())
     }
 
     /// Imports the image of the sample component from a tarball.

@@ -41,7 +41,7 @@ pub fn call_at(
     let mut stream = UnixStream::connect(socket)?;
     // Use HTTP/1.0, so that the response is delimited by connection close and not chunked.
     let head = format!(
-        "{method} /v1.41{path} HTTP/1.0\r\nHost: docker\r\nContent-Type: {content}\r\nContent-Length: {}\r\n\r\n",
+        "{method} {path} HTTP/1.0\r\nHost: docker\r\nContent-Type: {content}\r\nContent-Length: {}\r\n\r\n",
         body.len()
     );
     stream.write_all(head.as_bytes())?;
@@ -196,11 +196,10 @@ impl Drop for TestImage {
 
 /// Removes the images of test runs that have ended.
 fn sweep() {
-    let images = json(
-        "GET",
-        &format!("/images/json?filters={}", filter(LABEL)),
-        None,
-    );
+    // With the containerd store, the listing fails while another test removes an image.
+    let path = format!("/images/json?filters={}", filter(LABEL));
+    let (_, body) = call("GET", &path, "text/plain", b"").expect("Docker answers");
+    let images: Value = serde_json::from_slice(&body).unwrap_or_default();
     for image in images.as_array().into_iter().flatten() {
         let pid = image["Labels"][LABEL].as_str().unwrap_or("0");
         if !Path::new("/proc").join(pid).exists() {

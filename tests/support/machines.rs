@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use super::cluster::{self, Cluster};
-use super::engine::Engine;
+use super::engine::{Engine, Store};
 use super::netns::Hosts;
 
 /// Hosts and their engines. Declare before the cluster, so that nodes are dropped first.
@@ -23,7 +23,12 @@ impl DockerHosts {
     /// Starts the machines and moves this thread into the switch's namespace, which reaches all
     /// HTTP ports.
     pub fn start(test: &str, count: u8) -> Self {
-        let hosts = Hosts::build(count);
+        Self::with_stores(test, &vec![Store::Containerd; count.into()])
+    }
+
+    /// Like [`Self::start`], with one machine for each of `stores`.
+    pub fn with_stores(test: &str, stores: &[Store]) -> Self {
+        let hosts = Hosts::build(u8::try_from(stores.len()).expect("few machines"));
         let mut machines = Self {
             engines: Vec::new(),
             hosts,
@@ -33,7 +38,8 @@ impl DockerHosts {
         let image = super::image::tarball().expect("the files of the image");
         for (index, site) in machines.hosts.sites().into_iter().enumerate() {
             let (dir, netns) = (machines.dir.join(index.to_string()), site.netns);
-            let engine = Engine::start(dir, netns.expect("a namespace")).expect("an engine");
+            let engine =
+                Engine::start(dir, netns.expect("a namespace"), stores[index]).expect("an engine");
             engine.import(&image).expect("the image");
             machines.engines.push(engine);
         }

@@ -9,6 +9,7 @@ pub mod fault;
 pub mod full_disk;
 pub mod heartbeat_log;
 pub mod image;
+pub mod image_registry;
 pub mod machines;
 pub mod maelctl;
 pub mod netns;

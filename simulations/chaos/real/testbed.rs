@@ -15,7 +15,7 @@ use super::history::{ClientOutcome, Fault, History, Write};
 use super::network::TestNetwork;
 use super::nodes::{API_TIMEOUT, Node, send};
 use super::queue::{Kind, Server};
-use super::support::engine::Engine;
+use super::support::engine::{Engine, Store};
 use super::support::image;
 use super::workload::{self, RecordDir};
 
@@ -130,7 +130,11 @@ impl Testbed {
                     .netns
                     .clone()
                     .context("it needs network namespaces")?;
-                let engine = Engine::start(self.root.join(format!("engine{index}")), netns)?;
+                let engine = Engine::start(
+                    self.root.join(format!("engine{index}")),
+                    netns,
+                    Store::Containerd,
+                )?;
                 engine.import(&tar)?;
                 self.engines[index] = Some(Mutex::new(engine));
             }

@@ -1,7 +1,7 @@
 //! Access to images, blobs, registry credentials and unmanaged volumes.
 
-use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::net::{Ipv4Addr, TcpStream};
+use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use maelstrom::model::image::ImageRef;
@@ -10,8 +10,9 @@ use serde_json::{Value, json};
 
 use crate::access::{call, token, with_token};
 use crate::support::cluster::dir;
-use crate::support::daemon::{Daemon, exchange, free_port};
+use crate::support::daemon::{Daemon, exchange};
 use crate::support::image::{self, TestImage};
+use crate::support::image_registry::ImageRegistry;
 use crate::support::maelctl::{code_and_text, expect};
 use crate::support::workstation::{Workstation, assert_has, outcome};
 
@@ -142,38 +143,14 @@ fn scoped_token_must_upload_a_blob_to_use_it() {
     assert_allowed(put(&files));
 }
 
-struct Registry(Child);
-
-impl Drop for Registry {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[test]
 #[ignore = "requires Docker and docker-registry"]
 fn private_image_needs_the_credentials_of_the_token_but_no_registry_to_start() {
-    let (laptop, address) = (Workstation::new(), format!("127.0.0.1:{}", free_port()));
-    laptop.write(
-        "users",
-        "bank:$2y$05$hGsm5vydLWh0JnZV12MUiuJtHYB5K.bghlF2bpTH.4S0ti4VbIfDK",
-    );
-    let config = json!({
-        "version": "0.1", "storage": {"filesystem": {"rootdirectory": laptop.path("data")}}, "http": {"addr": address},
-        "auth": {"htpasswd": {"realm": "test", "path": laptop.path("users")}},
-    });
-    laptop.write("registry.yml", &config.to_string());
+    let users = "bank:$2y$05$hGsm5vydLWh0JnZV12MUiuJtHYB5K.bghlF2bpTH.4S0ti4VbIfDK";
+    let registry = ImageRegistry::start(Ipv4Addr::LOCALHOST, Some(users));
+    let (laptop, address) = (Workstation::new(), registry.address.to_string());
     let login = json!({"auths": {&address: {"auth": BASE64_STANDARD.encode("bank:secret")}}});
     laptop.write("config.json", &login.to_string());
-    let registry = Command::new("docker-registry")
-        .arg("serve")
-        .arg(laptop.path("registry.yml"))
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .map(Registry)
-        .expect("docker-registry");
     let base = TestImage::get();
     let (private, name) = (
         base.derived(&["ENV PRIVATE=1"]),
@@ -181,9 +158,6 @@ fn private_image_needs_the_credentials_of_the_token_but_no_registry_to_start() {
     );
     let node = &Daemon::start_changed(dir("private-image"), "docker", |command| {
         command.env("DOCKER_CONFIG", laptop.path(""));
-    });
-    node.until("the registry listens", || {
-        TcpStream::connect(&address).is_ok()
     });
     for args in [&["tag", &private.name, &name][..], &["push", &name]] {
         let (code, text) = outcome(

@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::support::assert_root;
 use crate::support::cluster::dir;
 use crate::support::daemon::{Daemon, free_port};
-use crate::support::engine::{Engine, IMAGE};
+use crate::support::engine::{Engine, IMAGE, Store};
 use crate::support::image::TestImage;
 use crate::support::maelctl::{code_and_text, expect};
 use crate::support::netns::Hosts;
@@ -120,14 +120,15 @@ fn default_network_blocks_the_metadata_service_except_dns() {
     let _listeners = network.on(0, listen).expect("a namespace");
     let (site, data) = (network.site(0), tempfile::tempdir().expect("a directory"));
     let netns = site.netns.clone().expect("a namespace");
-    let engine = Engine::start(data.path().to_owned(), netns).expect("an engine");
+    let engine =
+        Engine::start(data.path().to_owned(), netns, Store::Containerd).expect("an engine");
     let mut tar = tar::Builder::new(Vec::new());
     tar.append_path_with_name("/bin/busybox", "busybox")
         .expect("busybox");
     engine
         .import(&tar.into_inner().expect("a tarball"))
         .expect("an image");
-    let host = format!("unix://{}", engine.socket().display());
+    let host = engine.host();
     let node = Daemon::start_at(dir("metadata"), "docker", site, &["--docker-host", &host]);
 
     let script = format!(

@@ -101,7 +101,7 @@ async fn a_drill_recovers_an_uploaded_image_and_a_volume_while_production_runs()
     });
     let project = json!({"name": "p", "services": {"db": service}, "volumes": {"data": {}}});
     laptop.write("compose.yaml", &project.to_string());
-    let engine = format!("unix://{}", fleet.machines.engines[0].socket().display());
+    let engine = fleet.machines.engines[0].host();
     let mut apply = laptop.command("apply --yes");
     apply.env("MAEL_NODE", maelctl::address(fleet.node(0)));
     let (code, text) = outcome(apply.env("DOCKER_HOST", engine));
