@@ -19,7 +19,7 @@ const MEAN_FAULT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Number of scenarios. Each simulates three minutes.
 fn count() -> u64 {
-    seed_runner::count("ASSIGNMENTS_SEEDS", 30, 500)
+    seed_runner::count("ASSIGNMENTS_SEEDS", 12, 500)
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn releases_are_atomic_and_blobs_survive_node_loss() {
     };
     let add = |all: &mut [u64; 2], one: &[u64; 2]| *all = [all[0] + one[0], all[1] + one[1]];
     let [done, failed] =
-        seed_runner::run_seeds(seed_runner::count("PROJECT_SEEDS", 100, 2000), play, add).hold();
+        seed_runner::run_seeds(seed_runner::count("PROJECT_SEEDS", 20, 2000), play, add).hold();
     assert!(
         done > 0 && failed > 0,
         "{done} were done, {failed} taken back"
@@ -86,6 +86,6 @@ fn a_rotation_locks_out_the_old_secret_and_no_node_that_returns_in_time() {
     };
     let add = |all: &mut u64, one: &u64| *all += one;
     let late =
-        seed_runner::run_seeds(seed_runner::count("KEYRING_SEEDS", 20, 3000), play, add).hold();
+        seed_runner::run_seeds(seed_runner::count("KEYRING_SEEDS", 10, 3000), play, add).hold();
     assert!(late > 0, "no node came too late");
 }

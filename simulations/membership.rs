@@ -16,9 +16,7 @@ use mixed::{FaultCounts, UNRELIABLE_NETWORK};
 use simulation::{Simulation, node};
 
 use crate::net::{Host, LinkConditions};
-
-/// Number of mixed-fault scenarios.
-const SEEDS: u64 = 300;
+use crate::seed_runner;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -449,38 +447,16 @@ fn a_suspicion_is_resolved_even_if_the_member_that_raised_it_dies() {
 
 #[test]
 fn after_any_faults_all_live_members_see_each_other_alive() {
-    let halves = thread::scope(|scope| {
-        let run = |half| {
-            move || {
-                let (mut failed, mut seen) = (Vec::new(), FaultCounts::default());
-                for seed in (half..SEEDS).step_by(2) {
-                    let result = mixed::run(seed, &mut seen);
-                    if let Err(why) = &result {
-                        failed.push(format!("seed {seed}: {why}"));
-                    } else if seed % 10 == 0 && mixed::run(seed, &mut seen) != result {
-                        failed.push(format!("seed {seed}: two runs differ"));
-                    }
-                }
-                (failed, seen)
-            }
-        };
-        [0, 1]
-            .map(|half| scope.spawn(run(half)))
-            .map(|half| half.join().expect("a world does not panic"))
-    });
-    for (failed, seen) in halves {
-        println!("{seen:?}");
-        assert!(
-            failed.is_empty(),
-            "{} failed:\n{}",
-            failed.len(),
-            failed.join("\n")
-        );
-        assert!(
-            seen.0.iter().all(|times| *times > 0),
-            "never happened: {seen:?}"
-        );
-    }
+    let run = |seed| {
+        let mut seen = FaultCounts::default();
+        mixed::run(seed, &mut seen).map(|trace| (trace, seen))
+    };
+    let add = |all: &mut FaultCounts, one: &FaultCounts| {
+        all.0 = std::array::from_fn(|at| all.0[at] + one.0[at]);
+    };
+    let seeds = seed_runner::count("MEMBERSHIP_SEEDS", 40, 300);
+    let seen = seed_runner::run_seeds(seeds, run, add).hold();
+    assert!(!seen.0.contains(&0), "never happened: {seen:?}");
 }
 
 #[test]

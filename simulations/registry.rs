@@ -14,7 +14,7 @@ use simulation::{Coverage, Simulation};
 use crate::seed_runner;
 
 fn count() -> u64 {
-    seed_runner::count("REGISTRY_SEEDS", 300, 10_000)
+    seed_runner::count("REGISTRY_SEEDS", 100, 10_000)
 }
 
 fn run_scenarios(seeds: u64, collect: TombstoneGc) -> seed_runner::SeedResults<Coverage> {

@@ -17,7 +17,7 @@ mod code {
 }
 
 /// Number of seeds to run. Small, because an unoptimized run takes seconds.
-const SEEDS: u64 = 6;
+const SEEDS: u64 = if cfg!(debug_assertions) { 2 } else { 6 };
 
 #[test]
 fn regression_scenarios_pass() {

@@ -21,7 +21,7 @@ pub mod relay;
 #[path = "sample.rs"]
 pub mod sample;
 
-use daemon::{Daemon, NetworkLocation, Ports, TEST_TIMEOUT};
+use daemon::{Daemon, NetworkLocation, Ports, TEST_TIMEOUT, back_off};
 use relay::{NetworkFaults, Relay};
 
 pub struct Cluster {
@@ -208,7 +208,7 @@ impl Cluster {
             if start.elapsed() > timeout {
                 panic!("{what}: not within {timeout:?}\n{}", self.logs());
             }
-            std::thread::sleep(Duration::from_millis(20));
+            back_off(start);
         }
     }
 

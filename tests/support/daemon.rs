@@ -432,9 +432,16 @@ impl Daemon {
                 let log = std::fs::read_to_string(self.dir.join("daemon.log")).unwrap_or_default();
                 panic!("{what}: not within {TEST_TIMEOUT:?}\n{log}");
             }
-            std::thread::sleep(Duration::from_millis(5));
+            back_off(start);
         }
     }
+}
+
+/// Pauses a polling loop that began at `start`: briefly at first, and up to 50 ms later, because
+/// most checks cost an unoptimized daemon milliseconds.
+pub fn back_off(start: Instant) {
+    let pause = start.elapsed() / 4;
+    std::thread::sleep(pause.clamp(Duration::from_millis(5), Duration::from_millis(50)));
 }
 
 impl Drop for Daemon {
