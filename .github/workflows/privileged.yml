@@ -13,13 +13,13 @@ permissions:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     container:
       image: rust:1.95.0-bookworm
       # Nested Docker engines need writable cgroups, and data directories that are not on overlayfs.
       options: --privileged --init --cgroupns host --shm-size 2g
       volumes:
-        - /var/lib/docker
+        - /var/lib/docker-maelstrom-tests
         - /tmp
     steps:
       - uses: actions/checkout@v4
