@@ -5,6 +5,7 @@
 //!
 //! A test that needs more than Rust and a shell is marked `#[ignore = "requires ..."]` and fails if
 //! its prerequisite is missing. `scripts/test` runs those in `sqs`, `scripts/test system` the rest.
+//! Both leave the tests in `tests/nightly.txt` to `scripts/test slow`.
 
 #![allow(
     clippy::disallowed_methods,
