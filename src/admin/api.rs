@@ -50,14 +50,12 @@ pub use project::{
     ProjectView, ReleaseQuery, ReleaseState, ReleaseView, restore_advice,
 };
 pub use query::{
-    ComponentQuery, CreateQueueQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery,
-    INVOKE_TIMEOUT_MAX, InvokeQuery, LogQuery, ModeQuery, NEXT_RUNS_MAX, NextRunsQuery, PEEK_MAX,
-    PeekQuery, PortQuery, PurgeQuery, PutQuery, PutSettingQuery, RedriveQuery, SendMessageQuery,
-    TAIL_MAX, UndoQuery, VolumeQuery, error_line,
+    ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,
+    LogQuery, ModeQuery, NEXT_RUNS_MAX, NextRunsQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery,
+    PutQuery, PutSettingQuery, RedriveQuery, TAIL_MAX, UndoQuery, VolumeQuery, error_line,
 };
 pub use queue::{
-    CreateQueueResponse, MESSAGE_MAX, MessageView, PEEK_BODY_MAX, PeekResponse, PurgeResponse,
-    QueueView, RedriveResponse, SendMessageResponse,
+    MessageView, PEEK_BODY_MAX, PeekResponse, PurgeResponse, QueueView, RedriveResponse,
 };
 pub use restore::{
     ImportQuery, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep, RestoredVolume,

@@ -320,30 +320,9 @@ impl Client {
         .await
     }
 
-    /// The queues that event sources read.
+    /// The embedded queues.
     pub async fn queues(&self) -> Result<List<QueueView>, ClientError> {
         self.get(&["queues"], &()).await
-    }
-
-    /// Creates a queue that an event source consumes, unless it exists.
-    pub async fn create_queue(
-        &self,
-        name: &str,
-        query: &api::CreateQueueQuery,
-    ) -> Result<api::CreateQueueResponse, ClientError> {
-        self.post(&["queues", name, "create"], query).await
-    }
-
-    /// Sends a message to a queue.
-    pub async fn send_message(
-        &self,
-        name: &str,
-        query: &api::SendMessageQuery,
-        body: Vec<u8>,
-    ) -> Result<api::SendMessageResponse, ClientError> {
-        let path = ["queues", name, "send"];
-        self.edit(Method::POST, &path, query, body, &VersionPrecondition::Any)
-            .await
     }
 
     /// Peeks at a queue's messages.
@@ -355,7 +334,7 @@ impl Client {
         self.post(&["queues", name, "peek"], query).await
     }
 
-    /// Redrives dead letters to their source queue. One request may not move them all.
+    /// Redrives dead letters to their source queue.
     pub async fn redrive_queue(
         &self,
         name: &str,

@@ -20,8 +20,6 @@ mod event;
 #[cfg(feature = "daemon")]
 pub mod inspect;
 #[cfg(feature = "daemon")]
-pub mod maintenance;
-#[cfg(feature = "daemon")]
 mod poller;
 #[cfg(feature = "daemon")]
 pub mod status;

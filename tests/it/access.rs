@@ -19,7 +19,7 @@ const ONLY_ADMIN: &str = "PUT alerts/x, DELETE alerts/x, POST alerts/x/test, GET
     DELETE certificates/x, PATCH nodes/x, DELETE nodes/x, POST nodes/x/cordon, POST nodes/x/drain, POST nodes/x/unfence, \
     POST nodes/x/uncordon, POST queues/x/peek, POST queues/x/purge, POST queues/x/redrive, GET rotation, \
     POST rotation, GET tokens, POST tokens/x, DELETE tokens/x, DELETE volumes/x, POST volumes/x/move, \
-    POST volumes/x/accept, POST queues/x/create, POST queues/x/send, POST doctor";
+    POST volumes/x/accept, POST doctor";
 
 pub(crate) fn token(node: &Daemon, name: &str, role: &str, only: &[&str]) -> String {
     let spec = json!({"role": role, "only": only, "valid_ms": 3_600_000}).to_string();

@@ -35,8 +35,6 @@ pub enum Fault {
     Expired,
     /// Rejected for missing permissions.
     Denied,
-    /// Responds with this body without calling the server.
-    Stub(&'static str),
     /// The server handles the call, but its response is truncated.
     Cut,
     /// The server handles the call, but its response is delayed.
@@ -375,13 +373,6 @@ fn fault_response(fault: Fault) -> Option<String> {
             return Some(
                 "HTTP/1.1 503 Slow Down\r\ncontent-type: text/html\r\ncontent-length: 4\r\n\r\n503\n".to_owned(),
             );
-        }
-        Fault::Stub(body) => {
-            let head = "HTTP/1.1 200 OK\r\ncontent-type: application/x-amz-json-1.0";
-            return Some(format!(
-                "{head}\r\ncontent-length: {}\r\n\r\n{body}",
-                body.len()
-            ));
         }
         Fault::Throttled => (
             "400 Bad Request",

@@ -525,38 +525,28 @@ async fn follow(
     interrupt::detach_on_interrupt(view, &hint).await
 }
 
-/// Warns about the project's queues that cannot be polled. They do not fail the release, because a
-/// queue can be created only after its server and its event source are deployed.
+/// Warns about the project's queues whose last poll failed. They do not fail the release, because a
+/// queue can be created only after its server is deployed.
 async fn warn_about_queues(view: &ProjectView, context: &Context) {
     if !view.sources.values().any(|one| one == "a queue") {
         return;
     }
-    // Listing calls the queue service. Pollers may not have started, or have the old definition.
-    let (queues, sources) =
-        match tokio::try_join!(context.client.queues(), context.client.sources()) {
-            Ok(lists) => lists,
-            Err(error) => {
-                return context
-                    .print_status(&format!("warning: cannot check queue status: {error}"));
-            }
-        };
+    let sources = match context.client.sources().await {
+        Ok(sources) => sources,
+        Err(error) => {
+            return context.print_status(&format!("warning: cannot check queue status: {error}"));
+        }
+    };
     for source in sources.items {
         let name = &source.name;
         if source.kind != "sqs" || !source.enabled || !view.sources.contains_key(name) {
             continue;
         }
-        let failed = queues
-            .items
-            .iter()
-            .find(|one| one.source == *name && one.url.is_none());
-        let text = match (failed.and_then(|one| one.problem.as_ref()), &source.problem) {
-            (Some(problem), _) => format!("event source {name} cannot poll {problem}"),
-            (None, Some(problem)) => {
-                format!("the last poll of event source {name} failed: {problem}")
-            }
-            (None, None) => continue,
-        };
-        context.print_status(&format!("warning: {text}"));
+        if let Some(problem) = &source.problem {
+            context.print_status(&format!(
+                "warning: the last poll of event source {name} failed: {problem}"
+            ));
+        }
     }
 }
 

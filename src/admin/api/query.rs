@@ -5,7 +5,7 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::IntoParams;
 
-use crate::base::id::{ComponentName, InstanceId, NodeName, SourceName};
+use crate::base::id::{ComponentName, InstanceId, NodeName};
 use crate::base::time::Wall;
 
 /// Maximum `tail` of a log query. Clients paginate with `until`.
@@ -132,9 +132,6 @@ pub struct ModeQuery {
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct PeekQuery {
-    /// The event source that reads the queue, if several regions have a queue of this name.
-    #[param(value_type = Option<String>)]
-    pub source: Option<SourceName>,
     /// Peek at the queue's dead-letter queue instead.
     pub dlq: bool,
     /// Number of messages to return. Defaults to 10.
@@ -148,35 +145,8 @@ pub struct PeekQuery {
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct RedriveQuery {
-    /// The event source that reads the queue, if several regions have a queue of this name.
-    #[param(value_type = Option<String>)]
-    pub source: Option<SourceName>,
-    /// Maximum number of messages to move, one by one. Defaults to all.
+    /// Maximum number of messages to move. Defaults to all.
     pub max: Option<u64>,
-}
-
-/// Query parameters for creating a queue.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(default)]
-pub struct CreateQueueQuery {
-    /// The event source that reads the queue, if several regions have a queue of this name.
-    #[param(value_type = Option<String>)]
-    pub source: Option<SourceName>,
-    /// Receives before a message moves to the dead-letter queue. With 0, none is created.
-    pub max_receives: u32,
-}
-
-/// Query parameters for sending a message.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(default)]
-pub struct SendMessageQuery {
-    /// The event source that reads the queue, if several regions have a queue of this name.
-    #[param(value_type = Option<String>)]
-    pub source: Option<SourceName>,
-    /// The message group ID, which a FIFO queue requires.
-    pub group: Option<String>,
 }
 
 /// Query parameters for purging a queue.
@@ -184,9 +154,6 @@ pub struct SendMessageQuery {
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct PurgeQuery {
-    /// The event source that reads the queue, if several regions have a queue of this name.
-    #[param(value_type = Option<String>)]
-    pub source: Option<SourceName>,
     /// Purge the queue's dead-letter queue instead.
     pub dlq: bool,
 }

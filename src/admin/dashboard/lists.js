@@ -77,7 +77,7 @@ function runBars({ component, runs }) {
 
 export const queuesView = {
   title: () => 'Queues',
-  command: () => 'maelctl queue ls',
+  command: () => 'maelctl es ls',
   draw() {
     const queues = named(cluster.overview.queues);
     const longest = Math.max(100, ...queues.map((queue) => queue.waiting));
@@ -106,7 +106,7 @@ function queueCells(queue, longest) {
     whole(queue.in_flight),
     queue.in_flight ? duration(queue.oldest_ms) : '',
     whole(queue.done),
-    [whole(dead), dead > 0 && h('p', command(shell('maelctl', 'queue', 'peek', name, '--dlq')))],
+    whole(dead),
   ];
 }
 

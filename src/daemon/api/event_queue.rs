@@ -30,25 +30,27 @@ pub(super) struct EmbeddedQueue<'a> {
 }
 
 impl<'a> EmbeddedQueue<'a> {
-    /// Returns `None` if `name` is not of the form `COMPONENT.async` or `COMPONENT.async-dlq`.
-    pub(super) fn find(context: &'a ApiContext, name: &str) -> Result<Option<Self>, ApiError> {
+    /// Fails if `name` is not of the form `COMPONENT.async` or `COMPONENT.async-dlq`.
+    pub(super) fn find(context: &'a ApiContext, name: &str) -> Result<Self, ApiError> {
         let parent = name.strip_suffix(DLQ_SUFFIX);
         let Some(Ok(component)) = parent
             .unwrap_or(name)
             .strip_suffix(QUEUE_SUFFIX)
             .map(str::parse::<ComponentName>)
         else {
-            return Ok(None);
+            let message = format!("queue {name} not found: expected COMPONENT{QUEUE_SUFFIX}");
+            return Err(ApiError::new(ErrorCode::NotFound, message)
+                .hint("run `maelctl queue ls`; for an SQS queue, use `aws sqs`"));
         };
         let (events, _) = context.catalog.read().queued_events.usage(&component);
         if events == 0 && context.event_sender.component(&component).is_none() {
             return Err(context.unknown_component(&component));
         }
-        Ok(Some(Self {
+        Ok(Self {
             context,
             component,
             is_dlq: parent.is_some(),
-        }))
+        })
     }
 
     /// Lists the queues that have events or an asynchronous route, and the nodes that did not respond.
@@ -100,9 +102,8 @@ impl<'a> EmbeddedQueue<'a> {
                 id: event.id.clone(),
                 body: body[..body.floor_char_boundary(PEEK_BODY_MAX)].to_owned(),
                 size: bytes.len() as u64,
-                sent_at: Some(rfc3339(event.enqueued_at)),
-                receives: Some(event.attempts.into()),
-                group: None,
+                sent_at: rfc3339(event.enqueued_at),
+                receives: event.attempts.into(),
                 attributes: attributes
                     .map(|(name, value)| (name.to_owned(), value.to_owned()))
                     .collect(),
@@ -111,7 +112,6 @@ impl<'a> EmbeddedQueue<'a> {
         PeekResponse {
             queue: self.name(dlq),
             messages: messages.collect(),
-            note: None,
         }
     }
 
@@ -134,8 +134,6 @@ impl<'a> EmbeddedQueue<'a> {
             moved: self.update(&events, reset).await?,
             queue: self.name(false),
             dlq: self.name(true),
-            started: false,
-            more: false,
         })
     }
 
@@ -202,17 +200,16 @@ impl<'a> EmbeddedQueue<'a> {
             name,
             source,
             component: self.component.to_string(),
-            messages: Some(((events.len() - delayed) as u64).saturating_sub(in_flight)),
-            in_flight: Some(in_flight),
+            messages: ((events.len() - delayed) as u64).saturating_sub(in_flight),
+            in_flight,
             oldest_ms: events
                 .iter()
                 .map(|event| millis(now.since(event.enqueued_at)))
                 .max(),
-            delayed: Some(delayed as u64),
-            dlq: Some(self.name(true)),
-            dlq_messages: Some(self.events(true).len() as u64),
+            delayed: delayed as u64,
+            dlq: self.name(true),
+            dlq_messages: self.events(true).len() as u64,
             problem,
-            ..QueueView::default()
         }
     }
 }

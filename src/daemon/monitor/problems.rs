@@ -443,10 +443,7 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
     const INSTANCES: [&str; 2] = ["maelctl ps {}", "list instances"];
     const RUNS: [&str; 2] = ["maelctl cron history {}", "view run history"];
     const RUN: [&str; 2] = ["maelctl cron run {}", "trigger a run now"];
-    const QUEUES: [&str; 2] = [
-        "maelctl queue ls",
-        "show backlogs and dead-lettered messages",
-    ];
+    const QUEUES: [&str; 2] = ["maelctl es show {}", "show the backlog and errors"];
     const CERTIFICATES: [&str; 2] = [
         "maelctl cert ls -o wide",
         "show the error and the next retry",

@@ -32,8 +32,6 @@ pub enum SqsErrorKind {
     Busy,
     /// Not a valid SQS response; it comes from a proxy or an incomplete implementation.
     InvalidResponse,
-    /// The service does not support this action; some implementations other than AWS's lack a few.
-    Unsupported,
     /// The service rejects the call for another reason.
     Refused,
 }
@@ -150,11 +148,9 @@ impl SqsError {
                     .to_owned()
             }
             SqsErrorKind::NoQueue => {
-                format!(
-                    "create the queue with `maelctl queue create {}`, or check the name, region \
-                 and endpoint of the queue in the event source",
-                    self.what
-                )
+                "create the queue with `aws sqs create-queue`, or check the name, region and \
+                 endpoint of the queue in the event source"
+                    .to_owned()
             }
             SqsErrorKind::Unreachable => {
                 "check the endpoint and region of the event source, and this node's network \
@@ -167,7 +163,7 @@ impl SqsError {
                                SQS-compatible"
                     .to_owned()
             }
-            SqsErrorKind::Unsupported | SqsErrorKind::Refused => {
+            SqsErrorKind::Refused => {
                 format!("see the SQS documentation for {action}")
             }
         }
@@ -199,9 +195,6 @@ fn by_code(code: &str) -> SqsErrorKind {
         | "ServiceUnavailable"
         | "InternalError"
         | "InternalFailure" => SqsErrorKind::Busy,
-        "InvalidAction" | "UnknownOperationException" | "UnknownOperation" | "NotImplemented" => {
-            SqsErrorKind::Unsupported
-        }
         _ => SqsErrorKind::Refused,
     }
 }

@@ -1,15 +1,14 @@
-//! Queue inspection for the admin API: discovery, depth and message peeking.
+//! Queue inspection: discovery and depth.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use aws_sdk_sqs::Client;
-use aws_sdk_sqs::types::{Message, MessageSystemAttributeName, QueueAttributeName};
+use aws_sdk_sqs::types::QueueAttributeName;
 use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use super::calls;
 use super::client::{Clients, Location};
 use super::error::SqsError;
 use crate::model::Source;
@@ -23,17 +22,6 @@ const LOCATIONS_MAX: usize = 16;
 /// Concurrent calls while many queues are inspected: SQS allows hundreds per second, and a page of
 /// queues takes about one second.
 const CONCURRENCY: usize = 16;
-
-/// The visibility timeout for inspected messages in seconds: how long they stay hidden if this node
-/// dies before it releases them.
-const VISIBILITY_TIMEOUT_SECS: i32 = 30;
-
-/// Long-poll wait for inspection, in seconds. Short polling samples only some SQS servers and may
-/// miss messages.
-pub(super) const RECEIVE_WAIT: i32 = 1;
-
-/// Maximum messages per receive call.
-const RECEIVE_MAX: usize = 10;
 
 /// The SQS limit on the queues in one listing, which other servers may exceed.
 const LISTED_MAX: usize = 1000;
@@ -143,7 +131,7 @@ pub async fn find(client: &Client, source: &Sqs) -> Result<Vec<ResolvedQueue>, S
 ///
 /// # Errors
 /// The service did not respond, or has no queue of this name.
-pub async fn by_name(
+async fn by_name(
     client: &Client,
     name: &str,
     account: Option<&str>,
@@ -213,7 +201,6 @@ pub async fn attributes(
     Ok(QueueAttributes {
         visible: number(QueueAttributeName::ApproximateNumberOfMessages),
         in_flight: number(QueueAttributeName::ApproximateNumberOfMessagesNotVisible),
-        delayed: number(QueueAttributeName::ApproximateNumberOfMessagesDelayed),
         visibility: Duration::from_secs(number(QueueAttributeName::VisibilityTimeout)),
         redrive: text(QueueAttributeName::RedrivePolicy).and_then(Redrive::parse),
         arn: text(QueueAttributeName::QueueArn)
@@ -225,84 +212,6 @@ pub async fn attributes(
 /// Runs futures with bounded concurrency and returns their results in order.
 pub async fn run_buffered<T, F: Future<Output = T>>(queues: impl IntoIterator<Item = F>) -> Vec<T> {
     stream::iter(queues).buffered(CONCURRENCY).collect().await
-}
-
-/// Returns up to `limit` messages of a queue in the order of their arrival, and releases them at
-/// once. SQS has no other way to show messages than to receive them, so this counts towards their
-/// receive limit.
-///
-/// # Errors
-/// The service did not respond. Messages that were received until then become visible again after
-/// half a minute.
-pub async fn peek(
-    client: &Client,
-    queue: &ResolvedQueue,
-    limit: usize,
-) -> Result<Vec<Message>, SqsError> {
-    let mut messages: Vec<Message> = Vec::new();
-    while messages.len() < limit {
-        let received = receive(
-            client,
-            queue,
-            (limit - messages.len()).min(RECEIVE_MAX),
-            VISIBILITY_TIMEOUT_SECS,
-        )
-        .await?;
-        if received.is_empty() {
-            break;
-        }
-        messages.extend(received);
-    }
-    release(client, queue, &messages).await?;
-    Ok(messages)
-}
-
-/// Receives messages with all their attributes.
-pub(super) async fn receive(
-    client: &Client,
-    queue: &ResolvedQueue,
-    max: usize,
-    visibility_timeout: i32,
-) -> Result<Vec<Message>, SqsError> {
-    let call = client
-        .receive_message()
-        .queue_url(&queue.url)
-        .max_number_of_messages(i32::try_from(max).unwrap_or(1))
-        .visibility_timeout(visibility_timeout)
-        .wait_time_seconds(RECEIVE_WAIT)
-        .message_system_attribute_names(MessageSystemAttributeName::All)
-        .message_attribute_names("All");
-    let response = call
-        .send()
-        .await
-        .map_err(|error| SqsError::of("ReceiveMessage", &queue.name, &error))?;
-    Ok(response.messages.unwrap_or_default())
-}
-
-/// Makes messages visible again, the last one first, so that groups keep their order.
-pub(super) async fn release(
-    client: &Client,
-    queue: &ResolvedQueue,
-    messages: &[Message],
-) -> Result<(), SqsError> {
-    for part in messages.rchunks(RECEIVE_MAX) {
-        let receipts = part.iter().rev().filter_map(Message::receipt_handle);
-        let changes: Vec<_> = receipts
-            .map(|receipt| (receipt.into(), Duration::ZERO))
-            .collect();
-        // Ignore per-message failures: such messages reappear when their visibility timeout
-        // expires.
-        calls::change(client, queue, &changes).await?;
-    }
-    Ok(())
-}
-
-/// A system attribute of a message.
-pub fn attribute<'a>(message: &'a Message, name: &MessageSystemAttributeName) -> Option<&'a str> {
-    message
-        .attributes()
-        .and_then(|all| all.get(name))
-        .map(String::as_str)
 }
 
 #[cfg(test)]

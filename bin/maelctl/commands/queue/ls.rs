@@ -8,10 +8,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let list = context.client.queues().await?;
     for queue in &list.items {
         if let Some(problem) = &queue.problem {
-            context.print_status(&format!(
-                "warning: event source {}: {problem}",
-                queue.source
-            ));
+            context.print_status(&format!("warning: {problem}"));
         }
     }
     let table = context
@@ -19,14 +16,12 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("QUEUE", |queue| &queue.name)
         .column("SOURCE", |queue| &queue.source)
         .wide("COMPONENT", |queue| &queue.component)
-        .column("MESSAGES", |queue| optional(queue.messages))
-        .column("IN FLIGHT", |queue| optional(queue.in_flight))
+        .column("MESSAGES", |queue| queue.messages)
+        .column("IN FLIGHT", |queue| queue.in_flight)
         .column("OLDEST", |queue| optional(queue.oldest_ms.map(age)))
-        .column("DELAYED", |queue| optional(queue.delayed))
-        .column("DLQ", |queue| optional(queue.dlq.as_ref()))
-        .column("DEAD", |queue| optional(queue.dlq_messages))
-        .wide("RECEIVES", |queue| optional(queue.max_receives))
-        .wide("URL", |queue| optional(queue.url.as_ref()));
-    let empty = "no queues; to consume an SQS queue, run `maelctl es put NAME --sqs QUEUE ...`";
+        .column("DELAYED", |queue| queue.delayed)
+        .column("DLQ", |queue| &queue.dlq)
+        .column("DEAD", |queue| queue.dlq_messages);
+    let empty = "no queues; to enqueue an event, run `maelctl invoke NAME --async`";
     context.list(&list, &table, empty)
 }

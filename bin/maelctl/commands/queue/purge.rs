@@ -2,17 +2,19 @@
 
 use maelstrom::admin::api::PurgeQuery;
 
-use super::{QueueSelector, messages};
+use super::messages;
 use crate::context::Context;
 use crate::exit::Failure;
+use crate::names;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl queue purge jobs\n  maelctl queue purge jobs --dlq --yes\n"
+    before_help = "Examples:\n  maelctl queue purge mailer.async\n  maelctl queue purge mailer.async --dlq --yes\n"
 )]
 pub(crate) struct Args {
-    #[command(flatten)]
-    which: QueueSelector,
+    /// Queue name (COMPONENT.async)
+    #[arg(value_name = "QUEUE", add = names::queues())]
+    queue: String,
     /// Purge the dead-letter queue instead
     #[arg(long)]
     dlq: bool,
@@ -22,7 +24,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let QueueSelector { queue, source } = &args.which;
+    let queue = &args.queue;
     let what = if args.dlq {
         "the dead-letter queue of"
     } else {
@@ -32,15 +34,8 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         &format!("Delete all messages in {what} {queue}? This cannot be undone."),
         args.yes,
     )?;
-    let query = PurgeQuery {
-        source: source.clone(),
-        dlq: args.dlq,
-    };
+    let query = PurgeQuery { dlq: args.dlq };
     let purged = context.client.purge_queue(queue, &query).await?;
     let (queue, count) = (&purged.queue, messages(purged.messages));
-    context.show(
-        &purged,
-        queue,
-        format!("queue {queue} purged (about {count})"),
-    )
+    context.show(&purged, queue, format!("queue {queue} purged ({count})"))
 }

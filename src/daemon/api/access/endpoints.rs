@@ -99,9 +99,7 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
 ("GET", "projects/{name}/spec", View, Project),
     ("POST", "projects/{name}/undo", Deploy, Project),
     ("GET", "queues", View, Cluster),
-    // These require `admin`, because they can use the node's queue service credentials.
-    ("POST", "queues/{name}/create", Admin, Cluster),
-    ("POST", "queues/{name}/send", Admin, Cluster),
+    // These require `admin`, because queued requests can hold private data.
     ("POST", "queues/{name}/peek", Admin, Cluster),
     ("POST", "queues/{name}/purge", Admin, Cluster),
     ("POST", "queues/{name}/redrive", Admin, Cluster),
@@ -243,8 +241,6 @@ pub(super) fn authorize(
         "instances/{name}/stop" => (Subject::Instance(name), "stop requested"),
         "nodes/{name}/unfence" => (Subject::Node(name), "unfenced"),
         "offsite/run" => (Subject::Offsite, "a backup was started"),
-        "queues/{name}/create" => (Subject::Queue(name), "creation requested"),
-        "queues/{name}/send" => (Subject::Queue(name), "a message was sent"),
         "queues/{name}/purge" => (Subject::Queue(name), "purged"),
         "queues/{name}/redrive" => (Subject::Queue(name), "dead-lettered messages were redriven"),
         "sources/{name}/run" => (Subject::Source(name), "a run was started"),

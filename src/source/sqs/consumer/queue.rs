@@ -20,8 +20,6 @@ pub struct QueueAttributes {
     pub visible: u64,
     /// Messages that were received and not deleted yet; approximate.
     pub in_flight: u64,
-    /// Messages whose delay has not passed yet; approximate.
-    pub delayed: u64,
     /// The default visibility timeout.
     pub visibility: Duration,
     /// The dead-letter queue, if there is one.
