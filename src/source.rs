@@ -1,4 +1,4 @@
-//! Event sources that generate their own events (schedules, queues, one-off events) and their
+//! Event sources that generate their own events (schedules and queues) and their
 //! shared delivery code.
 //!
 //! Requests are handed to the proxy. HTTP ingress is in `proxy::ingress`.
@@ -10,8 +10,6 @@ pub(crate) mod dead_letter;
 pub mod delivery;
 #[cfg(feature = "daemon")]
 pub mod event_sender;
-#[cfg(feature = "daemon")]
-pub mod once;
 pub mod sqs;
 #[cfg(feature = "daemon")]
 pub mod worker;

@@ -41,7 +41,7 @@ memory: {limit: 256MiB}
 const SOURCE: &str = "# Event source fields
 
 You can define an event source with flags, or in a YAML or JSON file that you pass to `maelctl es put NAME -f FILE`.
-A definition names a component and contains exactly one of the sections `http`, `tcp`, `cron`, `sqs` and `once`.
+A definition names a component and contains exactly one of the sections `http`, `tcp`, `cron` and `sqs`.
 An HTTP route requires a host, a path, or both.
 
 ```yaml
@@ -139,10 +139,7 @@ fn field_row(
         );
     }
     let mut names = format!("`{path}`");
-    // One-off events share field names with schedules, but have no flags in `es put`.
-    if let Some(flag) = arg.and_then(Arg::get_long)
-        && !path.starts_with("once.")
-    {
+    if let Some(flag) = arg.and_then(Arg::get_long) {
         names += &format!("<br>`--{flag}`");
     }
     [names, type_name(&field.value), description, default]
@@ -202,7 +199,6 @@ fn event_source_reference_is_up_to_date() {
         "tcp": {"listen": 2222},
         "cron": {"schedule": "@daily"},
         "sqs": {"queue": "jobs"},
-        "once": {"at": "2030-01-31T07:00:00Z"},
     });
     let row = |kind: &str, path: &str, field: &FieldSpec| {
         let minimal = json!({"component": "api", kind: required[kind]});

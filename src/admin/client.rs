@@ -18,6 +18,7 @@ use crate::admin::api::{
     VolumeView,
 };
 use crate::base::id::{CallId, ComponentName};
+use crate::base::time::Wall;
 use crate::model::cfg::CfgKey;
 use crate::model::node_mode::NodeMode;
 use crate::model::session::Exec;
@@ -583,16 +584,18 @@ impl Client {
         })
     }
 
-    /// Stores an event in a component's embedded queue.
+    /// Stores an event in a component's embedded queue, to be delivered now or `at` that time.
     pub async fn enqueue(
         &self,
         component: &str,
         event: &InvokeRequest,
         retries: Option<u32>,
+        at: Option<Wall>,
     ) -> Result<api::EnqueueResponse, ClientError> {
         let query = InvokeQuery {
             is_async: true,
             retries,
+            at,
             ..InvokeQuery::default()
         };
         let request = self.invoke_request(component, event, query)?;

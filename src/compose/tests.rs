@@ -120,7 +120,7 @@ The `x-maelstrom` section of a service accepts [component fields](component-fiel
 
 | Key | Description |
 | --- | --- |
-| `http`, `tcp`, `cron`, `sqs`, `once` | An [event source](event-source-fields.md) for the service: an HTTP route, TCP port, cron schedule, SQS queue or one-time event |
+| `http`, `tcp`, `cron`, `sqs` | An [event source](event-source-fields.md) for the service: an HTTP route, TCP port, cron schedule or SQS queue |
 | `sources` | Additional event sources, keyed by name |
 | `secrets` | Environment variables whose values are already stored in the cluster as secrets |
 | `run` | Whether `maelctl apply` runs this job when it deploys the project |

@@ -16,7 +16,6 @@ use crate::model::validation::{ValidationErrors, ValueError};
 mod access_policy;
 mod cron;
 mod http;
-mod once;
 mod queue;
 mod request;
 mod route_path;
@@ -30,7 +29,6 @@ pub use cron::{
     CatchUpPolicy, Cron, DeliveryGuarantee, DstGapPolicy, DstOverlapPolicy, OverlapPolicy,
 };
 pub use http::{Http, RouteOptions};
-pub use once::Once;
 pub use request::{METHODS, RequestTemplate};
 pub(in crate::model) use request::{header_name, header_value};
 pub use route_path::Segment;
@@ -244,6 +242,4 @@ triggers! {
     Cron,
     /// Messages from an SQS queue.
     Sqs,
-    /// One event at a given time.
-    Once,
 }

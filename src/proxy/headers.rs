@@ -24,7 +24,7 @@ pub const COMPONENT: HeaderName = HeaderName::from_static("maelstrom-component")
 /// Header set to `at-most-once` on events that must not be retried.
 pub const DELIVERY: HeaderName = HeaderName::from_static("maelstrom-delivery");
 
-/// The kind of internal event: `schedule`, `queue`, `once`, `call`, `async`, or `http` for a queued
+/// The kind of internal event: `schedule`, `queue`, `call`, `async`, or `http` for a queued
 /// request to a function. Absent on external requests.
 pub const EVENT: HeaderName = HeaderName::from_static("maelstrom-event");
 

@@ -1,13 +1,14 @@
 //! Dead letters for events that exhausted their retries, in the format of AWS Lambda's on-failure
 //! destinations.
 
+use http::{HeaderMap, HeaderValue, header};
 use serde_json::{Value, json};
 
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::model::component::function_arn;
 use crate::model::failure::Failure;
-use crate::model::source::RequestTemplate;
+use crate::proxy::deferred::DeferredRequest;
 use crate::source::event_sender::EventResponse;
 
 /// Maximum bytes of the last response to include: enough for a stack trace, and below a function's
@@ -28,7 +29,7 @@ pub(crate) struct DeadLetter<'a> {
 
 impl DeadLetter<'_> {
     /// Builds the request to the dead-letter component.
-    pub(crate) fn request(self, now: Wall) -> RequestTemplate {
+    pub(crate) fn request(self, now: Wall) -> DeferredRequest {
         let payload = |body| serde_json::from_str(body).unwrap_or_else(|_| Value::from(body));
         let record = json!({
             "version": "1.0",
@@ -47,12 +48,17 @@ impl DeadLetter<'_> {
             },
             "responsePayload": self.response,
         });
-        RequestTemplate {
+        let json = HeaderValue::from_static("application/json");
+        DeferredRequest {
             method: "POST".to_owned(),
             path: "/".to_owned(),
-            headers: [("content-type".to_owned(), "application/json".to_owned())].into(),
-            body: Some(record.to_string()),
+            headers: [(&header::CONTENT_TYPE, &json)].into_iter().collect(),
+            event_headers: HeaderMap::new().iter().collect(),
+            body: record.to_string().into(),
+            is_http: false,
+            port: None,
             timeout: None,
+            retries: None,
         }
     }
 }

@@ -80,7 +80,6 @@ impl Event {
             Trigger::Tcp(_) => "tcp",
             Trigger::Cron(_) => "schedule",
             Trigger::Sqs(_) => "queue",
-            Trigger::Once(_) => "once",
         };
         event_headers.insert(EVENT, HeaderValue::from_static(cause));
         // No header is dropped here: user headers were validated when the source was stored, and
@@ -442,7 +441,7 @@ impl EventSender {
         } = event;
         // Other events have a placeholder as their source, whose name a token could take.
         let cause = event_headers.get(EVENT).map(HeaderValue::as_bytes);
-        if matches!(cause, Some(b"schedule" | b"queue" | b"once")) {
+        if matches!(cause, Some(b"schedule" | b"queue")) {
             self.components
                 .allowed_revisions(&source)
                 .write(&mut event_headers);

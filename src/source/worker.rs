@@ -4,7 +4,7 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -71,10 +71,6 @@ pub struct Partition {
     pub wanted_partitions: watch::Sender<u32>,
     /// Canceled when the worker must stop accepting work, drain and return.
     pub stop: CancellationToken,
-    /// Set by the worker when the source has no more events, to the definition that it completed.
-    /// Unless the definition has since changed, the source is removed before the partition is
-    /// released.
-    pub finished: Arc<OnceLock<Arc<Source>>>,
     /// Reports failures and recoveries to the event log.
     pub reporter: EventLogReporter,
     /// Tracks work that outlives the partition. Drained at shutdown, like requests.

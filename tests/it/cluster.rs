@@ -1,14 +1,13 @@
 //! Several daemons as one cluster: real processes, real QUIC, kill -9, network faults, refused
 //! joins.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use maelstrom::base::time::Wall;
 use serde_json::json;
 
 use crate::support::cluster::{Cluster, component, count, dir, put, states};
 use crate::support::daemon::{Daemon, Ports, get};
-use crate::support::maelctl::maelctl;
+use crate::support::maelctl::{expect, maelctl};
 use crate::support::sample;
 
 #[test]
@@ -213,12 +212,11 @@ fn a_removed_node_that_restarts_says_why_it_cannot_join_and_exits_without_any_wo
     let script = format!("echo event >> {}", file.display());
     let job = json!({"kind": "job", "command": ["sh", "-c", script]});
     cluster.nodes[0].put("components", "note", &job.to_string());
-    let soon = SystemTime::now() + Duration::from_secs(3);
-    let soon = soon.duration_since(UNIX_EPOCH).expect("after 1970");
-    let at = Wall(u64::try_from(soon.as_millis()).expect("a time")).to_string();
-    let once = json!({"component": "note", "once": {"at": at}});
-    cluster.nodes[0].put("sources", "soon", &once.to_string());
-    cluster.everywhere("/v1/sources/soon", 200);
+    expect(0, &cluster.nodes[0], "invoke note --in 3s");
+    let has_event = |node: &Daemon| node.get_json("/v1/queues")["items"] != json!([]);
+    cluster.until("every node has the event", || {
+        cluster.nodes.iter().all(has_event)
+    });
     let (status, body) = cluster.nodes[0].api("DELETE", "/v1/nodes/n2", "");
     assert_eq!(status, 409, "it is alive: {body}");
     let (dir, site) = cluster.kill_9(2);
@@ -230,7 +228,9 @@ fn a_removed_node_that_restarts_says_why_it_cannot_join_and_exits_without_any_wo
     cluster.until("nobody lists it", || {
         cluster.nodes.iter().all(|node| states(node).len() == 2)
     });
-    cluster.everywhere("/v1/sources/soon", 404);
+    cluster.until("the event is handled", || {
+        !cluster.nodes.iter().any(has_event)
+    });
     let more = [
         "--join",
         &format!("127.0.0.1:{}", cluster.nodes[0].ports.peer),

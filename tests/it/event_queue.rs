@@ -101,6 +101,25 @@ fn queued_requests_survive_a_crash_and_keep_their_credentials_private() {
 }
 
 #[test]
+fn a_delayed_event_survives_a_crash_and_is_delivered_only_when_due() {
+    let node = Daemon::start("process");
+    let runs = node.dir.join("runs");
+    let script = format!("cat >> {}", runs.display());
+    let job = json!({"kind": "job", "command": ["sh", "-c", script]});
+    node.put("components", "app", &job.to_string());
+    expect(0, &node, "invoke app --at 2090-01-01T00:00:00Z -d never");
+    expect(0, &node, "invoke app --in 2s -d soon");
+
+    let node = Daemon::start_in(node.kill_9(), "process", &[]);
+
+    node.until("one event is left", || {
+        let queue = queue(&node);
+        queue["delayed"] == 1 && queue["messages"] == 0 && queue["in_flight"] == 0
+    });
+    assert_eq!(std::fs::read_to_string(runs).expect("runs"), "soon");
+}
+
+#[test]
 fn failed_events_are_retried_and_can_be_redriven_or_purged() {
     let node = Daemon::start("process");
     let script = format!(

@@ -539,16 +539,13 @@ fn the_runtime_clients_of_aws_work_unchanged() {
 fn failed_event_goes_to_the_dead_letter_component() {
     let daemon = Daemon::start("process");
     let kept = daemon.dir.join("kept");
-    put(&daemon, "orders", &json!({}));
     let script = format!("cat > {0}.new && mv {0}.new {0}", kept.display());
     let keeper = json!({"kind": "job", "command": ["sh", "-c", script]});
     daemon.put("components", "keeper", &keeper.to_string());
-    let once = json!({
-        "at": "2020-01-01T00:00:00Z", "give_up_after": "14d", "retries": 0, "dead_letter": "keeper",
-        "body": r#"{"do": "error"}"#,
-    });
-    let source = json!({"component": "orders", "once": once});
-    daemon.put("sources", "event-7", &source.to_string());
+    put(&daemon, "orders", &json!({"dead_letter": "keeper"}));
+    let invoke = "/v1/invoke/orders?async=true&retries=0";
+    let (_, queued) = daemon.api("POST", invoke, r#"{"do": "error"}"#);
+    let queued: Value = serde_json::from_str(&queued).expect("JSON");
     daemon.until("the event is kept", || kept.exists());
     let record = || {
         let record = std::fs::read(&kept).expect("a record");
@@ -561,11 +558,10 @@ fn failed_event_goes_to_the_dead_letter_component() {
         );
         record["requestContext"].clone()
     };
-    assert_eq!(record()["requestId"], "event-7");
+    assert_eq!(record()["requestId"], queued["id"]);
 
     // After three attempts, a cron run also goes to the function's dead-letter component.
     std::fs::remove_file(&kept).expect("the record");
-    put(&daemon, "orders", &json!({"dead_letter": "keeper"}));
     let cron = json!({"schedule": "0 2 1 1 *", "body": r#"{"do": "error"}"#});
     let source = json!({"component": "orders", "cron": cron});
     daemon.put("sources", "yearly", &source.to_string());

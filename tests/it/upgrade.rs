@@ -81,18 +81,12 @@ fn said(dir: &Path, name: &str) -> PathBuf {
 fn jobs_run_once_although_their_daemon_is_replaced_and_then_killed() {
     let daemon = Daemon::start("process");
     let dir = daemon.dir.clone();
-    let sources = [
-        (
-            "backup",
-            json!({"cron": {"schedule": "0 0 1 1 *", "retries": 1}}),
-        ),
-        ("import", json!({"once": {"at": "2020-01-01T00:00:00Z"}})),
-    ];
-    for (name, mut source) in sources {
-        put_patient_job(&daemon, name);
-        source["component"] = json!(name);
-        daemon.put("sources", name, &source.to_string());
-    }
+    put_patient_job(&daemon, "backup");
+    put_patient_job(&daemon, "import");
+    let source = json!({"component": "backup", "cron": {"schedule": "0 0 1 1 *", "retries": 1}});
+    daemon.put("sources", "backup", &source.to_string());
+    let invoke = "/v1/invoke/import?async=true";
+    assert_eq!(daemon.api("POST", invoke, "").0, 202);
     assert_eq!(daemon.api("POST", "/v1/sources/backup/run", "").0, 200);
     let have_said = |text: &str| {
         let read = |name| std::fs::read_to_string(said(&dir, name)).unwrap_or_default();
@@ -109,7 +103,7 @@ fn jobs_run_once_although_their_daemon_is_replaced_and_then_killed() {
     std::fs::write(dir.join("end"), "").expect("written");
     daemon.until("their results are known", || {
         let runs = daemon.get_json("/v1/sources/backup/runs");
-        runs["items"][0]["status"] == "ok" && daemon.api("GET", "/v1/sources/import", "").0 == 404
+        runs["items"][0]["status"] == "ok" && daemon.get_json("/v1/queues")["items"] == json!([])
     });
     assert!(have_said("begin\nend\n"), "{}", daemon.log());
     let runs = daemon.get_json("/v1/sources/backup/runs");

@@ -4,8 +4,8 @@
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use maelstrom::admin::api::{INVOKE_BODY_MAX, InvokeRequest, InvokeTiming, VersionPrecondition};
-use maelstrom::admin::client::{DefinitionKind, InvokeResponse};
+use maelstrom::admin::api::{INVOKE_BODY_MAX, InvokeRequest, InvokeTiming};
+use maelstrom::admin::client::InvokeResponse;
 use maelstrom::base::time::Wall;
 
 use crate::cli;
@@ -49,17 +49,26 @@ pub(crate) struct Args {
     #[arg(long)]
     show_timing: bool,
     /// Store the request in the component's embedded queue instead of waiting for the response
-    #[arg(long = "async", id = "async", conflicts_with_all = ["at", "in", "show_timing"])]
+    #[arg(
+        long = "async",
+        id = "async",
+        group = "queued",
+        conflicts_with = "show_timing"
+    )]
     is_async: bool,
     /// Number of retries before a queued request becomes a dead letter [default: 2]
-    #[arg(long, value_name = "NUMBER", requires = "async")]
+    #[arg(long, value_name = "NUMBER", requires = "queued")]
     retries: Option<u32>,
-    /// Schedule the request for this time. Use `maelctl es ls` to list scheduled requests and
-    /// `maelctl es rm` to cancel one
-    #[arg(long, value_name = "TIME", conflicts_with_all = ["in", "show_timing"])]
+    /// Like --async, but deliver the request at this time
+    #[arg(
+        long,
+        value_name = "TIME",
+        group = "queued",
+        conflicts_with = "show_timing"
+    )]
     at: Option<String>,
-    /// Schedule the request to be sent after this delay
-    #[arg(long = "in", id = "in", value_name = "DURATION", value_parser = cli::duration, conflicts_with = "show_timing")]
+    /// Like --async, but deliver the request after this delay
+    #[arg(long = "in", id = "in", value_name = "DURATION", value_parser = cli::duration, group = "queued", conflicts_with = "show_timing")]
     after: Option<std::time::Duration>,
 }
 
@@ -71,9 +80,14 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         )));
     }
     let body = args.data.as_deref().map(data).transpose()?;
-    if args.at.is_some() || args.after.is_some() {
-        return schedule_once(args, body, context).await;
-    }
+    let at = match args.at {
+        Some(at) => Some(Wall::parse(&at).ok_or_else(|| {
+            Failure::usage(format!(
+                "invalid --at {at:?}: expected a time such as 2030-01-31T08:00:00Z"
+            ))
+        })?),
+        None => args.after.map(|after| context.now.after(after)),
+    };
     let default = if body.is_some() {
         Method::POST
     } else {
@@ -87,10 +101,10 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         timeout: args.timeout,
         arguments: None,
     };
-    if args.is_async {
+    if args.is_async || at.is_some() {
         let queued = context
             .client
-            .enqueue(&args.name, &event, args.retries)
+            .enqueue(&args.name, &event, args.retries, at)
             .await?;
         let text = format!("message {} sent to queue {}", queued.id, queued.queue);
         return context.show(&queued, &queued.id, text);
@@ -120,55 +134,6 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         .hint(format!("check the logs with `maelctl logs {}`", args.name)));
     }
     Ok(())
-}
-
-/// Schedules the request by creating a `once` event source.
-async fn schedule_once(args: Args, body: Option<Bytes>, context: &Context) -> Result<(), Failure> {
-    let at = match (args.at, args.after) {
-        (Some(at), _) => Wall::parse(&at).ok_or_else(|| {
-            Failure::usage(format!(
-                "invalid --at {at:?}: expected a time such as 2030-01-31T08:00:00Z"
-            ))
-        })?,
-        (None, after) => context.now.after(after.unwrap_or_default()),
-    };
-    let mut once = serde_json::json!({"at": at.to_string(), "path": args.path});
-    if let Some(method) = args.method {
-        once["method"] = method.as_str().into();
-    }
-    if let Some(body) = body {
-        let body = String::from_utf8(body.into());
-        once["body"] = body
-            .map_err(|_| Failure::usage("with --at or --in, the request body must be UTF-8 text"))?
-            .into();
-    }
-    if !args.headers.is_empty() {
-        let headers: serde_json::Map<_, _> = args
-            .headers
-            .into_iter()
-            .map(|(name, value)| (name, value.into()))
-            .collect();
-        once["headers"] = headers.into();
-    }
-    if let Some(timeout) = args.timeout {
-        once["timeout"] = format!("{}ms", timeout.as_millis()).into();
-    }
-    // Truncate the component name so that the event source name fits in 60 bytes. The timestamp and
-    // PID make it unique.
-    let short: String = args.name.chars().take(32).collect();
-    let name = format!("{short}-{}-{}", at.0, std::process::id());
-    let document = serde_json::json!({"component": args.name, "once": once});
-    let response = context
-        .client
-        .put(
-            DefinitionKind::Source,
-            &name,
-            &document,
-            &VersionPrecondition::Absent,
-            false,
-        )
-        .await;
-    context.put("event source", response, false)
 }
 
 /// Resolves `-d` to a body: literal text or `@FILE`.

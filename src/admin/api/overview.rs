@@ -136,7 +136,7 @@ pub struct ComponentSummary {
     /// Updated and total instance counts. Present while instances of an earlier revision run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rolling: Option<[u32; 2]>,
-    /// The component's first event source: the kind (`http`, `tcp`, `cron`, `sqs`, `once`), then
+    /// The component's first event source: the kind (`http`, `tcp`, `cron`, `sqs`), then
     /// the address, schedule or queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<[String; 2]>,

@@ -248,6 +248,10 @@ pub struct InvokeQuery {
     #[param(maximum = 100)]
     #[serde(deserialize_with = "at_most::<100, _>")]
     pub retries: Option<u32>,
+    /// Delays an asynchronous event until this time, in RFC 3339.
+    #[param(value_type = Option<String>)]
+    #[serde(serialize_with = "write_time", deserialize_with = "time")]
+    pub at: Option<Wall>,
 }
 
 fn at_most<'de, const MAX: u32, D: Deserializer<'de>>(

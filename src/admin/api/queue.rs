@@ -51,6 +51,7 @@ pub struct MessageView {
     pub body: String,
     /// The size of the whole body in bytes.
     pub size: u64,
+    /// When the message was sent or, if it was sent with a delay, when it is first due.
     pub sent_at: String,
     /// The number of failed delivery attempts.
     pub receives: u64,

@@ -232,7 +232,7 @@ pub struct SourceView {
     pub name: String,
     /// The version of the definition.
     pub version: String,
-    /// The kind of event source, such as `http`, `cron`, `sqs` or `once`.
+    /// The kind of event source, such as `http`, `cron` or `sqs`.
     pub kind: String,
     /// The name of the component that receives the source's events.
     pub component: String,

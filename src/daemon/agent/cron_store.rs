@@ -5,25 +5,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::event_queue::EventQueue;
 use crate::base::clock::Clock;
-use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, SourceName};
-use crate::crdt::WritePrecondition;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::rpc::RpcError;
 use crate::daemon::rpc::cron::{GetRuns, GrantRun, WarmUp};
 use crate::model::Source;
 use crate::model::component::Kind;
-use crate::model::source::RequestTemplate;
 use crate::proxy::admission::Destination;
+use crate::proxy::deferred::DeferredRequest;
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::EditError;
+use crate::registry::rows::runs;
 use crate::registry::rows::runs::RunClaim;
-use crate::registry::rows::{runs, sources};
 use crate::registry::writer::RegistryWriter;
 use crate::source::cron::RunHistory;
 use crate::source::cron::driver::{BoxFuture, CronBackend};
@@ -42,6 +39,7 @@ pub(crate) struct CronStore {
     pub(crate) registry_writer: RegistryWriter,
     pub(crate) cluster: Cluster,
     pub(crate) event_sender: EventSender,
+    pub(crate) event_queue: Arc<EventQueue>,
     /// Cancelled when node shutdown begins.
     pub(crate) stop: CancellationToken,
 }
@@ -134,34 +132,11 @@ impl CronBackend for CronStore {
         &'a self,
         run: &'a str,
         to: &'a ComponentName,
-        request: RequestTemplate,
+        request: DeferredRequest,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let once = json!({
-                "at": Clock::wall().to_string(),
-                "give_up_after": "14d",
-                "method": request.method,
-                "path": request.path,
-                "headers": request.headers,
-                "body": request.body,
-            });
-            let Ok(name) = format!("dead-letter-{:016x}", hash64(run.as_bytes())).parse() else {
-                return;
-            };
-            let source = Source::parse(&name, &json!({"component": to, "once": once}));
-            let stored = match source {
-                Ok(source) => {
-                    self.registry_writer
-                        .edit(sources::put(source, WritePrecondition::Absent))
-                        .await
-                }
-                Err(invalid) => Err(EditError::Invalid(invalid)),
-            };
-            match stored {
-                Ok(_) | Err(EditError::Stale(_)) => {}
-                Err(error) => {
-                    tracing::warn!(run, component = %to, %error, "cannot queue a failed run for delivery to the dead-letter component");
-                }
+            if let Err(error) = self.event_queue.store(to, request, None).await {
+                tracing::warn!(run, component = %to, %error, "cannot queue a failed run for delivery to the dead-letter component");
             }
         })
     }

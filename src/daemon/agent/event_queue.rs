@@ -15,7 +15,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
-use crate::base::time::Backoff;
+use crate::base::time::{Backoff, Wall};
 use crate::base::{telemetry, wire};
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Key, Kind};
@@ -123,10 +123,26 @@ impl EventQueue {
         self.updates.submit((key, next), size).await
     }
 
+    /// Like [`Enqueue::enqueue`], but a `due` time in the future delays the event.
+    pub(crate) async fn store(
+        &self,
+        component: &ComponentName,
+        request: DeferredRequest,
+        due: Option<Wall>,
+    ) -> Result<String, EnqueueError> {
+        let event = self.admit(component, &request, due)?;
+        let (id, size) = (event.id.clone(), event.size());
+        let stored = tokio::time::timeout(ENQUEUE_TIMEOUT, self.inserts.submit(event, size)).await;
+        stored
+            .unwrap_or(Err(EnqueueError::Unreplicated))
+            .map(|()| id)
+    }
+
     fn admit(
         &self,
         component: &ComponentName,
         request: &DeferredRequest,
+        due: Option<Wall>,
     ) -> Result<QueuedEvent, EnqueueError> {
         let bytes = wire::encode(request).map_err(|_| EnqueueError::Unavailable)?;
         if bytes.len() > REQUEST_MAX {
@@ -145,13 +161,17 @@ impl EventQueue {
         let (id, now) = (request_id(), Clock::wall());
         let request = associated_data(component, &id)
             .and_then(|key| self.catalog.cluster_key.encrypt(&key, &bytes).ok());
+        let (state, at) = match due {
+            Some(due) if due > now => (EventState::Delayed, due),
+            _ => (EventState::Ready, now),
+        };
         Ok(QueuedEvent {
             key: EventKey::default(),
             id,
             component: component.clone(),
-            enqueued_at: now,
-            state: EventState::Ready,
-            at: now,
+            enqueued_at: at,
+            state,
+            at,
             attempts: 0,
             last_error: String::new(),
             request: request.ok_or(EnqueueError::Unavailable)?,
@@ -243,15 +263,7 @@ impl Enqueue for EventQueue {
         component: &'a ComponentName,
         request: DeferredRequest,
     ) -> BoxFuture<'a, Result<String, EnqueueError>> {
-        Box::pin(async move {
-            let event = self.admit(component, &request)?;
-            let (id, size) = (event.id.clone(), event.size());
-            let stored =
-                tokio::time::timeout(ENQUEUE_TIMEOUT, self.inserts.submit(event, size)).await;
-            stored
-                .unwrap_or(Err(EnqueueError::Unreplicated))
-                .map(|()| id)
-        })
+        Box::pin(self.store(component, request, None))
     }
 }
 

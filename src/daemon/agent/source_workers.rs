@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -15,25 +15,16 @@ use tokio_util::task::TaskTracker;
 
 use crate::base::id::SourceName;
 use crate::base::telemetry;
-use crate::crdt::WritePrecondition;
 use crate::daemon::monitor::event_log::EventLog;
 use crate::model::Source;
 use crate::observe::events::Subject;
-use crate::placement::assignments::{HANDOVER_TIMEOUT, RESTART_DELAY};
+use crate::placement::assignments::HANDOVER_TIMEOUT;
 use crate::registry::access::may_deliver;
 use crate::registry::catalog::Catalog;
-use crate::registry::edit::EditError;
-use crate::registry::rows::sources;
-use crate::registry::writer::RegistryWriter;
 use crate::source::worker::{EventLogReporter, Partition, SourceWorker};
 
 /// Capacity of the report channel. Each worker has at most two reports in flight.
 const REPORT_CHANNEL_CAPACITY: usize = 256;
-
-/// Time to hold a partition after removing its finished source, so the removal replicates first.
-/// Otherwise a peer could acquire the partition and repeat the work: registry changes take tens of
-/// milliseconds to propagate, and a partition release is faster.
-const REMOVAL_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 
 /// A report of a source worker.
 #[derive(Debug)]
@@ -57,7 +48,6 @@ struct RunningPartition {
 /// Starts and stops the source workers of this node.
 pub(crate) struct SourceWorkers {
     catalog: Arc<Catalog>,
-    registry_writer: RegistryWriter,
     event_log: Arc<EventLog>,
     workers: Vec<Arc<dyn SourceWorker>>,
     running: BTreeMap<(SourceName, u32), RunningPartition>,
@@ -73,7 +63,6 @@ pub(crate) struct SourceWorkers {
 impl SourceWorkers {
     pub(crate) fn new(
         catalog: Arc<Catalog>,
-        registry_writer: RegistryWriter,
         event_log: Arc<EventLog>,
         workers: Vec<Arc<dyn SourceWorker>>,
         background: TaskTracker,
@@ -85,7 +74,6 @@ impl SourceWorkers {
         };
         let workers = Self {
             catalog,
-            registry_writer,
             event_log,
             workers,
             running: BTreeMap::new(),
@@ -194,7 +182,6 @@ impl SourceWorkers {
         let (partitions, partitions_seen) =
             watch::channel(self.partition_counts.get(&name).copied().unwrap_or(1));
         let (wanted, wanted_seen) = watch::channel(1);
-        let finished = Arc::<OnceLock<Arc<Source>>>::default();
         let (event_log, seen) = (Arc::clone(&self.event_log), source_seen.clone());
         let reporter = EventLogReporter::new(move |what, text| {
             let source = Arc::clone(&seen.borrow());
@@ -207,20 +194,14 @@ impl SourceWorkers {
             partitions: partitions_seen,
             wanted_partitions: wanted,
             stop: stop.clone(),
-            finished: Arc::clone(&finished),
             reporter,
             background: self.background.clone(),
         });
         let reports = self.reports.0.clone();
         let work = telemetry::spawn("source", self.background.track_future(work));
-        let (registry_writer, catalog) = (self.registry_writer.clone(), Arc::clone(&self.catalog));
         let (of, until) = (name.clone(), stop.clone());
         telemetry::spawn_supervised("source worker", async move {
             supervise(work, &of, partition, wanted_seen, until, &reports).await;
-            if let Some(done) = finished.get() {
-                remove(&registry_writer, &catalog, done).await;
-                tokio::time::sleep(REMOVAL_PROPAGATION_DELAY).await;
-            }
             let _ = reports.send(WorkerReport::Ended(of, partition)).await;
         });
         self.running.insert(
@@ -233,36 +214,6 @@ impl SourceWorkers {
             },
         );
         true
-    }
-}
-
-/// Removes a completed source, even if it has since been disabled. A source that was modified or
-/// rewritten is kept.
-async fn remove(registry_writer: &RegistryWriter, catalog: &Catalog, done: &Source) {
-    loop {
-        let is_same = |source: &Source| {
-            Source {
-                enabled: done.enabled,
-                ..source.clone()
-            } == *done
-        };
-        let found = catalog
-            .read()
-            .sources
-            .get(&done.name)
-            .map(|entry| (is_same(&entry.value), entry.version));
-        let Some((true, version)) = found else { return };
-        let edit = sources::remove(done.name.clone(), WritePrecondition::Version(version));
-        match registry_writer.edit(edit).await {
-            Ok(_) => {
-                return tracing::info!(source = %done.name, "removed a completed one-off timer");
-            }
-            Err(EditError::NotFound { .. }) => return,
-            Err(error) => {
-                tracing::warn!(source = %done.name, %error, "cannot remove a completed one-off timer")
-            }
-        }
-        tokio::time::sleep(RESTART_DELAY).await;
     }
 }
 

@@ -58,7 +58,6 @@ use crate::runtime::{InstanceOwner, Runtime};
 use crate::source::cron::driver::CronDriver;
 use crate::source::cron::history::NodeIncarnation;
 use crate::source::event_sender::EventSender;
-use crate::source::once::OneShotWorker;
 use crate::source::sqs::status::QueueStatuses;
 use crate::source::sqs::worker::SqsSourceWorker;
 use crate::source::worker::SourceWorker;
@@ -181,6 +180,7 @@ pub(crate) fn start(
     let guard = VolumeGuard::new(&view, config.name.as_str(), &runtime.runtime, catalog);
     let moves = VolumeMover::new(catalog, &view, &*runtime.runtime, shutdown);
     let blobs = ClusterBlobs::new(BlobStore::new(&config.data_dir), &cluster, catalog, &view);
+    let event_queue = EventQueue::start(catalog, &registry.writer, &cluster, clock, rng.next_u64());
     let services = Services {
         sessions: ExecSessions::new(
             &runtime.runtime,
@@ -192,13 +192,14 @@ pub(crate) fn start(
             (&moves, &blobs),
         ),
         volume_guard: guard,
-        event_queue: EventQueue::start(catalog, &registry.writer, &cluster, clock, rng.next_u64()),
+        event_queue: Arc::clone(&event_queue),
         cron_store: Arc::new(CronStore {
             clock,
             catalog: Arc::clone(catalog),
             registry_writer: registry.writer.clone(),
             cluster: cluster.clone(),
             event_sender: event_sender.clone(),
+            event_queue,
             stop: shutdown.sources.clone(),
         }),
         node_bindings: BindingResolver {
@@ -379,7 +380,6 @@ impl Services {
             incarnation: self.me.start,
         };
         let workers: Vec<Arc<dyn SourceWorker>> = vec![
-            Arc::new(OneShotWorker::new(sender(), Clock::wall)),
             Arc::new(CronDriver::new(
                 holder,
                 sender(),
@@ -394,13 +394,7 @@ impl Services {
             )),
         ];
         let (catalog, event_log) = (Arc::clone(&self.catalog), Arc::clone(&self.event_log));
-        SourceWorkers::new(
-            catalog,
-            self.registry_writer.clone(),
-            event_log,
-            workers,
-            self.event_queue.tasks.clone(),
-        )
+        SourceWorkers::new(catalog, event_log, workers, self.event_queue.tasks.clone())
     }
 
     fn log_startup(&self, config: &Config) {

@@ -19,7 +19,7 @@ use crate::model::component::Kind;
 use crate::model::failure::Failure;
 use crate::proxy::EVENT;
 use crate::proxy::components::ComponentLookup as _;
-use crate::proxy::deferred::{DeferredRequest, Enqueue as _};
+use crate::proxy::deferred::DeferredRequest;
 use crate::registry::catalog::Catalog;
 use crate::source::event_sender::Event;
 
@@ -109,16 +109,19 @@ pub(super) async fn invoke(
             timeout,
             retries: query.retries,
         };
-        let stored = context.event_queue.enqueue(&component, request).await;
+        let stored = context
+            .event_queue
+            .store(&component, request, query.at)
+            .await;
         let response = EnqueueResponse {
             id: stored.map_err(event_queue::api_error)?,
             queue: format!("{component}{QUEUE_SUFFIX}"),
         };
         return Ok((StatusCode::ACCEPTED, Json(response)).into_response());
     }
-    if query.retries.is_some() {
+    if query.retries.is_some() || query.at.is_some() {
         return Err(ApiError::invalid(
-            "query parameter `retries` requires `async=true`",
+            "query parameters `retries` and `at` require `async=true`",
         ));
     }
     let event = Event {

@@ -171,7 +171,6 @@ pub(super) fn source<'a>(
 fn path_lost(catalog: &Catalog, source: &Source) -> Option<String> {
     let path = match &source.trigger {
         Trigger::Cron(cron) => &cron.request.path,
-        Trigger::Once(once) => &once.request.path,
         Trigger::Http(_) | Trigger::Tcp(_) | Trigger::Sqs(_) => return None,
     };
     let definitions = catalog.read();

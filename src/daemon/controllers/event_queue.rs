@@ -11,7 +11,7 @@ use super::{BoxError, Controller};
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
-use crate::base::time::{Mono, Now, Wall};
+use crate::base::time::{Backoff, Mono, Now, Wall};
 use crate::daemon::agent::Services;
 use crate::daemon::agent::event_queue::{Claim, QUEUE_SUFFIX};
 use crate::daemon::rpc::event_queue::CountDeliveries;
@@ -27,11 +27,14 @@ use crate::proxy::{AllowedRevisions, EVENT, RUN_ID};
 use crate::registry::rows::queued_events::{EventState, QueuedEvent};
 use crate::source::dead_letter::{DeadLetter, RESPONSE_MAX, last_response};
 use crate::source::event_sender::{Event, EventResponse};
-use crate::source::once::LIMITED_RETRY_BACKOFF;
 
 /// As on AWS Lambda.
 const DEFAULT_RETRIES: u32 = 2;
 const EVENT_AGE_MAX: Duration = Duration::from_hours(6);
+
+/// Slow enough that a one-minute outage does not exhaust the retries.
+const LIMITED_RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(90), Duration::from_secs(3600));
 
 /// The retention of dead letters; the maximum of SQS.
 const RETENTION: Duration = Duration::from_hours(14 * 24);
@@ -352,23 +355,11 @@ fn failure_record(
         response,
         attempts: event.attempts,
     };
-    let record = record.request(Clock::wall());
     let mut event_headers = http::HeaderMap::new();
     AllowedRevisions::read(&request.event_headers.to_map()).write(&mut event_headers);
-    let (name, json) = (
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/json"),
-    );
     DeferredRequest {
-        method: record.method,
-        path: record.path,
-        headers: [(&name, &json)].into_iter().collect(),
         event_headers: event_headers.iter().collect(),
-        body: record.body.unwrap_or_default().into(),
-        is_http: false,
-        port: None,
-        timeout: None,
-        retries: None,
+        ..record.request(Clock::wall())
     }
 }
 

@@ -328,7 +328,6 @@ fn address(trigger: &Trigger) -> String {
         },
         Trigger::Tcp(tcp) => format!("port {}", tcp.listen.map_or(0, u16::from)),
         Trigger::Cron(cron) => cron.expression.clone(),
-        Trigger::Once(once) => once.at.to_string(),
         Trigger::Sqs(sqs) => sqs
             .queue
             .rsplit(['/', ':'])

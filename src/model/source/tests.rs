@@ -97,26 +97,6 @@ fn each_kind_gets_its_defaults() {
 }
 
 #[test]
-fn a_one_off_event_has_its_time_in_utc() {
-    let doc = json!({"component": "api", "once": {"at": "2030-01-31T08:00:00+01:00", "path": "/run", "body": "x"}});
-    assert_eq!(
-        good(doc).with_defaults(),
-        json!({"component": "api", "enabled": true, "once": {"at": "2030-01-31T07:00:00Z", "give_up_after": "1h", "retries": null, "dead_letter": null,
-            "method": "POST", "path": "/run", "headers": {}, "body": "x", "timeout": null}})
-    );
-    let error =
-        validation_error(json!({"component": "api", "once": {"at": "tomorrow", "path": "/"}}));
-    assert_eq!(
-        (error.field.as_str(), error.problem.as_str()),
-        ("once.at", "is not a valid timestamp")
-    );
-    let error = validation_error(
-        json!({"component": "api", "once": {"at": "1969-01-01T00:00:00Z", "path": "/"}}),
-    );
-    assert_eq!(error.field, "once.at");
-}
-
-#[test]
 fn the_spelling_does_not_matter() {
     let cron = |extra: Value| {
         let mut doc = json!({"schedule": "@every 90s", "path": "/", "body": "{}"});
@@ -459,7 +439,7 @@ fn exactly_one_trigger_and_a_component_are_needed() {
     assert!(
         validation_error(json!({"component": "api"}))
             .problem
-            .contains("one of http, tcp, cron, sqs or once")
+            .contains("one of http, tcp, cron or sqs")
     );
     let both =
         json!({"component": "api", "http": {"path": "/"}, "sqs": {"queue": "q", "path": "/"}});
@@ -480,12 +460,11 @@ fn exactly_one_trigger_and_a_component_are_needed() {
 }
 
 /// A source of each kind with only the required fields.
-fn minimal() -> [Value; 4] {
+fn minimal() -> [Value; 3] {
     [
         json!({"component": "api", "http": {"path": "/"}}),
         json!({"component": "api", "cron": {"schedule": "@daily"}}),
         json!({"component": "api", "sqs": {"queue": "q"}}),
-        json!({"component": "api", "once": {"at": "2030-01-31T07:00:00Z"}}),
     ]
 }
 
@@ -593,11 +572,6 @@ fn any_doc() -> impl Strategy<Value = Value> {
         "@every 1m30s",
         "1 2 3 4 5 6",
     ]);
-    let at = (0..4_102_444_800_i64).prop_map(|at| {
-        let at = jiff::Timestamp::from_second(at).expect("a time");
-        json!({"at": at.to_string()})
-    });
-    let once = [given("give_up_after", seconds(0..86_400))];
     let kind =
         |name: &'static str, section: BoxedStrategy<Value>, fields: Vec<OptionalFieldStrategy>| {
             (section, path(), fields, any::<bool>()).prop_map(
@@ -621,11 +595,6 @@ fn any_doc() -> impl Strategy<Value = Value> {
                 .prop_map(|it| json!({"queue": it}))
                 .boxed(),
             sqs.into()
-        ),
-        kind(
-            "once",
-            at.boxed(),
-            once.into_iter().chain(request()).collect()
         ),
     ]
 }

@@ -10,7 +10,6 @@ use crate::crdt::{Kind, Row, Write};
 use crate::deploy::release::ProjectResources;
 use crate::model::cfg::{CfgKey, CfgName};
 use crate::model::component::VolumeKind;
-use crate::model::source::Trigger;
 use crate::model::{Component, Source};
 use crate::registry::edit::EditError;
 use crate::registry::rows::authors::Input;
@@ -294,8 +293,5 @@ pub(super) fn callees(component: &Component) -> impl Iterator<Item = &ComponentN
 pub(super) fn receivers(source: &Source) -> Vec<ComponentName> {
     let mut all = vec![source.component.clone()];
     all.extend(source.dependency());
-    if let Trigger::Once(once) = &source.trigger {
-        all.extend(once.dead_letter.clone());
-    }
     all
 }

@@ -373,7 +373,7 @@ impl Change<'_> {
                     "set `sqs.endpoint` to a server outside the cluster",
                     ASK_ADMIN,
                 )),
-            Trigger::Sqs(_) | Trigger::Http(_) | Trigger::Cron(_) | Trigger::Once(_) => Ok(()),
+            Trigger::Sqs(_) | Trigger::Http(_) | Trigger::Cron(_) => Ok(()),
         }
     }
 
@@ -551,7 +551,7 @@ fn address(source: &Source) -> Option<Resource> {
     match &source.trigger {
         Trigger::Http(http) => http.host.clone().map(Resource::Host),
         Trigger::Tcp(tcp) => tcp.listen.map(|port| Resource::Port(port.get())),
-        Trigger::Cron(_) | Trigger::Sqs(_) | Trigger::Once(_) => None,
+        Trigger::Cron(_) | Trigger::Sqs(_) => None,
     }
 }
 

@@ -164,7 +164,7 @@ impl Change<'_> {
             Trigger::Tcp(_) | Trigger::Sqs(_) => {
                 shared.push(format!("{} event sources", new.trigger.name()))
             }
-            Trigger::Cron(_) | Trigger::Once(_) => {}
+            Trigger::Cron(_) => {}
         }
         shared
     }

@@ -58,7 +58,7 @@ pub(crate) struct EventKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum EventState {
     Ready,
-    /// Waits for a retry.
+    /// Waits for its scheduled time or for a retry.
     Delayed,
     Dead,
 }
@@ -68,6 +68,7 @@ pub(crate) struct QueuedEvent {
     pub(crate) key: EventKey,
     pub(crate) id: String,
     pub(crate) component: ComponentName,
+    /// When the event was first due, from which its age counts.
     pub(crate) enqueued_at: Wall,
     pub(crate) state: EventState,
     /// When a delayed event is due. Otherwise, when the event entered its state.

@@ -109,11 +109,7 @@ impl SourceRows {
             .values()
             .filter_map(|entry| match &entry.value.trigger {
                 Trigger::Http(http) if entry.value.enabled => http.host.as_deref(),
-                Trigger::Http(_)
-                | Trigger::Tcp(_)
-                | Trigger::Cron(_)
-                | Trigger::Sqs(_)
-                | Trigger::Once(_) => None,
+                Trigger::Http(_) | Trigger::Tcp(_) | Trigger::Cron(_) | Trigger::Sqs(_) => None,
             })
     }
 
@@ -311,7 +307,7 @@ fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditEr
             (&guards.bearer_auth, "TOKEN"),
         ],
         Trigger::Sqs(sqs) => vec![(&sqs.credentials, "ACCESS_KEY_ID:SECRET_ACCESS_KEY")],
-        Trigger::Tcp(_) | Trigger::Cron(_) | Trigger::Once(_) => Vec::new(),
+        Trigger::Tcp(_) | Trigger::Cron(_) => Vec::new(),
     };
     for (name, form) in secrets {
         let Some(name) = name else { continue };

@@ -21,8 +21,9 @@ use crate::base::time::Mono;
 use crate::model::Source;
 use crate::model::component::Kind;
 use crate::model::failure::Failure;
-use crate::model::source::{Cron, DeliveryGuarantee, RequestTemplate, Trigger};
+use crate::model::source::{Cron, DeliveryGuarantee, Trigger};
 use crate::proxy::RUN_ID;
+use crate::proxy::deferred::DeferredRequest;
 use crate::source::cron::history::{NodeIncarnation, OUTPUT_MAX, Outcome, Run, RunKey, Status};
 use crate::source::cron::worker::{AsyncOperation, Input, Output, WorkerContext};
 use crate::source::cron::{SchedulePolicy, Worker};
@@ -48,12 +49,12 @@ pub trait CronBackend: fmt::Debug + Send + Sync + 'static {
     /// Subscribes to changes of a schedule's run history.
     fn changes(&self, source: &SourceName) -> watch::Receiver<u64>;
 
-    /// Stores the dead letter of a run for this component, unless it is stored already.
+    /// Stores the dead letter of a run in the embedded queue of this component.
     fn store_dead_letter<'a>(
         &'a self,
         run: &'a str,
         to: &'a ComponentName,
-        request: RequestTemplate,
+        request: DeferredRequest,
     ) -> BoxFuture<'a, ()>;
 
     /// Executes an asynchronous operation for the cron worker, with a timeout, and returns the

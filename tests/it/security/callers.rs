@@ -101,15 +101,9 @@ fn no_endpoint_reveals_program_output_outside_the_scope() {
 fn view_role_cannot_read_headers_or_bodies_of_schedules() {
     let node = Daemon::start("process");
     node.put("components", "bank", r#"{"command": "true"}"#);
-    for (name, kind, field, time) in [
-        ("bank", "cron", "schedule", "0 0 29 2 *"),
-        ("later", "once", "at", "2090-01-01T00:00:00Z"),
-    ] {
-        let trigger =
-            json!({field: time, "headers": {"authorization": "hunter2"}, "body": "hunter2"});
-        let source = json!({"component": "bank", kind: trigger});
-        node.put("sources", name, &source.to_string());
-    }
+    let cron = json!({"schedule": "0 0 29 2 *", "headers": {"authorization": "hunter2"}, "body": "hunter2"});
+    let source = json!({"component": "bank", "cron": cron});
+    node.put("sources", "bank", &source.to_string());
     let [view, deploy] = ["view", "deploy"].map(|role| token(&node, role, role, &[]));
 
     assert_eq!(endpoints_revealing(&node, &view, "hunter2"), [""; 0]);

@@ -580,6 +580,5 @@ pub(super) fn listens_to(
         Trigger::Tcp(tcp) => format!("TCP port {}", tcp.listen.map_or(0, u16::from)),
         Trigger::Cron(cron) => format!("schedule {}", cron.expression),
         Trigger::Sqs(_) => "a queue".to_owned(),
-        Trigger::Once(once) => format!("once at {}", once.at),
     }
 }
