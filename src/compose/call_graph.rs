@@ -191,7 +191,7 @@ impl<'n> CallGraph<'_, 'n> {
         if self.must_complete(service)
             || node
                 .get_text("deploy.mode")
-                .is_some_and(|mode| mode.ends_with("-job"))
+                .is_some_and(|mode| mode == "replicated-job")
         {
             return ServiceRole::Job;
         }

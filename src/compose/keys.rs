@@ -93,7 +93,7 @@ const MAP_KEYS: &str =
 #[rustfmt::skip]
 const ENUM_KEYS: [(&str, &str); 4] = [
     ("restart", "no, false, always, on-failure, unless-stopped"),
-    ("deploy.mode", "replicated, global, replicated-job, global-job"),
+    ("deploy.mode", "replicated, global, replicated-job"),
     ("deploy.restart_policy.condition", "none, on-failure, any, always, unless-stopped"),
     ("depends_on.*.condition", "service_started, service_healthy, service_completed_successfully"),
 ];

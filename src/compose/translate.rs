@@ -415,7 +415,7 @@ impl Service<'_> {
         let (min, max) = (own("min"), own("max"));
         if let Some(mode) = node
             .get("deploy.mode")
-            .filter(|mode| mode.text().is_some_and(|one| one.starts_with("global")))
+            .filter(|mode| mode.text() == Some("global"))
         {
             self.set("instances.global", mode, true);
             return None;

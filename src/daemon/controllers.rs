@@ -30,7 +30,6 @@ mod blobs;
 mod disk_pressure;
 mod event_queue;
 mod gc;
-mod global_jobs;
 pub(crate) mod http_client;
 mod labels;
 mod offsite;
@@ -65,7 +64,6 @@ pub(crate) fn start(
         services, monitor,
     ));
     runner.spawn(event_queue::EventQueueController::new(services));
-    runner.spawn(global_jobs::GlobalJobController::new(services, config));
     runner.spawn(offsite::OffsiteController(Arc::clone(services)));
     runner.spawn(previews::PreviewController(Arc::clone(services)));
     runner.spawn(labels::LabelController::new(services));

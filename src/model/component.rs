@@ -131,7 +131,7 @@ pub struct Component {
     pub access_log: Option<AccessLogFormat>,
     /// Whether the node buffers bodies, so that slow clients do not tie up instances.
     pub buffer: bool,
-    /// Whether every eligible node runs one instance, or one run in the case of a job.
+    /// Whether every eligible node runs one instance.
     pub is_global: bool,
     /// Minimum number of instances, which keep running even when idle.
     pub min_instances: u32,

@@ -218,7 +218,6 @@ mod tests {
                     shares_user: false,
                     ports: BTreeSet::new(),
                     exposed: BTreeSet::new(),
-                    ran: BTreeMap::new(),
                     snapshots: Default::default(),
                     problems: Vec::new(),
                     name: (*name).to_owned(),

@@ -93,9 +93,6 @@ pub struct NodeInfo {
     /// The ports of the node's own listeners.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ports: BTreeSet<u16>,
-    /// The last run of each global job on this node.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub ran: BTreeMap<ComponentName, GlobalJobRun>,
     /// Problems that only this node can detect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<LocalProblem>,
@@ -111,15 +108,6 @@ impl NodeInfo {
                 .iter()
                 .any(|problem| problem.kind == ProblemKind::Disk)
     }
-}
-
-/// The run of a global job on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GlobalJobRun {
-    /// The fingerprint of the definition that has run.
-    pub version: String,
-    /// The failure reason, if any.
-    pub problem: Option<String>,
 }
 
 /// Hashes an image reference. A collision only makes a node appear to have the image. Returns
@@ -645,14 +633,6 @@ impl StatusView {
         avoid: &[NodeId],
         now: Mono,
     ) -> Option<Vec<PeerLoad>> {
-        let is_global_job = component.is_global && component.kind == ComponentKind::Job;
-        if is_global_job
-            && placement
-                .ineligibility_reason(me, &needs(component))
-                .is_none()
-        {
-            return None;
-        }
         let (mut local, mut peers, mut last) = (0, Vec::new(), Vec::new());
         for (&node, load) in self.loads.get(&component.name).into_iter().flatten() {
             if node == me {
@@ -953,7 +933,6 @@ mod tests {
             shares_user: false,
             ports: BTreeSet::new(),
             exposed: BTreeSet::new(),
-            ran: BTreeMap::new(),
             snapshots: Default::default(),
             problems: Vec::new(),
             name: format!("n{n}"),

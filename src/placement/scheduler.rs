@@ -68,7 +68,7 @@ impl SchedulingSpec {
             fingerprint: fingerprint.into(),
             order: component.rollout.order,
             is_job: component.kind == Kind::Job,
-            is_global: component.is_global && component.kind != Kind::Job,
+            is_global: component.is_global,
             awaits_binding: component.awaits_binding(),
         }
     }

@@ -649,17 +649,13 @@ fn instances_leave_a_node_with_a_full_disk_so_that_releases_finish() {
 }
 
 #[test]
-fn a_global_service_runs_on_each_node_and_a_global_job_once_also_on_one_that_joins() {
+fn a_global_service_runs_on_each_node_also_on_one_that_joins() {
     let (cluster, laptop) = (Cluster::start("global", 2), Workstation::new());
-    let file = format!(
-        "name: each
+    let file = "name: each
 services:
-  agent: {{command: sleep 600, deploy: {{mode: global}}}}
-  setup: {{command: [sh, -c, 'echo $$MAELSTROM_NODE_ID >> {}'], deploy: {{mode: global-job}}}}
-",
-        laptop.path("runs").display()
-    );
-    laptop.write("compose.yaml", &file);
+  agent: {command: sleep 600, deploy: {mode: global}}
+";
+    laptop.write("compose.yaml", file);
     let first = &cluster.nodes[0];
     laptop.expect(0, first, "apply");
     let agents = || {
@@ -669,19 +665,14 @@ services:
         nodes.sort();
         nodes.join(" ").replace('"', "")
     };
-    assert_eq!((agents(), runs(&laptop)), ("n0 n1".to_owned(), 2));
+    assert_eq!(agents(), "n0 n1");
     let (token, dir) = (first.token(), laptop.path("third"));
     let seed = first.peer.to_string();
     let join = ["--name", "n2", "--join", &seed, "--token", &token];
     let third = Daemon::start_in(dir, "process", &join);
-    first.until("the new node has both", || {
-        agents() == "n0 n1 n2" && runs(&laptop) == 3
-    });
+    first.until("the new node has one", || agents() == "n0 n1 n2");
     let _third = Daemon::start_in(third.stop(), "process", &join);
     first.until("it has its agent again", || agents() == "n0 n1 n2");
-    let ran = std::fs::read_to_string(laptop.path("runs")).expect("a file");
-    let nodes = std::collections::BTreeSet::from_iter(ran.lines());
-    assert_eq!((runs(&laptop), nodes.len()), (3, 3), "{ran}");
 }
 
 #[test]

@@ -146,7 +146,6 @@ impl Process {
                 secret_id: None,
                 shares_user: false,
                 ports: Default::default(),
-                ran: BTreeMap::new(),
                 snapshots: Default::default(),
                 problems: Vec::new(),
                 exposed: Default::default(),

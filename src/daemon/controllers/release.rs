@@ -219,7 +219,7 @@ impl ReleaseProgress {
                     context.put_member(observed, &target, name).await,
                 ),
                 ReleaseAction::Run(name) => {
-                    self.run_job(context, observed, &target, name);
+                    self.run_job(context, observed, name);
                     continue;
                 }
                 ReleaseAction::Ran(name) => {
@@ -270,10 +270,11 @@ impl ReleaseProgress {
             let runs = target.jobs.contains(name);
             let health = match self.jobs.get(name) {
                 Some((health, _)) => health.borrow().clone(),
-                None if runs && (differs || !is_global(context, target, name)) => Health::Pending,
-                None if runs || observed.project.release.put.contains(name) => self
-                    .observer
-                    .health(context, &observed.project.release, name, differs),
+                None if runs => Health::Pending,
+                None if observed.project.release.put.contains(name) => {
+                    self.observer
+                        .health(context, &observed.project.release, name, differs)
+                }
                 None => Health::Ready,
             };
             let after = wanted.into_iter().flat_map(|wanted| &wanted.after);
@@ -322,11 +323,9 @@ impl ReleaseProgress {
         &mut self,
         context: &ReleaseController,
         observed: &ObservedRelease,
-        target: &ProjectSnapshot,
         name: ComponentName,
     ) {
-        // Skip jobs that are already awaited, and global jobs, which each node starts itself.
-        if self.jobs.contains_key(&name) || is_global(context, target, &name) {
+        if self.jobs.contains_key(&name) {
             return;
         }
         let ((result, health), dropped) =
@@ -347,16 +346,6 @@ impl ReleaseProgress {
             }
         });
     }
-}
-
-/// Whether a job runs on every node. A `before` job runs once per release even if it is defined as
-/// global.
-fn is_global(context: &ReleaseController, target: &ProjectSnapshot, name: &ComponentName) -> bool {
-    let definitions = context.catalog.read();
-    definitions
-        .component(name)
-        .is_some_and(|entry| entry.value.is_global)
-        && target.migrations.values().all(|job| job != name)
 }
 
 /// Classifies an edit result: a permanent failure becomes `Ok(Some(reason))`, and a transient one

@@ -192,8 +192,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// a move to another node or a network partition
     #[flag(Scaling, 10, "KIND")]
     singleton: live "singleton" choice() = Singleton::No,
-    /// Run one instance on every eligible node, like a Kubernetes DaemonSet. If the component is a
-    /// job, each invocation runs the job once on every eligible node
+    /// Run one instance on every eligible node, like a Kubernetes DaemonSet. Not for jobs
     #[flag(Scaling, 9, "BOOL", long = "global", implicit_value = "true")]
     is_global: live "instances.global" flag() = false,
     /// Minimum number of instances, where 0 enables scale to zero [default: 0; 1 for workers]

@@ -186,11 +186,14 @@ impl Component {
 
     /// Rejects scaling fields on a global component, whose instance count follows the node count.
     fn check_global(&self, top: &Object<'_>, e: &mut Errors) {
+        if self.is_global && self.kind == Kind::Job {
+            let allowed = "false, or `kind: worker` to run on each node";
+            top.get("instances.global")
+                .reject(e, "is not supported for a job", allowed);
+            return;
+        }
         let others = [
-            (
-                "instances.min",
-                self.min_instances != u32::from(self.kind != Kind::Job),
-            ),
+            ("instances.min", self.min_instances != 1),
             ("instances.max", self.max_instances.get() != INSTANCES_MAX),
             ("instances.per_node", self.max_per_node.get() != 1),
             ("singleton", self.singleton != Singleton::No),

@@ -1204,3 +1204,9 @@ fn earlier_definition_gets_current_registry_credentials() {
         assert_eq!(earlier, kept, "the newer one has no login");
     }
 }
+
+#[test]
+fn a_job_cannot_be_global() {
+    let doc = json!({"image": "a", "kind": "job", "instances": {"global": true}});
+    assert_eq!(validation_error(doc).field, "instances.global");
+}

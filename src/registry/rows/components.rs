@@ -92,7 +92,6 @@ pub(crate) struct LazyComponent {
     register: Register,
     /// Whether the minimum instance count is nonzero.
     has_minimum: bool,
-    is_global_job: bool,
     publishes_ports: bool,
     /// Settings referenced by the definition.
     uses: Vec<CfgName>,
@@ -140,11 +139,8 @@ impl LazyComponent {
                 |error| tracing::warn!(%name, %error, "ignoring an unreadable component definition"),
             )
             .ok()?;
-        let is_global_job = summary.instances.global && summary.kind == "job";
         let publishes_ports = !summary.publish.is_empty();
-        let is_kept = publishes_ports
-            || summary.kind == "worker"
-            || (summary.instances.global && !is_global_job);
+        let is_kept = publishes_ports || summary.kind == "worker" || summary.instances.global;
         let uses = summary.cfg.iter();
         let constraints = summary.constraints.iter();
         let mut constraints = constraints.filter_map(|text| text.parse::<Constraint>().ok());
@@ -154,7 +150,6 @@ impl LazyComponent {
         Some(Self {
             register: register.clone(),
             has_minimum: summary.instances.min.map_or(is_kept, |min| min > 0),
-            is_global_job,
             publishes_ports,
             uses: uses.filter_map(|named| named.name.parse().ok()).collect(),
             mounts: mounts.map(str::to_owned).collect(),
@@ -245,16 +240,6 @@ impl Definitions {
             .iter()
             .filter(|(_, lazy)| lazy.publishes_ports);
         all.filter_map(|(name, lazy)| Some(&*lazy.entry(name, self)?.value))
-    }
-
-    /// The jobs that run once on each node.
-    pub(crate) fn global_jobs(&self) -> impl Iterator<Item = &Arc<Entry<Component>>> {
-        let jobs = self
-            .components
-            .0
-            .iter()
-            .filter(|(_, lazy)| lazy.is_global_job);
-        jobs.filter_map(|(name, lazy)| lazy.entry(name, self))
     }
 
     /// The names of all components, in order.

@@ -360,7 +360,6 @@ fn planned(
 
 fn starts(component: &Component, runs: bool) -> String {
     match (component.kind, component.min_instances) {
-        (Kind::Job, _) if component.is_global => "runs once on each node".to_owned(),
         (Kind::Job, _) if runs => JOB_RUN_EFFECT.to_owned(),
         (Kind::Job, _) => "does not run during this release".to_owned(),
         _ if component.is_global => "starts one instance on each node".to_owned(),

@@ -66,7 +66,6 @@ impl HealthTracker {
         }
         match component.kind {
             _ if component.overrides.is_stopped => Health::Ready,
-            Kind::Job if component.is_global => global_runs(context, &component, &revision),
             Kind::Job => Health::Ready,
             _ if is_baking && context.view.status().awaits_verdict(name) => Health::Pending,
             Kind::Service | Kind::Function | Kind::Worker => {
@@ -149,26 +148,4 @@ impl HealthTracker {
             "timed out after {time} with only {ready} instance(s) ready: {reason}"
         ))
     }
-}
-
-/// Whether a global job has run on each node that may run it.
-fn global_runs(context: &ReleaseController, job: &Component, revision: &Revision) -> Health {
-    let (placement, status) = (context.view.placement(), context.view.status());
-    let mut health = Health::Ready;
-    for (node, info) in &status.nodes {
-        match info
-            .ran
-            .get(&job.name)
-            .filter(|run| run.version == revision.fingerprint)
-        {
-            Some(run) if let Some(problem) = &run.problem => {
-                return Health::Failed(format!("on node {}: {problem}", info.name));
-            }
-            None if placement.ineligibility_reason(*node, &needs(job)).is_none() => {
-                health = Health::Pending
-            }
-            Some(_) | None => {}
-        }
-    }
-    health
 }
