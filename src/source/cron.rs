@@ -7,7 +7,6 @@ pub mod claim;
 #[cfg(feature = "daemon")]
 pub mod driver;
 pub mod history;
-mod prewarm;
 pub mod runs;
 pub mod times;
 pub mod worker;

@@ -257,8 +257,6 @@ impl Simulation {
                 let request = RpcRequest::Grant(source.clone(), id);
                 self.submit_request(host, node, request, PendingCall::Grant(source, id));
             }
-            // No need to start an instance ahead of time, because the run's request will start one.
-            AsyncOperation::StartInstance => {}
         }
     }
 

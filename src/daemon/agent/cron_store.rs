@@ -28,7 +28,7 @@ use crate::source::cron::history::RunId;
 use crate::source::cron::worker::{AsyncOperation, Input, WorkerContext};
 use crate::source::event_sender::EventSender;
 
-/// Readiness timeout for an instance prewarmed ahead of a run.
+/// Readiness timeout for an instance that a release starts to check it.
 pub(crate) const PREWARM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The cron workers' interface to the registry and to peers.
@@ -164,10 +164,6 @@ impl CronBackend for CronStore {
                     // A node that does not respond does not count towards the majority.
                     let vote = self.cluster.call(node, &GrantRun(claim(id))).await;
                     Input::Vote(id, vote == Ok(true))
-                }
-                AsyncOperation::StartInstance => {
-                    let result = self.warm(&source.component, PREWARM_TIMEOUT).await;
-                    Input::InstanceReady(result.is_ok())
                 }
             }
         })

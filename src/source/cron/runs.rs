@@ -131,14 +131,6 @@ impl SchedulePolicy {
         }
     }
 
-    /// Returns the next expected fire time.
-    pub fn next_fire(&self, history: &RunHistory, now: Wall) -> Option<Wall> {
-        let from = self.floor(history, now).max(earlier(now, self.shift));
-        self.times
-            .after(from)
-            .map(|planned| planned.after(self.shift))
-    }
-
     /// Advances the schedule to `now`. The caller must persist the updated history before firing
     /// runs; an unchanged history means that there is nothing to fire. `is_lost` reports whether
     /// the node executing a run is gone.
@@ -491,7 +483,7 @@ fn next_attempt(run: &Run, due: Wall) -> Run {
     next
 }
 
-pub(super) fn earlier(instant: Wall, time: Duration) -> Wall {
+fn earlier(instant: Wall, time: Duration) -> Wall {
     Wall(
         instant
             .0

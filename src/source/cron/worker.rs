@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use super::claim::Ballot;
 use super::history::{NodeIncarnation, Outcome, Run, RunHistory, RunId, RunKey, Status};
-use super::prewarm::Prewarmer;
 use super::runs::{SchedulePolicy, TickResult};
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
@@ -86,8 +85,6 @@ pub enum Input {
     NotRecorded,
     /// The result of [`AsyncOperation::Grant`] or [`AsyncOperation::RequestGrant`].
     Vote(RunId, bool),
-    /// The result of [`AsyncOperation::StartInstance`]: whether there is a ready instance.
-    InstanceReady(bool),
     /// An attempt has ended; see [`Output::Send`] and [`Output::Await`].
     Ended(RunKey, Outcome),
 }
@@ -103,8 +100,6 @@ pub enum AsyncOperation {
     Grant(RunId),
     /// Ask another node to grant the run.
     RequestGrant(NodeId, RunId),
-    /// Start an instance, unless one is ready.
-    StartInstance,
 }
 
 /// An action for the driver to execute.
@@ -193,7 +188,6 @@ pub struct Worker {
     cannot_write: bool,
     /// Earliest time of the next history write, to back off after a failed write.
     write_after: Mono,
-    prewarmer: Prewarmer,
     /// Time of the next check for due runs.
     check_at: Option<Mono>,
     rng: Rng,
@@ -218,7 +212,6 @@ impl Worker {
             wrote_at: started_at,
             cannot_write: false,
             write_after: started_at,
-            prewarmer: Prewarmer::new(),
             check_at: None,
             rng,
             outputs: VecDeque::new(),
@@ -292,9 +285,6 @@ impl Worker {
                 }
             }
             Input::Vote(id, is_granted) => self.handle_vote(id, is_granted, context),
-            Input::InstanceReady(true) => self.prewarmer.end(now.mono),
-            // Ignore a failed pre-warm: the run itself will report the start failure.
-            Input::InstanceReady(false) => {}
             Input::Ended(key, outcome) => self.handle_ended(key, outcome, context),
         }
         self.settle(context);
@@ -336,7 +326,6 @@ impl Worker {
             self.outputs.push_back(Output::Await(run));
         }
         for run in write.fire {
-            self.prewarmer.sent = now.wall;
             let must_claim = self
                 .rules
                 .as_ref()
@@ -542,20 +531,9 @@ impl Worker {
         }
         self.fetched.clear();
         self.unwritten = None;
-        let (Some(policy), Some(TickResult { mut next, .. })) = (policy, tick_result) else {
+        let Some(TickResult { next, .. }) = tick_result else {
             return;
         };
-        if let Some(run) = policy.next_fire(&new, soon)
-            && let Some(start) = self.prewarmer.at(run)
-        {
-            if start > soon {
-                next = Some(next.map_or(start, |next| next.min(start)));
-            } else {
-                self.prewarmer.begin(run, now.mono);
-                self.outputs
-                    .push_back(Output::Call(AsyncOperation::StartInstance));
-            }
-        }
         let wait = next.map(|next| Duration::from_millis(next.0.saturating_sub(soon.0)));
         let wait = wait.unwrap_or(CLOCK_INTERVAL).min(CLOCK_INTERVAL);
         self.check_at = Some(now.mono.after(wait));

@@ -423,12 +423,6 @@ fn future_decisions_are_discarded_after_clock_correction() {
     // The clock briefly jumps thirty days ahead.
     assert_eq!(fixture.tick(30 * DAY + 5), [30 * DAY]);
     fixture.end(30 * DAY, Status::Ok);
-    assert_eq!(
-        fixture
-            .rules
-            .next_fire(&fixture.history, Wall(NOON + 125_000)),
-        Some(Wall(NOON + 180_000))
-    );
     // Times that were missed meanwhile are caught up, and the schedule continues.
     assert_eq!(fixture.tick(125), [120]);
     fixture.end(120, Status::Ok);

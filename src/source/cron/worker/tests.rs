@@ -79,7 +79,6 @@ impl WorkerFixture {
             Output::Call(AsyncOperation::RequestGrant(node, id)) => {
                 format!("ask {} for {}", node.0, second(id))
             }
-            Output::Call(AsyncOperation::StartInstance) => "start".to_owned(),
             Output::Send(run) => format!("send {}", second(run.id())),
             Output::Await(run) => format!("await {}", second(run.id())),
             Output::Cancel((id, _)) => format!("cancel {}", second(id)),
@@ -105,7 +104,6 @@ impl WorkerFixture {
 fn a_run_is_recorded_before_its_time_and_sent_at_its_time() {
     let mut node = WorkerFixture::new(json!({}));
     assert_eq!(node.at(10, Input::Fetched(None)), [""; 0]);
-    assert_eq!(node.at(55_000, Input::Tick), ["start"]);
     assert_eq!(node.at(59_900, Input::Tick), ["record"]);
     assert_eq!(node.at(59_910, Input::NotRecorded), [""; 0]);
     assert_eq!(node.at(60_909, Input::Tick), [""; 0], "it waits a second");
