@@ -15,7 +15,6 @@ mod build_options;
 mod call_graph;
 mod diagnostics;
 mod docker;
-mod export;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod inputs;
@@ -41,7 +40,6 @@ mod yaml;
 pub use blob::Blob;
 pub use diagnostics::{Diagnostic, Diagnostics, Severity};
 pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
-pub use export::{escape, export};
 pub use inputs::check_inputs;
 pub use mounts::LOCAL_SUFFIX;
 pub use package::is_env_file;

@@ -63,9 +63,6 @@ pub(crate) enum Command {
     /// Manage projects and their releases
     #[command(subcommand, alias = "projects")]
     Project(project::ProjectCommand),
-    /// Export a project as a Compose file, without secret values
-    #[command(before_help = "Examples:\n  maelctl export shop > compose.yaml\n")]
-    Export(project::ProjectNameArg),
     /// Manage components (services, workers, jobs and functions)
     #[command(subcommand, alias = "component", alias = "components")]
     Comp(comp::ComponentCommand),
@@ -179,7 +176,6 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Rollback(args) => project::run(project::ProjectCommand::Undo(args), context).await,
         Command::Delete(args) => apply::delete(args, context).await,
         Command::Project(command) => project::run(command, context).await,
-        Command::Export(which) => project::export(&which, context).await,
         Command::Context(command) => context::run(command, context).await,
         Command::DialStdio => Ok(serve_stdio(&context.client).await?),
         Command::Comp(command) => comp::run(command, context).await,

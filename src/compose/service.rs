@@ -435,7 +435,7 @@ impl Service<'_> {
                 }
                 let text = format!(
                     "{key} contains the value of {name}, which will be visible in `maelctl comp \
-                     show` and `maelctl export`; to keep the value secret, set the variable in \
+                     show`; to keep the value secret, set the variable in \
                      `environment` and reference `$${name}` from a shell command"
                 );
                 self.diagnostics.warn(node, text);

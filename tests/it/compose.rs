@@ -134,10 +134,6 @@ fn web_and_db(sample: &SampleProject<'_>) {
     );
     sample.apply(0, "");
     assert_has(&sample.page("/"), &["visits 2"]);
-    sample
-        .laptop
-        .write("shop.yaml", &sample.run(0, "export shop"));
-    sample.run(0, "diff -f shop.yaml");
 
     let upgrade = "services:
   db: {image: 'sample-db:2', build: upgrade}
@@ -159,9 +155,7 @@ fn healthy_first(sample: &SampleProject<'_>) {
         &sample.apply(1, ""),
         &["03-healthy-first.yaml:13: variable DB_PASSWORD has no value"],
     );
-    let output = sample.apply(0, "--env-file 03.env")
-        + &sample.run(0, "export crm")
-        + &sample.run(0, "comp show crm-server");
+    let output = sample.apply(0, "--env-file 03.env") + &sample.run(0, "comp show crm-server");
     assert!(!output.contains("s3cret"), "{output}");
     assert_has(&sample.page("/"), &["hi from crm", "visits 1"]);
     assert_has(&sample.exec("server", "env"), &["COST=5$\n"]);
@@ -236,7 +230,8 @@ fn built_here(sample: &SampleProject<'_>) {
 
 fn secrets_and_users(sample: &SampleProject<'_>) {
     let password = std::fs::read_to_string(sample.laptop.path("08.txt")).expect("a file");
-    let output = sample.apply(0, "") + &sample.run(0, "export safe") + &sample.exec("web", "env");
+    let output =
+        sample.apply(0, "") + &sample.run(0, "comp show safe-web") + &sample.exec("web", "env");
     assert!(!output.contains(password.trim()), "{output}");
     assert_has(&sample.page("/"), &["visits 1"]);
     assert_has(

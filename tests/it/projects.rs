@@ -191,9 +191,6 @@ fn release_is_planned_applied_once_and_undone_with_its_secrets() {
         ["1", "1"]
     );
 
-    let exported = laptop.expect(0, node, "export shop");
-    laptop.write("exported.yaml", &exported);
-    laptop.expect(0, node, "diff -f exported.yaml");
     for command in [
         "events",
         "project show shop -o json",
@@ -202,10 +199,7 @@ fn release_is_planned_applied_once_and_undone_with_its_secrets() {
     ] {
         output += &laptop.expect(0, node, command);
     }
-    assert!(
-        !(output.clone() + &exported).contains("-secret"),
-        "{output}{exported}"
-    );
+    assert!(!output.contains("-secret"), "{output}");
     laptop.expect(0, node, "delete");
     assert_has(&laptop.expect(0, node, "comp ls"), &["no components"]);
 }

@@ -9,7 +9,7 @@ use super::Cli;
 /// The headings of `maelctl --help` and their commands, in display order.
 #[rustfmt::skip]
 pub(crate) const GROUPS: &[(&str, &[&str])] = &[
-    ("Deploy projects", &["deploy", "apply", "diff", "rollback", "delete", "project", "export"]),
+    ("Deploy projects", &["deploy", "apply", "diff", "rollback", "delete", "project"]),
     ("Run components", &["comp", "scale", "restart", "stop", "start", "run", "invoke"]),
     ("Monitor and debug", &["status", "doctor", "ps", "logs", "events", "top", "ui", "explain", "exec", "cp", "port-forward", "alert"]),
     ("Route traffic and events", &["es", "cert", "cron", "queue"]),

@@ -1,5 +1,5 @@
-//! `maelctl project` and `maelctl export`: manage projects created by `apply`. Also prints release
-//! plans and follows releases.
+//! `maelctl project`: manages projects created by `apply`. Also prints release plans and follows
+//! releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -678,14 +678,4 @@ async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Fai
         problem(view)
     );
     Err(Failure::new(Exit::Failure, text).hint(hint))
-}
-
-pub(crate) async fn export(which: &ProjectNameArg, context: &Context) -> Result<(), Failure> {
-    let file = maelstrom::compose::export(
-        &which.name,
-        &context.client.project_spec(&which.name).await?,
-    );
-    let text = serde_saphyr::to_string(&file)
-        .map_err(|error| Failure::new(Exit::Failure, error.to_string()))?;
-    context.show(&file, &which.name, text.strip_suffix('\n').unwrap_or(&text))
 }

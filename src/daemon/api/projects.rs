@@ -94,7 +94,7 @@ pub(super) async fn list_releases(
     Ok(context.list(views.collect()))
 }
 
-/// Returns a project's current spec, without secrets.
+/// Returns a project's current spec, without secrets and snapshot settings.
 #[utoipa::path(get, path = "/v1/projects/{name}/spec", responses((status = 200, body = ProjectSpec)))]
 pub(super) async fn get_spec(
     State(context): Context,
@@ -107,7 +107,6 @@ pub(super) async fn get_spec(
         let known = Vec::from_iter(definitions.current_content(&name).map(|one| &**one));
         definitions.snapshot(&project.members, &known)
     };
-    let snapshot_policies = context.custom_policies(&now);
     let components = now.components.into_iter().map(|(name, mut wanted)| {
         if let Some(password) = wanted.doc.pointer_mut("/credentials/password") {
             *password = "***".into();
@@ -132,7 +131,6 @@ pub(super) async fn get_spec(
         components: components.collect(),
         sources: sources.map(|(name, doc)| (name.to_string(), doc)).collect(),
         host: now.host,
-        snapshot_policies,
         ..ProjectSpec::default()
     }))
 }

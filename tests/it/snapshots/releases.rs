@@ -109,21 +109,6 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
     );
     fleet.fails(0, "project undo shop", "add --no-snapshot");
 
-    // An export has the settings, but hides the dump command from a viewer.
-    let exported: Value = serde_json::from_str(&fleet.ok(0, "export shop -o json")).expect("JSON");
-    assert_eq!(
-        exported["volumes"]["shop_data"]["x-maelstrom"],
-        json!({"command": "/missing"})
-    );
-    assert!(fleet.ok(0, &apply(&exported)).contains("no changes"));
-    let token = fleet.ok(0, "token create viewer --role view");
-    let token = token.lines().next().expect("a token");
-    assert!(
-        !fleet
-            .ok(0, &format!("export shop --token {token}"))
-            .contains("/missing")
-    );
-
     fleet.power_off(0);
     fleet.await_membership();
     let advice = "n0, which is down; if the node is permanently lost, run `maelctl volume restore shop_data`";

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use ignore::gitignore::GitignoreBuilder;
-use maelstrom::compose::{AllowRule, FILE_NAMES, PermissionKind, escape, is_env_file};
+use maelstrom::compose::{AllowRule, FILE_NAMES, PermissionKind, is_env_file};
 use maelstrom::model::component::merge;
 use maelstrom::model::shell_words;
 use serde_json::{Value, json};
@@ -323,4 +323,14 @@ fn relative(path: &Path, dir: &Path) -> String {
         .join(path.strip_prefix(dir).unwrap_or(path))
         .display()
         .to_string()
+}
+
+/// Doubles each `$`, so that interpolation leaves the strings of a Compose file unchanged.
+fn escape(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = text.replace('$', "$$"),
+        Value::Array(items) => items.iter_mut().for_each(escape),
+        Value::Object(entries) => entries.values_mut().for_each(escape),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
 }

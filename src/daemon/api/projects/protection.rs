@@ -19,25 +19,6 @@ use crate::registry::rows::releases::ProjectSnapshot;
 use crate::runtime::VolumeState;
 
 impl ApiContext {
-    /// The snapshot settings of a project's volumes that differ from the defaults.
-    pub(super) fn custom_policies(
-        &self,
-        project: &ProjectSnapshot,
-    ) -> BTreeMap<String, PolicyUpdate> {
-        let components = self.target_components(project);
-        let volumes = components.iter().flat_map(Component::writable_volumes);
-        let policies = volumes.filter_map(|volume| {
-            let policy = self.catalog.read().snapshot_policies.get(&volume);
-            let mut update = SnapshotPolicy::default().diff(&policy);
-            // A dump command may contain a password.
-            update
-                .command
-                .take_if(|_| self.may_change_volume(&volume).is_err());
-            (update != PolicyUpdate::default()).then_some((volume, update))
-        });
-        policies.collect()
-    }
-
     /// Authorizes the changes to snapshot settings and adds them to the plan.
     pub(super) fn plan_policies(
         &self,
