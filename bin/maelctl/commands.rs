@@ -40,7 +40,6 @@ mod status;
 mod stop;
 mod targets;
 mod token;
-mod top;
 mod ui;
 mod version;
 mod volume;
@@ -110,8 +109,6 @@ pub(crate) enum Command {
     /// Check UDP between nodes, clocks, Docker, disks, DNS and certificates
     #[command(before_help = doctor::EXAMPLES, after_help = doctor::AFTER_HELP)]
     Doctor,
-    /// Show live cluster status in the terminal
-    Top(top::Args),
     /// List instances
     Ps(ps::Args),
     /// Restart projects or components by replacing their instances
@@ -194,7 +191,6 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Ui(args) => ui::run(args, context).await,
         Command::Status => status::run(context).await,
         Command::Doctor => doctor::run(context).await,
-        Command::Top(args) => top::run(&args, context).await,
         Command::Ps(args) => ps::run(&args, context).await,
         Command::Restart(args) => restart::run(&args, context).await,
         Command::Scale(args) => scale::run(&args, context).await,

@@ -1,4 +1,4 @@
-//! `maelctl ui` and `maelctl top` against a real daemon. Dashboard rendering is tested in
+//! `maelctl ui` against a real daemon. Dashboard rendering is tested in
 //! `tests/browser/page.py`.
 
 use std::io::{BufRead as _, BufReader};
@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Stdio};
 
 use crate::support::daemon::{Daemon, exchange, request};
-use crate::support::maelctl::{address, command, maelctl};
+use crate::support::maelctl::{address, command};
 
 /// A running `maelctl ui`.
 struct UiProcess(Child);
@@ -86,21 +86,4 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     assert_ne!(ticket, key);
     assert_eq!(ask("GET", &format!("/{ticket}/")).0, 303);
     assert_eq!(ask("GET", &format!("/{ticket}/")).0, 403);
-}
-
-#[test]
-fn top_prints_once_for_a_script() {
-    let daemon = Daemon::start("process");
-    let put = ["comp", "put", "shop", "--command", "/bin/true"];
-    assert_eq!(maelctl(&daemon, &put).0, 0);
-
-    let (code, text, errors) = maelctl(&daemon, &["top"]);
-    let (_, json, _) = maelctl(&daemon, &["top", "--once", "-o", "json"]);
-
-    assert_eq!(code, 0, "{errors}");
-    assert!(text.contains("1 of 1 node up, 1 component"), "{text}");
-    let row = |line: &str| line.starts_with("shop ") && line.contains("scaled to zero");
-    assert!(text.lines().any(row) && !text.contains('\u{1b}'), "{text}");
-    let overview: serde_json::Value = serde_json::from_str(&json).expect("JSON");
-    assert_eq!(overview["components"]["shop"]["revision"], 1, "{json}");
 }

@@ -11,7 +11,7 @@ use super::Cli;
 pub(crate) const GROUPS: &[(&str, &[&str])] = &[
     ("Deploy projects", &["deploy", "apply", "diff", "rollback", "delete", "project"]),
     ("Run components", &["comp", "scale", "restart", "stop", "start", "run", "invoke"]),
-    ("Monitor and debug", &["status", "doctor", "ps", "logs", "events", "top", "ui", "explain", "exec", "cp", "port-forward", "alert"]),
+    ("Monitor and debug", &["status", "doctor", "ps", "logs", "events", "ui", "explain", "exec", "cp", "port-forward", "alert"]),
     ("Route traffic and events", &["es", "cert", "cron", "queue"]),
     ("Manage settings and storage", &["cfg", "secret", "volume"]),
     ("Administer the cluster", &["node", "token", "backup", "offsite", "cluster"]),

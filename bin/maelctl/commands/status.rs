@@ -3,19 +3,24 @@
 use maelstrom::admin::api::{HealthView, ProblemView, ProtectionState, Verdict};
 use serde::Serialize;
 
-use super::top::{columns, screen::Screen};
 use crate::cli::Format;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
+use crate::terminal;
+
+mod screen;
+
+use screen::Screen;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
   maelctl status
+  watch maelctl status
   maelctl status -o json | jq -r .verdict
 ";
 
 pub(super) const AFTER_HELP: &str = "\
-    The dashboard and `maelctl top` show the same health status. The exit code is 0 if the cluster is \
+    The dashboard shows the same health status. The exit code is 0 if the cluster is \
     healthy, 10 if it has problems, and 11 if its health is unknown, for example because a node did \
     not respond. A token that is restricted with `--only` sees only the problems of its own \
     components.";
@@ -29,7 +34,12 @@ struct Status<'a> {
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let overview = context.client.overview().await?;
-    let screen = Screen::new(&overview, context.style, columns(context));
+    let columns = if context.terminal {
+        terminal::size().columns.into()
+    } else {
+        usize::MAX
+    };
+    let screen = Screen::new(&overview, context.style, columns);
     let (health, problems) = (&overview.health, &screen.problems);
     if context.format == Format::Name {
         problems

@@ -1,4 +1,4 @@
-//! Cluster-wide summary types for the dashboard, `maelctl top` and alerts.
+//! Cluster-wide summary types for the dashboard, `maelctl status` and alerts.
 //!
 //! Unlike elsewhere in the API, timestamps are Unix milliseconds, for use in charts.
 
@@ -59,7 +59,7 @@ pub enum Verdict {
     Unknown,
 }
 
-/// The health verdict that the dashboard, `maelctl top` and `maelctl status` show.
+/// The health verdict that the dashboard and `maelctl status` show.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 pub struct HealthView {
     pub verdict: Verdict,

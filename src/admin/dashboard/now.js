@@ -26,7 +26,7 @@ const NARROW_MAP_NODES = 8;
 
 export const nowView = {
   title: () => 'Overview',
-  command: () => 'maelctl top',
+  command: () => 'maelctl status',
   draw() {
     const { components, health, nodes } = cluster.overview;
     if (Object.keys(components).length === 0) {

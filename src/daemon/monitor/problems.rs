@@ -2,7 +2,7 @@
 //! cause and suggested commands.
 //!
 //! Problems are derived from replicated state, so all nodes compute the same list without RPCs. The
-//! dashboard, `maelctl top`, Prometheus and alerts all use it.
+//! dashboard, `maelctl status`, Prometheus and alerts all use it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

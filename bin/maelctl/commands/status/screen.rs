@@ -1,0 +1,186 @@
+//! Renders an overview as the lines of `maelctl status`, for a given terminal width.
+
+use std::cmp::Reverse;
+
+use maelstrom::admin::api::{Overview, ProblemView, RequestRates, Verdict};
+use maelstrom::model::terminal::sanitized;
+
+use crate::output::{Style, age};
+
+const RED: &str = "1;31";
+const YELLOW: &str = "1;33";
+const GREEN: &str = "1;32";
+
+/// Maximum width of wrapped text, for readability.
+const TEXT_WIDTH: usize = 110;
+
+#[derive(Debug)]
+pub(super) struct Screen<'a> {
+    overview: &'a Overview,
+    style: Style,
+    columns: usize,
+    /// Open problems, newest first.
+    pub(super) problems: Vec<&'a ProblemView>,
+}
+
+impl<'a> Screen<'a> {
+    pub(super) fn new(overview: &'a Overview, style: Style, columns: usize) -> Self {
+        let problems = overview.problems.values();
+        let mut problems: Vec<_> = problems.filter(|it| it.until.is_none()).collect();
+        problems.sort_by_key(|problem| Reverse(problem.since));
+        Self {
+            overview,
+            style,
+            columns,
+            problems,
+        }
+    }
+
+    /// Renders the verdict and the open problems.
+    pub(super) fn status(&self) -> Vec<String> {
+        let problems = self.problems.iter().map(|it| self.problem_lines(it));
+        Vec::from_iter([self.summary()].into_iter().chain(problems)).join(&String::new())
+    }
+
+    fn summary(&self) -> Vec<String> {
+        let Overview {
+            health,
+            nodes,
+            rates,
+            ..
+        } = self.overview;
+        let color = match health.verdict {
+            Verdict::Healthy => GREEN,
+            Verdict::Unknown => YELLOW,
+            Verdict::Problems => RED,
+        };
+        let headline = self.painted(color, &health.summary);
+        let responding = nodes.values().filter(|node| node.answered).count();
+        let total = RequestRates {
+            requests: rates.values().fold(0.0, |sum, it| sum + it.requests),
+            errors: rates.values().fold(0.0, |sum, it| sum + it.errors),
+            ..RequestRates::default()
+        };
+        let totals = format!(
+            "{responding} of {} up, {}, {}, {:.1} req/s, {} errors",
+            pluralize(nodes.len(), "node"),
+            pluralize(self.overview.components.len(), "component"),
+            pluralize(self.overview.instances.len(), "instance"),
+            total.requests,
+            error_rate(&total),
+        );
+        vec![headline, totals]
+    }
+
+    fn problem_lines(&self, problem: &ProblemView) -> Vec<String> {
+        let title = format!("! {} (for {})", problem.title, self.since(problem.since));
+        let before = problem.before.iter().map(|event| {
+            let ago = self.since(event.at);
+            format!(
+                "Possible cause ({ago} ago): {} {}",
+                event.subject, event.text
+            )
+        });
+        let width = self.columns.min(TEXT_WIDTH).saturating_sub(2);
+        let texts = [problem.text.clone()].into_iter().chain(before);
+        let texts = texts.flat_map(|text| wrapped(&text, width));
+        let commands = problem.commands.iter();
+        let commands = commands.map(|[command, why]| format!("$ {command}  # {why}"));
+        let details = texts.chain(commands);
+        let details = details.map(|line| format!("  {}", sanitized(&line)));
+        [self.painted(RED, &title)]
+            .into_iter()
+            .chain(details)
+            .collect()
+    }
+
+    fn painted(&self, code: &str, text: &str) -> String {
+        if self.style.color {
+            format!("\u{1b}[{code}m{}\u{1b}[0m", sanitized(text))
+        } else {
+            sanitized(text).into_owned()
+        }
+    }
+
+    fn since(&self, at: u64) -> String {
+        age(self.overview.at.saturating_sub(at))
+    }
+}
+
+fn pluralize(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+fn error_rate(rates: &RequestRates) -> String {
+    if rates.errors > 0.0 && rates.requests > 0.0 {
+        format!("{:.1}%", rates.errors / rates.requests * 100.0)
+    } else {
+        "0%".to_owned()
+    }
+}
+
+/// Word-wraps text to `width`.
+fn wrapped(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace().map(sanitized) {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < width => {
+                line.extend([" ", &word]);
+            }
+            _ => lines.push(word.into_owned()),
+        }
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use maelstrom::admin::api::HealthView;
+    use serde_json::json;
+
+    use super::*;
+
+    /// Builds an overview of 50 components. The last has a problem whose text contains a
+    /// clear-screen escape sequence.
+    fn overview() -> Overview {
+        let component = json!({"kind": "service", "revision": 2, "max": 1, "stopped": false});
+        let component = serde_json::from_value(component).expect("a component");
+        let problem = json!({
+            "key": "errors/c49", "kind": "errors", "what": "component", "subject": "c49", "component": "c49",
+            "title": "c49 answers with errors", "text": "It said \u{1b}[2J and much more than fits in a line.",
+            "since": 60_000, "commands": [["maelctl logs c49", "read why"]],
+        });
+        let problem = serde_json::from_value(problem).expect("a problem");
+        let names = (0..50).map(|number| format!("c{number:02}"));
+        Overview {
+            at: 240_000,
+            health: HealthView::new(1, None),
+            components: names.zip(std::iter::repeat(component)).collect(),
+            problems: [("errors/c49".to_owned(), problem)].into(),
+            ..Overview::default()
+        }
+    }
+
+    fn style(color: bool) -> Style {
+        Style {
+            wide: false,
+            headers: true,
+            color,
+        }
+    }
+
+    #[test]
+    fn a_small_terminal_shows_the_problem_within_its_width() {
+        let lines = Screen::new(&overview(), style(true), 40).status();
+        let lines: Vec<_> = lines.iter().map(|line| sanitized(line)).collect();
+        assert!(lines[3..].iter().all(|line| line.chars().count() < 40));
+        assert_eq!(lines[0], "1 problem.");
+        assert_eq!(lines[3], "! c49 answers with errors (for 3m)");
+    }
+
+    #[test]
+    fn no_escape_sequences_without_color() {
+        let lines = Screen::new(&overview(), style(false), usize::MAX).status();
+        assert!(!lines.concat().contains('\u{1b}'), "{lines:#?}");
+    }
+}
