@@ -64,7 +64,6 @@ pub struct Daemon {
     shutdown: Shutdown,
     registry: cluster::replica::RegistryHandle,
     node: agent::AgentHandle,
-    monitor: Arc<monitor::Monitor>,
     servers: Servers,
     calls: MeshServer,
     admin_api: Server,
@@ -183,7 +182,6 @@ impl Daemon {
             shutdown,
             registry,
             node,
-            monitor,
             servers,
             calls: mesh,
             admin_api,
@@ -273,7 +271,6 @@ impl Daemon {
                 .tcp()
                 .close(FINAL_DRAIN_TIMEOUT)
                 .await;
-            self.monitor.archive_if_drained().await;
         }
         // A successor removes the remaining ones, and must not be kept waiting.
         if let Some(parked) = parked.filter(|_| !has_successor) {

@@ -11,7 +11,6 @@ mod fencing;
 pub(crate) mod files;
 mod health;
 pub(crate) mod local;
-pub(crate) mod node_archive;
 pub(crate) mod overview;
 mod problems;
 mod prometheus;
@@ -77,8 +76,6 @@ pub(crate) struct Monitor {
     pub(crate) disks: watch::Receiver<Disks>,
     files: Arc<MetricsStore>,
     minutes: mpsc::Sender<MetricsBlock>,
-    /// Cancelled at shutdown, once the last metrics are on disk.
-    flushed: CancellationToken,
     cores: u32,
 }
 
@@ -124,7 +121,6 @@ impl Monitor {
             disks: Disks::watch(&config.data_dir, services.runtime.storage_dirs()),
             files: Arc::new(MetricsStore::new(config.data_dir.join(files::DIRECTORY))),
             minutes,
-            flushed: CancellationToken::new(),
             cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
         });
         telemetry::spawn_critical("metrics writer", store(Arc::clone(&monitor), ended));
@@ -159,7 +155,6 @@ async fn collect(monitor: Arc<Monitor>, stop: CancellationToken) {
     let last = monitor.recorder.lock().take_minute();
     let files = Arc::clone(&monitor.files);
     _ = on_disk(move || files.append(&last)).await;
-    monitor.flushed.cancel();
 }
 
 async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<MetricsBlock>) {
@@ -302,21 +297,13 @@ impl Monitor {
         queues.collect()
     }
 
-    /// Returns this node's metrics history for a time range, omitting empty steps, followed by that
-    /// of the removed nodes whose archives it holds.
+    /// Returns this node's metrics history for a time range, omitting empty steps.
     pub(crate) async fn own_history(&self, range: MetricsRange) -> Vec<(Wall, StepMetrics)> {
         let (files, requested) = (Arc::clone(&self.files), range.clone());
-        let archives = self.services.archives.clone();
-        let read = move || {
-            let archived = archives
-                .of_removed_nodes()
-                .into_iter()
-                .flat_map(|archive| archive.metrics().steps(&requested));
-            (files.steps(&requested), Vec::from_iter(archived))
-        };
-        let (mut steps, archived) = on_disk(read).await.unwrap_or_default();
+        let read = move || files.steps(&requested);
+        let mut steps = on_disk(read).await.unwrap_or_default();
         range.add(&mut steps, &self.recorder.lock().minute());
-        steps.into_iter().chain(archived).collect()
+        steps.into_iter().collect()
     }
 }
 

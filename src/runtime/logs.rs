@@ -31,7 +31,7 @@ pub use search::{FollowEvent, LogFilter, LogSubscription, LogTimeRange, Search, 
 use segments::Segments;
 
 /// Location of the logs in a data directory.
-pub const DIRECTORY: &str = "logs";
+const DIRECTORY: &str = "logs";
 
 /// The longest line in bytes; a longer one is stored as several.
 pub const LINE_MAX: usize = 1 << 20;

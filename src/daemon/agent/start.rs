@@ -41,7 +41,6 @@ use crate::daemon::config::Config;
 use crate::daemon::lifecycle::shutdown::Shutdown;
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::daemon::monitor::event_log::EventLog;
-use crate::daemon::monitor::node_archive::NodeArchives;
 use crate::daemon::snapshots::Snapshots;
 use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
@@ -78,7 +77,6 @@ pub(crate) struct Services {
     pub(crate) event_log: Arc<EventLog>,
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) logs: Arc<LogStore>,
-    pub(crate) archives: NodeArchives,
     pub(crate) messages: mpsc::Sender<Message>,
     pub(crate) view: Arc<ClusterView>,
     pub(crate) node_bindings: BindingResolver,
@@ -214,11 +212,6 @@ pub(crate) fn start(
         registry_writer: registry.writer.clone(),
         event_log,
         runtime: runtime.runtime,
-        archives: NodeArchives::open(
-            &config.data_dir,
-            runtime.logs.retention(),
-            catalog.removed.subscribe(),
-        ),
         logs: runtime.logs,
         queue_statuses: Arc::default(),
         controller_errors: Arc::default(),
@@ -345,7 +338,6 @@ impl Services {
         let task = telemetry::spawn_critical("node", NodeTask::new(node, context, planned).run());
         let peer_requests = self.cluster.transport.peer_streams();
         let server = Arc::new(streams::PeerStreamServer {
-            archives: self.archives.clone(),
             blobs: Arc::clone(&self.blobs),
             catalog: Arc::clone(&self.catalog),
             forwarder: Arc::clone(&self.forwarder),

@@ -12,7 +12,6 @@ use super::sessions::ExecSessions;
 use crate::base::id::{NodeId, NodeName};
 use crate::base::telemetry;
 use crate::daemon::cluster::Cluster;
-use crate::daemon::monitor::node_archive::NodeArchives;
 use crate::daemon::rpc::logs;
 use crate::daemon::rpc::stream::StreamRequest;
 use crate::daemon::snapshots::store::RepositoryStore;
@@ -82,7 +81,6 @@ impl PeerStreamOpener for PeerConnector {
 /// block the writer's shutdown.
 #[derive(Debug)]
 pub(crate) struct PeerStreamServer {
-    pub(crate) archives: NodeArchives,
     pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) forwarder: Arc<Forwarder>,
@@ -141,15 +139,7 @@ async fn handle_stream_request(
     match StreamRequest::decode(&bytes) {
         Some(StreamRequest::Logs(request)) => {
             let (logs, name) = (Arc::clone(&server.logs), server.name.clone());
-            logs::serve(
-                logs,
-                &server.archives,
-                name,
-                request,
-                stream.send,
-                abandoned,
-            )
-            .await;
+            logs::serve(logs, name, request, stream.send, abandoned).await;
         }
         Some(StreamRequest::Exec(request)) => {
             let PeerStream { send, receive } = stream;
@@ -174,7 +164,6 @@ async fn handle_stream_request(
         Some(StreamRequest::Resume(id)) => server.forwarder.tcp().resume(id, stream).await,
         Some(StreamRequest::Blob(digest)) => server.blobs.serve(digest, stream).await,
         Some(StreamRequest::KeepBlobs(artifact)) => server.blobs.keep(artifact, stream).await,
-        Some(StreamRequest::NodeArchive(manifest)) => server.archives.serve(manifest, stream).await,
         None => tracing::debug!("cannot read a peer request"),
     }
 }

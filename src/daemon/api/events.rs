@@ -180,7 +180,7 @@ async fn stored_events(
     };
     let own = tokio::time::timeout(
         ARCHIVE_READ_TIMEOUT,
-        logs::read_local(&context.logs, &context.archives, &context.name, &request),
+        logs::read_local(&context.logs, &context.name, &request),
     );
     own.await.map(|(lines, _)| lines).unwrap_or_default()
 }

@@ -223,7 +223,7 @@ pub(super) async fn gather(context: &ApiContext, selection: LogFilter, follow: b
         .iter()
         .map(|(peer, _)| PeerLogStream::open(transport, *peer, &request));
     let ((own, follow), opened) = tokio::join!(
-        logs::read_local(&context.logs, &context.archives, &context.name, &request),
+        logs::read_local(&context.logs, &context.name, &request),
         futures_util::future::join_all(opened)
     );
     let mut follower = ClusterLogFollower {

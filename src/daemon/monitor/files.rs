@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -23,9 +22,6 @@ pub(crate) const MINUTE_RESOLUTION_HOURS: usize = 50;
 
 /// Number of older hours for which metrics are retained at one-hour resolution.
 const DOWNSAMPLED_HOURS: usize = 31 * 24;
-
-/// Approximate age of the oldest metrics.
-pub(super) const RETENTION: Duration = Duration::from_millis(DOWNSAMPLED_HOURS as u64 * HOUR_MS);
 
 /// Location of the metrics in a data directory.
 pub(super) const DIRECTORY: &str = "metrics";

@@ -19,7 +19,6 @@ use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::NodeName;
 use crate::base::time::Mono;
-use crate::daemon::monitor::node_archive::NodeArchives;
 use crate::gossip::Peer;
 use crate::model::terminal::sanitized;
 use crate::proxy::PeerStream;
@@ -76,10 +75,9 @@ impl LogRequest {
     }
 }
 
-/// Returns the tails of the local logs and archives and, in follow mode, a stream of new lines.
+/// Returns the tails of the local logs and, in follow mode, a stream of new lines.
 pub(crate) async fn read_local(
     logs: &Arc<LogStore>,
-    archives: &NodeArchives,
     node: &NodeName,
     request: &LogRequest,
 ) -> (Vec<LogLine>, Option<LogSubscription>) {
@@ -87,16 +85,9 @@ pub(crate) async fn read_local(
     if kind == LogKind::Output {
         logs.catch_up().await;
     }
-    let (logs, archives, name) = (Arc::clone(logs), archives.clone(), node.clone());
-    let LogRequest {
-        mut selection,
-        follow,
-    } = request.clone();
+    let (logs, name) = (Arc::clone(logs), node.clone());
+    let LogRequest { selection, follow } = request.clone();
     let read = on_disk(move || {
-        let archives = archives.of_removed_nodes();
-        selection.bytes = selection
-            .bytes
-            .map(|bytes| bytes / (archives.len() as u64 + 1));
         let search = match Search::new(selection) {
             Ok(search) => search,
             Err(error) => {
@@ -106,26 +97,14 @@ pub(crate) async fn read_local(
         };
         let clock = Clock::new();
         let should_continue = || clock.mono().since(Mono(0)) < SEARCH_TIMEOUT;
-        let (own, follow) = if follow {
+        let (found, follow) = if follow {
             let (found, follow) = logs.search_and_follow(&search, should_continue);
             (found, Some(follow))
         } else {
             (logs.search(&search, should_continue), None)
         };
-        let archived = archives.into_iter().map(|archive| {
-            (
-                archive.logs.search(&search, should_continue),
-                archive.manifest.name,
-            )
-        });
-        let (mut lines, mut tails) = (Vec::new(), Vec::new());
-        for (found, name) in archived.chain([(own, name)]) {
-            lines.extend(search_warnings(&found, kind, name.as_str()));
-            tails.push(Vec::from_iter(
-                found.lines.iter().map(|line| log_line(line, kind, &name)),
-            ));
-        }
-        lines.extend(merge(tails, usize::MAX));
+        let mut lines = search_warnings(&found, kind, name.as_str());
+        lines.extend(found.lines.iter().map(|line| log_line(line, kind, &name)));
         (lines, follow)
     });
     let read = tokio::time::timeout(DISK_TIMEOUT, read)
@@ -263,7 +242,6 @@ pub(crate) fn merge(nodes: Vec<Vec<LogLine>>, tail: usize) -> Vec<LogLine> {
 /// Serves a peer's log request until all lines are sent or the peer closes the stream.
 pub(crate) async fn serve(
     logs: Arc<LogStore>,
-    archives: &NodeArchives,
     node: NodeName,
     request: LogRequest,
     send: Box<dyn AsyncWrite + Send + Unpin>,
@@ -271,7 +249,7 @@ pub(crate) async fn serve(
 ) {
     tokio::select! {
         () = abandoned => {}
-        written = write(&logs, archives, &node, &request, send) => {
+        written = write(&logs, &node, &request, send) => {
             // A write error means that the peer closed the stream.
             let _ = written.inspect_err(|error| tracing::debug!(
                 %error,
@@ -283,13 +261,12 @@ pub(crate) async fn serve(
 
 async fn write(
     logs: &Arc<LogStore>,
-    archives: &NodeArchives,
     node: &NodeName,
     request: &LogRequest,
     send: Box<dyn AsyncWrite + Send + Unpin>,
 ) -> std::io::Result<()> {
     let mut send = BufWriter::with_capacity(WRITE_BUFFER_SIZE, send);
-    let mut searching = std::pin::pin!(read_local(logs, archives, node, request));
+    let mut searching = std::pin::pin!(read_local(logs, node, request));
     let (lines, follow) = loop {
         if let Ok(found) = tokio::time::timeout(SEARCH_KEEP_ALIVE, &mut searching).await {
             break found;

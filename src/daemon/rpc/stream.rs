@@ -14,7 +14,6 @@ use tokio::io::AsyncWriteExt as _;
 use super::logs::LogRequest;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::wire;
-use crate::daemon::monitor::node_archive::ArchiveManifest;
 use crate::daemon::snapshots::session::SessionRequest;
 use crate::gossip::Peer;
 use crate::model::blob::{Artifact, Digest};
@@ -45,8 +44,6 @@ pub(crate) enum StreamRequest {
     Archive,
     /// Resumes a TCP connection.
     Resume(TunnelId),
-    /// Uploads a drained node's logs and metrics.
-    NodeArchive(ArchiveManifest),
 }
 
 /// A request to run a command in an instance on the receiving node.

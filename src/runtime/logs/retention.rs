@@ -99,11 +99,6 @@ impl LogStore {
         DiskSpace::of(&self.shared.dir)
     }
 
-    /// Cumulative daemon uptime as of the last sweep, which is the clock for retention.
-    pub fn uptime(&self) -> Duration {
-        *self.shared.running.lock()
-    }
-
     /// Removes old lines, and the empty logs of components that are not `known`. `passed` is the running
     /// time since the last sweep.
     ///

@@ -10,7 +10,7 @@ use crate::exit::Failure;
 #[command(
     before_help = "Examples:\n  maelctl node rm node2\n",
     after_help = "Only nodes in the `down` or `left` state can be removed. The node's logs and \
-                  metrics remain available if it was drained and then shut down. A removed node can \
+                  metrics are no longer available afterwards. A removed node can \
                   never rejoin with the same node ID. Removing a node also invalidates all \
                   existing join tokens. If someone else may have access to the node's disk, also \
                   run `maelctl cluster rotate`. To reuse the machine, join it again with an empty \

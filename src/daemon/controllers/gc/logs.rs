@@ -10,11 +10,9 @@ use crate::base::disk::on_disk;
 use crate::base::id::NodeName;
 use crate::base::time::Mono;
 use crate::daemon::agent::Services;
-use crate::daemon::cluster::Cluster;
 use crate::daemon::config::Config;
 use crate::daemon::controllers::{BoxError, Controller, SingletonKey};
 use crate::daemon::monitor::event_log::EventLog;
-use crate::daemon::monitor::node_archive::NodeArchives;
 use crate::model::event_kind::EventKind;
 use crate::model::units::round_bytes;
 use crate::observe::events::Subject;
@@ -34,8 +32,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub(crate) struct LogController {
-    archives: NodeArchives,
-    cluster: Cluster,
     catalog: Arc<Catalog>,
     clock: Clock,
     node: NodeName,
@@ -49,8 +45,6 @@ pub(crate) struct LogController {
 impl LogController {
     pub(crate) fn new(services: &Services, config: &Config) -> Self {
         Self {
-            archives: services.archives.clone(),
-            cluster: services.cluster.clone(),
             catalog: Arc::clone(&services.catalog),
             clock: services.clock,
             node: config.name.clone(),
@@ -89,8 +83,6 @@ impl Controller for LogController {
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         let logs = Arc::clone(&self.logs);
-        let (archives, live) = (self.archives.clone(), self.cluster.live_peers());
-        on_disk(move || archives.delete_superseded(&live)).await;
         let disk_space = on_disk(move || logs.disk_space()).await.flatten();
         let (now, period) = (
             self.clock.mono(),
@@ -104,13 +96,11 @@ impl Controller for LogController {
         self.swept_at = Some(now);
         let known = self.catalog.read().names().cloned().collect();
         let (reserve, logs) = (self.reserve.clone(), Arc::clone(&self.logs));
-        let (archives, passed) = (self.archives.clone(), passed.unwrap_or_default());
+        let passed = passed.unwrap_or_default();
         let sweep = move || {
-            // Under disk pressure, archived logs are pruned first.
-            let archived = archives.sweep(passed);
             let pruned = logs.sweep(passed, logs.disk_space(), &known);
             reserve.take();
-            archived.and(pruned)
+            pruned
         };
         if let Some(pruned) = on_disk(sweep).await.transpose()?.flatten()
             && self
