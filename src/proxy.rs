@@ -9,7 +9,6 @@ pub mod admission;
 #[cfg(feature = "daemon")]
 mod affinity;
 #[cfg(feature = "daemon")]
-mod asset_cache;
 #[cfg(feature = "daemon")]
 pub mod body;
 #[cfg(feature = "daemon")]
@@ -50,7 +49,6 @@ mod upstream;
 mod upstream_tls;
 
 #[cfg(feature = "daemon")]
-pub use asset_cache::AssetCache;
 #[cfg(feature = "daemon")]
 pub use body::{Body, BodyError, ByteCounter, Payload};
 #[cfg(feature = "daemon")]

@@ -195,11 +195,6 @@ impl Client {
             .await
     }
 
-    /// Purges a component's asset cache. Returns the nodes that did not respond.
-    pub async fn purge_assets(&self, name: &str) -> Result<List<String>, ClientError> {
-        self.post(&["components", name, "purge-assets"], &()).await
-    }
-
     pub async fn component(&self, name: &str) -> Result<ComponentView, ClientError> {
         self.get(&["components", name], &()).await
     }

@@ -222,7 +222,6 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(queues::peek_queue))
         .routes(routes!(queues::redrive_queue))
         .routes(routes!(queues::purge_queue))
-        .routes(routes!(components::purge_assets))
         .routes(routes!(
             components::stop_component,
             components::unstop_component

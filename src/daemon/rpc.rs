@@ -116,7 +116,6 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<instances::FindJob>(&services.jobs)
         .route::<instances::GetCounters>(&services.view)
         .route::<instances::ListInstances>(services)
-        .route::<instances::PurgeAssets>(&services.files)
         .route::<instances::StopInstance>(services)
         .route::<monitor::GetHistory>(monitor)
         .route::<monitor::GetPastEvents>(&services.event_log)

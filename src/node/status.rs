@@ -749,15 +749,6 @@ impl StatusView {
             .any(|one| one.serves() && one.fingerprint == fingerprint)
     }
 
-    /// A ready instance of the same component that runs another version.
-    pub fn other_version(&self, instance: &InstanceId) -> Option<InstanceId> {
-        let loads = self.loads.get(&instance.component())?;
-        let all = || loads.values().flat_map(|load| &load.instances);
-        let version = &all().find(|one| one.id == instance.as_str())?.version;
-        let mut others = all().filter(|one| one.state == InstanceState::Ready);
-        others.find(|one| one.version != *version)?.id.parse().ok()
-    }
-
     /// Returns a predicate for nodes that have the component's image. Always true if it needs none.
     pub fn has_image(&self, component: &Component) -> impl Fn(NodeId) -> bool {
         let image = match &component.workload {

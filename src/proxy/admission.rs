@@ -120,12 +120,6 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// A ready instance of the same component that runs another version.
-    fn other_version(&self, instance: &InstanceId) -> Option<InstanceId> {
-        let _ = instance;
-        None
-    }
-
     /// Reports that a redirected event was sent to a peer, was queued again or has ended.
     fn forward_ended(&self, component: &ComponentName) {
         let _ = component;

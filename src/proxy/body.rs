@@ -22,7 +22,6 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use crate::base::connections::ActiveRequest;
 use crate::base::telemetry;
 use crate::proxy::admission::Permit;
-use crate::proxy::asset_cache::AssetWriter;
 use crate::proxy::headers;
 use crate::proxy::hop::body::PeerBody;
 use crate::proxy::long_lived::LongLivedGuard;
@@ -403,8 +402,6 @@ pub struct Body {
     hold: Option<(UpstreamHandle, Permit)>,
     /// Ends an event stream whose instance is stopping.
     watch: Option<Box<ShutdownWatch>>,
-    /// Captures the body for the asset cache.
-    copy: Option<Box<AssetWriter>>,
     /// Counts the request as active until the body is dropped.
     guard: Option<ActiveRequest>,
     count: Option<Box<dyn ByteCounter>>,
@@ -458,12 +455,6 @@ impl Body {
 
     pub fn count_bytes(&mut self, count: Box<dyn ByteCounter>) {
         self.count = Some(count);
-    }
-
-    #[must_use]
-    pub(super) fn copied(mut self, copy: AssetWriter) -> Self {
-        self.copy = Some(Box::new(copy));
-        self
     }
 
     /// Wraps an arbitrary body.
@@ -527,9 +518,6 @@ impl Body {
         if let Some(outcome) = self.outcome.take() {
             outcome.completed();
         }
-        if let Some(copy) = self.copy.take() {
-            copy.save();
-        }
         if let Some((connection, permit)) = self.hold.take() {
             connection.end();
             drop(permit);
@@ -571,10 +559,6 @@ impl HttpBody for Body {
                 }
                 if let Some(count) = &mut this.count {
                     count.sent(frame.data_ref().map_or(0, Bytes::len));
-                }
-                let copied = frame.data_ref().zip(this.copy.as_mut());
-                if copied.is_some_and(|(data, copy)| !copy.push(data)) {
-                    this.copy = None;
                 }
                 if frame.is_trailers() || this.source.is_end() {
                     this.finish();

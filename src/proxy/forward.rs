@@ -10,7 +10,6 @@ mod response;
 mod sender;
 mod serve;
 mod standby;
-mod version_skew;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +17,7 @@ use std::time::Duration;
 
 use http::header::HeaderValue;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version, request};
+use http::{HeaderMap, Method, Request, Response, Uri, Version, request};
 use http_body::Body as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -30,7 +29,6 @@ use crate::model::failure::Failure;
 use crate::placement::dispatch::{DispatchScope, DispatchState};
 use crate::proxy::admission::Admission;
 use crate::proxy::affinity::StickySession;
-use crate::proxy::asset_cache::{AssetCache, AssetRequest};
 use crate::proxy::body::{Body, Payload};
 use crate::proxy::deliver::DeliveryOutcome;
 use crate::proxy::headers::{self, ForwardingInfo};
@@ -112,7 +110,6 @@ pub struct Forwarder {
     peer_requests: parking_lot::Mutex<TaskTracker>,
     peer_event_streams: TaskTracker,
     peers: Arc<dyn PeerStreamOpener>,
-    files: Option<Arc<AssetCache>>,
 }
 
 impl Forwarder {
@@ -134,15 +131,7 @@ impl Forwarder {
             peer_requests: parking_lot::Mutex::default(),
             peer_event_streams: TaskTracker::new(),
             peers,
-            files: None,
         }
-    }
-
-    /// Enables the asset cache.
-    #[must_use]
-    pub fn with_files(self, files: Arc<AssetCache>) -> Self {
-        let files = Some(files);
-        Self { files, ..self }
     }
 
     /// Returns the admission controller.
@@ -331,15 +320,7 @@ impl Forwarder {
             component.kind == Kind::Service && !is_grpc && !origin.is_internal();
         let tracked = (!origin.is_internal())
             .then(|| RequestOutcome::begin(&*self.admission, live, Some(&request)));
-        let mut outcome = delivery.run(&mut sender, dispatch, request).await;
-        if let Ok(DeliveryOutcome::Responded(first)) = &mut outcome
-            && is_client_request
-            && first.status() == StatusCode::NOT_FOUND
-        {
-            // Box this rarely used future, so that it does not enlarge the future of every request,
-            // which is copied several times.
-            Box::pin(self.retry_on_other_version(&mut delivery, &mut sender, first)).await;
-        }
+        let outcome = delivery.run(&mut sender, dispatch, request).await;
         let mut result = match outcome {
             Ok(DeliveryOutcome::Responded(UpstreamResponse::Local(local))) => {
                 self.local_response(local, upgrade, request_id)
@@ -370,9 +351,6 @@ impl Forwarder {
             outcome::count_failure(&live.1, failure, limit.saturating_sub(delivery.remaining()));
         })?;
         if is_client_request {
-            let head = sender.retries.head();
-            let file = || Some(AssetRequest::of(head?, &component.name)?.through(target));
-            response = self.apply_asset_cache(response, file).await;
             sticky.mark(&mut response, &timing.instance);
         }
         Ok((response, timing))

@@ -1,5 +1,4 @@
-//! Session affinity and the asset cache: clients return to their instance through any node and get
-//! the assets of their version.
+//! Session affinity: clients return to their instance through any node.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
@@ -106,79 +105,20 @@ fn a_client_that_floods_an_instance_by_its_cookie_waits_behind_other_clients() {
 }
 
 #[test]
-fn old_version_assets_are_served_during_and_after_rollout_until_purged() {
-    let cluster = Cluster::start("old-files", 2);
-    let put = |version: &str, more: serde_json::Value| {
-        let mut shop = json!({"command": [testapp()], "env": {"VERSION": version}});
-        for (field, value) in more.as_object().into_iter().flatten() {
-            shop[field] = value.clone();
-        }
-        cluster.nodes[0].put("components", "shop", &shop.to_string());
+fn the_404_for_an_immutable_file_that_is_gone_reaches_the_client() {
+    let cluster = Cluster::start("old-files", 1);
+    let node = &cluster.nodes[0];
+    let put = |version: &str| {
+        let shop = json!({"command": [testapp()], "env": {"VERSION": version}});
+        node.put("components", "shop", &shop.to_string());
     };
-    // The second node keeps the old version while the first one has the new version.
-    let both = json!({
-        "instances": {"min": 2, "max": 2, "per_node": 1}, "affinity": "none",
-        "rollout": {"order": "series"},
-    });
-    put("1", both.clone());
+    put("1");
     let source = json!({"component": "shop", "http": {"host": "shop.localhost"}});
-    cluster.nodes[0].put("sources", "shop", &source.to_string());
-    cluster.routed_everywhere("shop");
-    let ask = |node: usize, path: &str| cluster.nodes[node].ask("shop.localhost", path);
-    for node in 0..2 {
-        cluster.until("the file is there", || ask(node, "/file/1").0 == 200);
-    }
-    put("2", both);
-    cluster.until("the new version serves its file", || {
-        assert_eq!(ask(0, "/file/1"), (200, "1".to_owned()));
-        assert_eq!(ask(1, "/file/1"), (200, "1".to_owned()));
-        ask(0, "/file/2").0 == 200 && ask(1, "/file/2").0 == 200
-    });
-    cluster.until("the old version has ended", || {
-        let instances = cluster.nodes[0].instances();
-        let versions: std::collections::BTreeSet<_> = instances
-            .iter()
-            .map(|one| one["version"].to_string())
-            .collect();
-        versions.len() == 1
-    });
-    assert_eq!(ask(0, "/file/1"), (200, "1".to_owned()), "it was kept");
-    assert_eq!(ask(0, "/file/3").0, 404);
-    let (status, response) = cluster.nodes[1].api("POST", "/v1/components/shop/purge-assets", "");
-    assert!(
-        status == 200 && response.contains("\"items\":[]"),
-        "{response}"
-    );
-    assert_eq!((ask(0, "/file/1").0, ask(1, "/file/1").0), (404, 404));
-}
+    node.put("sources", "shop", &source.to_string());
+    let status = |path| node.ask("shop.localhost", path).0;
+    node.until("the file is there", || status("/file/1") == 200);
 
-#[test]
-fn missing_asset_requests_during_rollout_do_not_block() {
-    let cluster = Cluster::start("missing-files", 2);
-    let put = |version: &str, delay: &str| {
-        let shop = json!({
-            "command": [testapp()], "env": {"VERSION": version, "START_DELAY_MS": delay}, "concurrency": 1,
-            "instances": {"min": 2, "max": 2, "per_node": 1}, "affinity": "none",
-            "rollout": {"order": "series"},
-        });
-        cluster.nodes[0].put("components", "shop", &shop.to_string());
-    };
-    put("1", "0");
-    let source = json!({"component": "shop", "http": {"host": "shop.localhost"}});
-    cluster.nodes[0].put("sources", "shop", &source.to_string());
-    cluster.routed_everywhere("shop");
-    let ask = |node: usize, path: &str| cluster.nodes[node].ask("shop.localhost", path);
-    cluster.until("both are ready", || {
-        cluster.nodes[0].states() == ["ready"; 2]
-    });
-    put("2", "1500");
-    cluster.until("both versions run", || {
-        (0..2).any(|node| ask(node, "/file/2").0 == 200)
-    });
-    std::thread::scope(|scope| {
-        for number in 0..40 {
-            scope.spawn(move || assert_eq!(ask(number % 2, "/file/none").0, 404));
-        }
-    });
-    assert_eq!((ask(0, "/").0, ask(1, "/").0), (200, 200));
+    put("2");
+
+    node.until("the file is gone", || status("/file/1") == 404);
 }

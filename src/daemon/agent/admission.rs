@@ -285,10 +285,6 @@ impl Admission for AdmissionHandle {
         self.view.status().host_of(instance)
     }
 
-    fn other_version(&self, instance: &InstanceId) -> Option<InstanceId> {
-        self.view.status().other_version(instance)
-    }
-
     fn forward_ended(&self, component: &ComponentName) {
         self.send(component, ActivationInput::ForwardEnded);
     }

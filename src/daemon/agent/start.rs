@@ -48,7 +48,7 @@ use crate::node::status::NodeInfo;
 use crate::node::{ClusterView, Node, NodeParams};
 use crate::observe::events::Subject;
 use crate::proxy::admission::Admission;
-use crate::proxy::{self, AssetCache, Forwarder};
+use crate::proxy::{self, Forwarder};
 use crate::registry::catalog::Catalog;
 use crate::registry::writer::RegistryWriter;
 use crate::runtime::blobs::BlobStore;
@@ -86,7 +86,6 @@ pub(crate) struct Services {
     pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) admission: Arc<dyn Admission>,
     pub(crate) forwarder: Arc<Forwarder>,
-    pub(crate) files: Arc<AssetCache>,
     pub(crate) jobs: Arc<JobSearch>,
     pub(crate) sessions: Arc<ExecSessions>,
     pub(crate) event_sender: EventSender,
@@ -154,14 +153,12 @@ pub(crate) fn start(
         Arc::clone(catalog),
         cluster.clone(),
     ));
-    let files = AssetCache::open(config.data_dir.join("files"), Clock::wall);
     let options = proxy::Options {
         trusted_proxies: config.trusted_proxies.clone(),
         ..proxy::Options::default()
     };
     let peers = Arc::new(PeerConnector(cluster.clone()));
-    let forwarder = Forwarder::new(Arc::clone(&admission), peers, options);
-    let forwarder = Arc::new(forwarder.with_files(Arc::clone(&files)));
+    let forwarder = Arc::new(Forwarder::new(Arc::clone(&admission), peers, options));
     let jobs = Arc::new(JobSearch {
         clock,
         catalog: Arc::clone(catalog),
@@ -227,7 +224,6 @@ pub(crate) fn start(
         view,
         admission,
         forwarder,
-        files,
         jobs,
         event_sender,
     };

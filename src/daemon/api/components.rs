@@ -20,7 +20,6 @@ use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::crdt::Sibling;
 use crate::daemon::agent::task::ComponentStatus;
-use crate::daemon::rpc::instances::PurgeAssets;
 use crate::deploy::ChangeReason;
 use crate::model::Component;
 use crate::model::alert::ProblemKind;
@@ -127,22 +126,6 @@ pub(super) async fn patch_component(
     put(&context, name, change, precondition, query, &headers).await
 }
 
-/// Clears every node's cache of the static assets that earlier revisions of the component served.
-/// The response lists any nodes that could not be reached.
-#[utoipa::path(
-    post,
-    path = "/v1/components/{name}/purge-assets",
-    responses((status = 200, body = List<String>))
-)]
-pub(super) async fn purge_assets(
-    State(context): Context,
-    Name(name): Name<ComponentName>,
-    _: Query<()>,
-) -> ApiResult<List<String>> {
-    let purged = context.cluster.gather_all(&PurgeAssets(name)).await;
-    Ok(context.list(context.cluster.names(&purged.missing)))
-}
-
 /// Stops a component: terminates its instances and suspends its schedules and queues until it is
 /// resumed.
 #[utoipa::path(
@@ -188,8 +171,6 @@ pub(super) async fn delete_component(
     check_not_releasing(&context.catalog.read(), &name)?;
     let edit = components::remove(name.clone(), change::expected(precondition)?);
     let edited = context.edit(edit).await?;
-    // Purge the asset cache, since the name may be reused.
-    context.cluster.gather_all(&PurgeAssets(name.clone())).await;
     Ok(Json(DeleteResponse {
         component: Some(name.to_string()),
         sources: edited.sources.iter().map(ToString::to_string).collect(),

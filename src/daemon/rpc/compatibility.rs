@@ -54,7 +54,6 @@ fn released_rpcs_are_compatible() {
     check::<instances::FindJob>();
     check::<instances::GetCounters>();
     check::<instances::ListInstances>();
-    check::<instances::PurgeAssets>();
     check::<instances::StopInstance>();
     check::<monitor::GetHistory>();
     check::<monitor::GetPastEvents>();

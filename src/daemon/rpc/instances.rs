@@ -15,7 +15,6 @@ use crate::daemon::agent::deliveries::{JobLocation, JobSearch};
 use crate::daemon::agent::task::{ComponentStatus, Message};
 use crate::node::ClusterView;
 use crate::node::status::ComponentCounters;
-use crate::proxy::AssetCache;
 use crate::runtime::delivery::TerminationSignal;
 
 /// Lists the node's instances of one component, or of all.
@@ -110,20 +109,5 @@ impl Rpc for GetCounters {
 
     async fn handle(self, view: Arc<ClusterView>) -> RpcResult<Self> {
         Ok(view.status().counters(&self.0, view.me()))
-    }
-}
-
-/// Removes a component's files from the node's asset cache.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct PurgeAssets(pub(crate) ComponentName);
-
-impl Rpc for PurgeAssets {
-    const METHOD: &'static str = "purge_assets";
-    type Response = ();
-    type State = AssetCache;
-
-    async fn handle(self, cache: Arc<AssetCache>) -> RpcResult<Self> {
-        cache.forget(&self.0);
-        Ok(())
     }
 }

@@ -8,7 +8,7 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 
 use super::{Forwarder, Timing};
-use crate::base::id::{ComponentName, InstanceId};
+use crate::base::id::ComponentName;
 use crate::base::workers;
 use crate::model::failure::Failure;
 use crate::proxy::admission::Permit;
@@ -33,22 +33,6 @@ pub(super) enum UpstreamResponse {
     Local(LocalResponse),
     /// A response from a peer.
     Remote(ResponseHead, BodySource),
-}
-
-impl UpstreamResponse {
-    pub(super) fn status(&self) -> StatusCode {
-        match self {
-            Self::Local(local) => local.response.status(),
-            Self::Remote(head, _) => head.status,
-        }
-    }
-
-    pub(super) fn instance(&self) -> &InstanceId {
-        match self {
-            Self::Local(local) => &local.timing.instance,
-            Self::Remote(head, _) => &head.timing.instance,
-        }
-    }
 }
 
 impl Forwarder {

@@ -59,10 +59,6 @@ pub(crate) struct Args {
     wait: bool,
     #[command(flatten)]
     time: WaitOptions,
-    /// Clear the ingress proxy's cache of static assets, such as JavaScript and CSS files, that
-    /// earlier revisions of the component served
-    #[arg(long, conflicts_with = "dry_run")]
-    purge_assets: bool,
     /// Skip the volume snapshots that are taken before a migration or an image change
     #[arg(long)]
     no_snapshot: bool,
@@ -80,7 +76,7 @@ impl Args {
 
 pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let (name, dry_run, expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
-    let (wait, purge_assets) = (args.wait.then_some(args.time), args.purge_assets);
+    let wait = args.wait.then_some(args.time);
     let query = args.query();
     let file = args.put.document()?;
     let document = document(args, file)?;
@@ -100,9 +96,6 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     upload_local_image(&mut document, validate, dry_run, context).await?;
     let put = || client.put_with(kind, &name, &document, &expect, &query);
     let response = retry_while_busy(put, context).await?;
-    if purge_assets && response.is_ok() {
-        purge_asset_cache(&name, context).await?;
-    }
     finish(&name, response, dry_run, wait, context).await?;
     if wait.is_some() && is_default && !dry_run {
         let current = context.client.component(&name).await?;
@@ -120,19 +113,10 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn purge_asset_cache(name: &str, context: &Context) -> Result<(), Failure> {
-    for node in context.client.purge_assets(name).await?.items {
-        context.print_status(&format!(
-            "note: cannot purge cached static assets on node {node}: the node did not respond; it may serve stale assets for up to 24 hours"
-        ));
-    }
-    Ok(())
-}
-
 /// `maelctl comp set`: changes the given values and keeps the others.
 pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
     let (name, mut expect) = (args.name.clone(), args.put.expect());
-    let (wait, purge_assets) = (args.wait.then_some(args.time), args.purge_assets);
+    let wait = args.wait.then_some(args.time);
     let query = args.query();
     let mut changes = args.put.document()?;
     let paths = args.fields.values.keys().copied();
@@ -145,12 +129,6 @@ pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
         }
     }
     let changes = document(args, changes)?;
-    if purge_assets {
-        purge_asset_cache(&name, context).await?;
-    }
-    if changes.is_empty() && purge_assets {
-        return Ok(());
-    }
     if changes.is_empty() {
         return Err(Failure::usage("no changes specified")
             .hint("pass the new values as flags; see `maelctl comp set --help` for examples"));
