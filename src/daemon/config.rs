@@ -193,9 +193,8 @@ pub struct Config {
     /// Address of the Docker daemon [default: `$DOCKER_HOST`, otherwise the standard socket]
     #[arg(long, env = docker_variable(), value_name = "HOST")]
     pub docker_host: Option<String>,
-    /// Total memory that instances can reserve on this node. If you set this option, the node also
-    /// enforces it as a limit on the combined memory usage of all instances [default: 80% of system
-    /// memory]
+    /// Total memory that instances can reserve on this node. This is a budget for placement, and
+    /// does not limit what instances use [default: 80% of system memory]
     #[arg(long, env = "MAEL_MEMORY", value_name = "SIZE")]
     #[arg(value_parser = memory)]
     pub memory: Option<u64>,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bollard::models::{SystemInfo, SystemInfoCgroupDriverEnum};
+use bollard::models::SystemInfo;
 use bollard::query_parameters::RemoveImageOptions;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -46,7 +46,6 @@ mod local_image;
 mod login;
 mod marker;
 mod network;
-mod parent;
 mod parking;
 mod pull;
 mod quiesce;
@@ -92,9 +91,6 @@ struct Shared {
     images: ImageCache,
     files: InstanceFiles,
     network: PrivateNetwork,
-    parent: parent::ParentCgroup,
-    /// Total memory limit for all containers, in bytes.
-    memory: std::sync::OnceLock<u64>,
     /// The engine's data root, if the engine runs on this host.
     data_root: Option<PathBuf>,
     /// The directory of the engine's volumes, if this process can see it.
@@ -165,11 +161,6 @@ impl DockerRuntime {
             images: ImageCache::default(),
             files: InstanceFiles::new(&owner),
             network: PrivateNetwork::default(),
-            parent: parent::ParentCgroup::new(
-                owner.node,
-                info.cgroup_driver == Some(SystemInfoCgroupDriverEnum::SYSTEMD),
-            ),
-            memory: std::sync::OnceLock::new(),
             log_driver: info.logging_driver.unwrap_or_default(),
             processor: match info.architecture.as_deref() {
                 Some("x86_64") => "amd64",
@@ -258,17 +249,8 @@ impl Runtime for DockerRuntime {
         })
     }
 
-    fn confine(&self, isolation: super::IsolationConfig) {
-        if let Some(bytes) = isolation.memory.filter(|_| self.0.client.is_local()) {
-            _ = self.0.memory.set(bytes);
-        }
-    }
-
     fn detach(&self) {
         self.0.closed.cancel();
-        if self.0.memory.get().is_some() {
-            self.0.parent.remove();
-        }
     }
 
     fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, RuntimeError>> {

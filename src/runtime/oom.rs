@@ -15,16 +15,3 @@ pub(super) fn kills(file: &Path) -> Option<u64> {
         .parse()
         .ok()
 }
-
-/// Reads the counter of a container under cgroup v1. `None` under cgroup v2, or if `pid` is not in
-/// that container from this process's point of view.
-pub(super) fn v1_container_kills(pid: i64, container: &str) -> Option<u64> {
-    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-    let mut groups = groups.lines().filter(|line| line.contains(container));
-    let (_, group) = groups.find_map(|line| line.split_once(":memory:/"))?;
-    kills(
-        &Path::new("/sys/fs/cgroup/memory")
-            .join(group)
-            .join("memory.oom_control"),
-    )
-}

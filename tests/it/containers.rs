@@ -326,13 +326,9 @@ fn an_image_whose_health_check_never_succeeds_is_reported_with_the_result_of_the
 
 #[test]
 #[ignore = "requires Docker"]
-fn containers_have_a_pid_limit_and_share_node_memory() {
+fn containers_have_a_pid_limit() {
     let image = TestImage::get();
-    let node = Daemon::start_in(
-        crate::support::cluster::dir("bounded"),
-        "docker",
-        &["--memory", "64MiB"],
-    );
+    let node = Daemon::start("docker");
     let document = json!({"image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "memory": "16MiB", "stop": {"grace": "1s"}});
     node.put("components", "bounded", &document.to_string());
     node.put(
@@ -347,7 +343,6 @@ fn containers_have_a_pid_limit_and_share_node_memory() {
         .to_owned();
     let shown = image::json("GET", &format!("/containers/{container}/json"), None);
     assert_eq!(shown["HostConfig"]["PidsLimit"], 4096);
-    assert_eq!(node.ask("bounded.localhost", "/alloc?mb=512").0, 502);
 }
 
 #[test]

@@ -239,9 +239,7 @@ fn oom_killed(shared: &Arc<Shared>, instance: Arc<Instance>) {
         // Ask Docker, because the `die` event of a busy engine can be seconds late.
         let found = shared.client.inspect(container).await.ok();
         let has_exited = found.and_then(|found| found.state?.running) == Some(false);
-        // When a parent cgroup reaches its limit, cgroup v1 notifies every container below it.
-        let is_unaffected = oom::v1_container_kills(instance.pid(), container) == Some(0);
-        if !has_exited && !instance.is_ended() && !is_unaffected {
+        if !has_exited && !instance.is_ended() {
             let event = RuntimeEvent::ChildOomKilled(instance.id.clone());
             _ = shared.events.send(event).await;
         }

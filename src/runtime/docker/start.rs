@@ -56,9 +56,6 @@ pub(super) async fn start(
     };
     let undelivered = match result {
         Ok(address) => {
-            if let Some(Err(error)) = shared.memory.get().map(|bytes| shared.parent.limit(*bytes)) {
-                tracing::debug!(%error, "cannot set the total memory limit for containers");
-            }
             let handle = instance.container().unwrap_or_default().to_owned();
             if reply.send(Ok(RunningInstance { address, handle })).is_ok() {
                 if instance.set_started() {
@@ -329,10 +326,6 @@ pub(super) async fn prepare(
             .set((processor.clone(), shared.processor.to_owned()));
     }
     let mut body = create::body(spec, &image, &shared.owner, &shared.log_driver, port)?;
-    if shared.memory.get().is_some() {
-        body.host_config.get_or_insert_default().cgroup_parent =
-            Some(shared.parent.name().to_owned());
-    }
     add_files(shared, spec, &mut body, progress).await?;
     if spec.component.network.as_deref() == Some(create::HOST)
         && spec.component.kind != Kind::Worker
