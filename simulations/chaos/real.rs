@@ -11,7 +11,7 @@
 )]
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
@@ -44,7 +44,6 @@ mod report;
 mod requests;
 mod support;
 mod testbed;
-mod timeline;
 mod volume;
 mod watch;
 #[path = "../../tests/support/webhook.rs"]
@@ -82,7 +81,7 @@ pub struct Options {
     /// Number of daemons
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=7))]
     nodes: u8,
-    /// Directory for report.md, timeline.svg, history.json and the logs of the nodes
+    /// Directory for report.md, history.json and the logs of the nodes
     #[arg(long, value_name = "DIR", default_value = "chaos-report")]
     out: PathBuf,
     /// Only these faults
@@ -166,7 +165,6 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
         AtomicBool::new(false),
         AtomicBool::new(false),
     );
-    let waiting = AtomicU32::new(0);
     let is_stopped = |flag: &AtomicBool| flag.load(Ordering::Relaxed) || clock::is_interrupted();
     let mut paused = 0;
     std::thread::scope(|scope| -> anyhow::Result<()> {
@@ -183,12 +181,9 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
                         &workload::queue(name, component, server.address),
                     )?;
                 }
-                let (testbed, waiting, should_stop, address) =
-                    (&testbed, &waiting, &should_stop, server.address);
+                let (testbed, should_stop, address) = (&testbed, &should_stop, server.address);
                 Some(scope.spawn(move || {
-                    queues::send(testbed, address, &queues, seed, waiting, || {
-                        is_stopped(should_stop)
-                    })
+                    queues::send(testbed, address, &queues, seed, || is_stopped(should_stop))
                 }))
             }
             None => None,
@@ -208,12 +203,12 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
         }
         let entrances = load.entrances();
         let watcher = {
-            let (testbed, waiting, stop_watcher) = (&testbed, &waiting, &stop_watcher);
+            let (testbed, stop_watcher) = (&testbed, &stop_watcher);
             let should_stop = move || {
                 entrances.iter().for_each(|entrances| entrances.restore());
                 is_stopped(stop_watcher)
             };
-            scope.spawn(move || watch::watch(testbed, waiting, should_stop))
+            scope.spawn(move || watch::watch(testbed, should_stop))
         };
         clock::wait(WARM_UP);
         inject_faults(options, &testbed, seed);
@@ -237,7 +232,7 @@ fn record(options: &Options, seed: u64) -> anyhow::Result<History> {
         Ok(())
     })?;
     clock.print_status("looking at what is left");
-    let sample = watch::take_sample(&testbed, &waiting);
+    let sample = watch::take_sample(&testbed);
     {
         let mut history = testbed.history();
         history.samples.push(sample);
@@ -319,7 +314,6 @@ fn write_report(out: &Path, history: &History) -> anyhow::Result<bool> {
     let parts = [
         ("history.json", serde_json::to_string(history)?),
         ("report.md", report::markdown(history, &violations)),
-        ("timeline.svg", timeline::svg(history)),
     ];
     for (name, text) in &parts {
         let path = out.join(name);

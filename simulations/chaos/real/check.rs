@@ -1,6 +1,6 @@
 //! Property checks over the recorded history, one function each.
 //!
-//! Independent of fault injection and rendering; the report and timeline consume the results.
+//! Independent of fault injection and rendering; the report consumes the results.
 
 mod cluster;
 mod monitoring;

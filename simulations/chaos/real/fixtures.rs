@@ -107,7 +107,6 @@ pub fn sample(at_ms: u64, alive: &[u32]) -> Sample {
         at_ms,
         alive: alive.iter().copied().enumerate().collect(),
         instances: 3,
-        queued: 0,
     }
 }
 

@@ -162,6 +162,4 @@ pub struct Sample {
     pub alive: BTreeMap<usize, u32>,
     /// Running instances on all nodes.
     pub instances: u32,
-    /// Messages in all queues, without dead letters.
-    pub queued: u32,
 }

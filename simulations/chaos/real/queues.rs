@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use aws_sdk_sqs::Client;
@@ -64,13 +63,12 @@ pub fn create(server: SocketAddr) -> anyhow::Result<Vec<Queue>> {
 }
 
 /// Sends messages until `is_over`, waits until the queues are empty, and records what happened to
-/// each message. `waiting` always has the current number of messages in the queues.
+/// each message.
 pub fn send(
     testbed: &Testbed,
     server: SocketAddr,
     queues: &[Queue],
     seed: u64,
-    waiting: &AtomicU32,
     is_over: impl Fn() -> bool,
 ) -> anyhow::Result<()> {
     let runtime = runtime()?;
@@ -83,12 +81,11 @@ pub fn send(
             for queue in queues {
                 messages.push(send_one(testbed, &client, queue, &mut rng, &mut sequences).await);
             }
-            count(&client, queues, waiting).await;
             tokio::time::sleep(Duration::from_secs(1) / RATE).await;
         }
         let mut seconds_left = DRAIN_TIMEOUT.as_secs();
         while seconds_left > 0
-            && count(&client, queues, waiting).await > 0
+            && count(&client, queues).await > 0
             && !super::clock::is_interrupted()
         {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -157,13 +154,12 @@ pub fn id(body: &str) -> &str {
     body.split(' ').next().unwrap_or_default()
 }
 
-async fn count(client: &Client, queues: &[Queue], waiting: &AtomicU32) -> u32 {
+async fn count(client: &Client, queues: &[Queue]) -> u32 {
     let mut all = 0;
     for queue in queues {
         let (visible, hidden) = queue::depth(client, &queue.url).await;
         all += u32::try_from(visible + hidden).unwrap_or(u32::MAX);
     }
-    waiting.store(all, Ordering::Relaxed);
     all
 }
 

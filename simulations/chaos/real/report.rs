@@ -17,13 +17,12 @@ use impact::{Quantiles, duration, rows};
 /// history contains the rest.
 const LISTED_VIOLATIONS_MAX: usize = 5;
 
-/// The report as Markdown. It refers to an image `timeline.svg` in the same directory.
+/// The report as Markdown.
 pub fn markdown(history: &History, violations: &[Violation]) -> String {
     let mut out = String::new();
     verdict(&mut out, history, violations);
     missing(&mut out, history);
     found(&mut out, history, violations);
-    let _ = writeln!(out, "![What happened when](timeline.svg)\n");
     workload_table(&mut out, history);
     faults(&mut out, history);
     property_table(&mut out, history, violations);

@@ -2,7 +2,6 @@
 //! unexpectedly.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use super::clock::wait;
@@ -15,9 +14,9 @@ use super::testbed::{Testbed, alive};
 const SAMPLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Samples the cluster and restarts exited nodes until `is_over` returns true.
-pub fn watch(testbed: &Testbed, waiting: &AtomicU32, is_over: impl Fn() -> bool) {
+pub fn watch(testbed: &Testbed, is_over: impl Fn() -> bool) {
     while !is_over() {
-        let sample = take_sample(testbed, waiting);
+        let sample = take_sample(testbed);
         testbed.history().samples.push(sample);
         for node in &testbed.nodes {
             // Skip a locked node: the thread that holds the lock will restart it.
@@ -33,7 +32,7 @@ pub fn watch(testbed: &Testbed, waiting: &AtomicU32, is_over: impl Fn() -> bool)
 }
 
 /// Takes a sample of the current state.
-pub fn take_sample(testbed: &Testbed, waiting: &AtomicU32) -> Sample {
+pub fn take_sample(testbed: &Testbed) -> Sample {
     let at_ms = testbed.clock.ms();
     let seen = |index: usize| {
         let seen = alive(&testbed.nodes[index], SAMPLE_TIMEOUT)?;
@@ -48,11 +47,9 @@ pub fn take_sample(testbed: &Testbed, waiting: &AtomicU32) -> Sample {
         .map(|all| all.iter().filter(|one| one["handle"].is_string()).count())
         .max()
         .unwrap_or_default();
-    let queued = waiting.load(Ordering::Relaxed);
     Sample {
         at_ms,
         alive,
         instances: u32::try_from(instances).unwrap_or(u32::MAX),
-        queued,
     }
 }

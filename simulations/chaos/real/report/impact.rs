@@ -6,7 +6,14 @@ use std::collections::BTreeMap;
 
 use super::super::check::{RECOVERY_MS, is_good, overlaps_fault};
 use super::super::history::{Fault, History, Request};
-use super::super::timeline::quantile;
+
+/// Returns the given percentile. Sorts `values` in place.
+fn quantile(values: &mut [u64], percent: usize) -> Option<u64> {
+    values.sort_unstable();
+    values
+        .get((values.len() * percent / 100).min(values.len().saturating_sub(1)))
+        .copied()
+}
 
 /// Formatted response latencies, or dashes without samples.
 #[derive(Debug)]
