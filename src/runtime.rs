@@ -36,7 +36,6 @@ mod freezer;
 pub mod listening;
 pub mod logs;
 pub mod mesh_names;
-mod oom;
 pub mod probe;
 pub mod process;
 mod supervisor;
@@ -159,15 +158,6 @@ impl InstanceSpec {
 pub struct InstanceOwner {
     pub node: NodeId,
     pub cluster: ClusterId,
-}
-
-/// Node-wide isolation settings for instances.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct IsolationConfig {
-    /// Whether processes without a configured user run as a user other than the daemon's.
-    pub has_users: bool,
-    /// Total memory limit for all instances, in bytes.
-    pub memory: Option<u64>,
 }
 
 /// A running instance, which is not necessarily ready.
@@ -362,18 +352,6 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// `process` or `docker`.
     fn name(&self) -> &'static str;
 
-    /// Configures isolation for future instances. Only the first call has an effect.
-    fn confine(&self, isolation: IsolationConfig) {
-        let _ = isolation;
-    }
-
-    /// Returns diagnostics about a component's user on this node and the paths it cannot read.
-    /// Blocking.
-    fn notes(&self, component: &Component) -> Vec<String> {
-        let _ = component;
-        Vec::new()
-    }
-
     /// Node labels that describe optional features of the engine.
     fn labels(&self) -> BTreeMap<String, String> {
         BTreeMap::new()
@@ -392,11 +370,6 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     /// Returns the manager of the files generated for each instance, including those for service
     /// mesh name resolution.
     fn files(&self) -> Option<&InstanceFiles> {
-        None
-    }
-
-    /// The UID that a host process was started as. `None` for a container.
-    fn uid(&self, _id: &InstanceId) -> Option<u32> {
         None
     }
 
@@ -570,7 +543,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Verifies that the instance owns the listener at `address`; the error names the actual owner.
-    /// Always succeeds for an instance with a private network namespace.
+    /// Only a container on the host network is checked.
     fn check_port<'a>(
         &'a self,
         id: &'a InstanceId,

@@ -21,13 +21,11 @@ mod server;
 mod settings;
 pub mod socket_holder;
 mod tail;
-pub mod user;
 
 use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 pub use function::NOT_STARTED;
@@ -92,13 +90,6 @@ fn supervise(mut command: Vec<OsString>) -> Result<u8, SupervisorError> {
             .map(|()| 0)
             .map_err(|error| SupervisorError::System("start maelstrom-keeper", error));
     }
-    if let Some(bytes) = settings.own_tmp {
-        let parts = command.iter().map(PathBuf::from);
-        let parts: Vec<PathBuf> = parts.chain(settings.exit_file.clone()).collect();
-        mounts::replace_tmp(bytes, &parts).map_err(|error| {
-            SupervisorError::System("create a private /tmp for this instance", error)
-        })?;
-    }
     if let Some(calls) = &settings.calls {
         prepare_mesh(calls, settings.kind)?;
     }
@@ -106,10 +97,6 @@ fn supervise(mut command: Vec<OsString>) -> Result<u8, SupervisorError> {
         return Ok(SUPERVISOR_ERROR_CODE);
     }
     if settings.kind == SupervisorMode::Exec {
-        if let Some(user) = &settings.user {
-            let entered = user.enter(command[0].as_ref());
-            entered.map_err(|error| SupervisorError::System("start", error))?;
-        }
         return Ok(exec(&command, &settings));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -149,9 +136,6 @@ fn prepare_mesh(calls: &MeshSettings, kind: SupervisorMode) -> Result<(), Superv
 fn exec(command: &[OsString], settings: &Settings) -> u8 {
     let mut program = Command::new(&command[0]);
     program.args(&command[1..]).env_remove(VARIABLE);
-    if settings.user.is_some() {
-        user::pass_variables(&mut program);
-    }
     if let Some(arg0) = &settings.arg0 {
         program.arg0(arg0);
     }

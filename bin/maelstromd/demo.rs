@@ -205,9 +205,7 @@ fn start(
             "--peer",
             &api.to_string(),
         ])
-        // Pass `--run-as root` because the sample component is this binary, whose directory may be
-        // inaccessible to other users.
-        .args(["--log", &flags.log, "--run-as", "root"])
+        .args(["--log", &flags.log])
         .arg("--token-file")
         .arg(token)
         .arg("--data-dir")

@@ -13,7 +13,7 @@ use strum::VariantNames as _;
 use super::ports::public_database_ports;
 use super::service::Service;
 use crate::model::Component;
-use crate::model::component::{Privilege, PrivilegeKind, User, Workload};
+use crate::model::component::{Privilege, PrivilegeKind, Workload};
 
 /// A class of permissions, as named by `--allow`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -81,19 +81,9 @@ impl Permission {
             kind,
             value,
         };
-        if let Workload::Command(command) = &component.workload {
-            // Any existing account exposes its files, not only root.
-            let user = match &command.user {
-                Some(User::Own) => return Vec::new(),
-                None | Some(User::Auto) => "auto".to_owned(),
-                Some(User::Named(user, None)) => user.clone(),
-                Some(User::Named(user, Some(group))) => format!("{user}:{group}"),
-            };
-            return vec![new(PermissionKind::HostProcess, user)];
-        }
         let convert = |Privilege { kind, value, .. }| {
             let kind = match kind {
-                PrivilegeKind::DaemonUser | PrivilegeKind::RootUser => PermissionKind::HostProcess,
+                PrivilegeKind::DaemonUser => PermissionKind::HostProcess,
                 PrivilegeKind::HostPath => PermissionKind::HostPaths,
                 PrivilegeKind::Network => PermissionKind::Network,
                 PrivilegeKind::Privileged => PermissionKind::Privileged,
@@ -123,7 +113,7 @@ impl Permission {
             };
             Some(new(kind, value))
         };
-        let mut all = Vec::from_iter(component.privileges(false).into_iter().filter_map(convert));
+        let mut all = Vec::from_iter(component.privileges().into_iter().filter_map(convert));
         if let Workload::Image(image) = &component.workload {
             let ports = public_database_ports(image);
             all.extend(ports.map(|port| new(PermissionKind::DatabasePorts, port.to_string())));

@@ -29,18 +29,8 @@ use crate::transport::join::AnyToken;
 /// The runtime that runs components.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RuntimeChoice {
-    /// Docker if it is available, otherwise host processes.
-    Auto,
     Docker,
     Process,
-}
-
-/// The default user for host processes when the daemon runs as root.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum RunAs {
-    /// The owner of the working directory, otherwise a dedicated user for the component.
-    Auto,
-    Root,
 }
 
 /// What happens to instances when the daemon stops.
@@ -178,18 +168,11 @@ pub struct Config {
     #[arg(long, env = "MAEL_NAME")]
     #[arg(default_value = default_node_name(&host_name()), hide_default_value = true)]
     pub name: NodeName,
-    /// Runtime for components: `docker` runs containers, `process` runs host processes, and `auto`
-    /// uses Docker if it is available at startup
+    /// Runtime for components: `docker` runs containers. `process` is for development and tests: it
+    /// runs host processes as the daemon's user, without isolation or resource limits
     #[arg(long, env = "MAEL_RUNTIME")]
-    #[arg(default_value = "auto")]
+    #[arg(default_value = "docker")]
     pub runtime: RuntimeChoice,
-    /// How a daemon that runs as root chooses the user for host (non-container) processes that do
-    /// not specify one. In `auto` mode, a process runs as the owner of its working directory or, if
-    /// that owner is root, as an unprivileged Linux user that Maelstrom creates. In `root` mode,
-    /// the process runs as root, with full access to the host
-    #[arg(long, env = "MAEL_RUN_AS", value_name = "MODE")]
-    #[arg(default_value = "auto")]
-    pub run_as: RunAs,
     /// Address of the Docker daemon [default: `$DOCKER_HOST`, otherwise the standard socket]
     #[arg(long, env = docker_variable(), value_name = "HOST")]
     pub docker_host: Option<String>,
@@ -286,11 +269,6 @@ impl Config {
             token_file: None,
             ..self
         }
-    }
-
-    /// Whether components without an explicit user run under a different user than the daemon.
-    pub fn has_users(&self) -> bool {
-        self.run_as == RunAs::Auto && crate::supervisor::user::can_switch_user()
     }
 
     /// The token of the cluster to join.
@@ -622,11 +600,7 @@ mod tests {
         assert_rejected(&["--http=8008"], "", &["--http", "'8008'", "IP:PORT"]);
         let parts = ["http in ", "m.toml", "'8008'", "IP:PORT"];
         assert_rejected(&[], "http = '8008'", &parts);
-        assert_rejected(
-            &[],
-            "runtime = 'none'",
-            &["runtime in ", "auto, docker, process"],
-        );
+        assert_rejected(&[], "runtime = 'none'", &["runtime in ", "docker, process"]);
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub(in crate::model) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
 pub use mesh::{NetworkAlias, NetworkLink, Protocol, ServiceDependency};
 pub use node_binding::NodeBinding;
-pub use privileges::{Privilege, PrivilegeClass, PrivilegeKind, User};
+pub use privileges::{Privilege, PrivilegeClass, PrivilegeKind};
 pub use publish::PortMapping;
 pub(in crate::model) use values::component_name;
 pub(in crate::model) use volumes::absolute_path;
@@ -364,8 +364,6 @@ pub struct Command {
     pub cwd: Option<String>,
     /// The uploaded archive that is copied into each instance's scratch directory.
     pub files: Option<Digest>,
-    /// The user to run as; `None` means the daemon's user. The admin API fills in a default.
-    pub user: Option<User>,
 }
 
 /// Readiness and liveness check configuration.

@@ -215,7 +215,6 @@ mod tests {
                 let info = NodeInfo {
                     acme_ca: None,
                     secret_id: None,
-                    shares_user: false,
                     ports: BTreeSet::new(),
                     exposed: BTreeSet::new(),
                     snapshots: Default::default(),

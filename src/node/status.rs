@@ -87,9 +87,6 @@ pub struct NodeInfo {
     /// The ID of the newest cluster secret that the node has installed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_id: Option<String>,
-    /// Whether processes without an explicit user run as the daemon's user.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub shares_user: bool,
     /// The ports of the node's own listeners.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ports: BTreeSet<u16>,
@@ -921,7 +918,6 @@ mod tests {
         let node_info = |n: u64| NodeInfo {
             acme_ca: None,
             secret_id: None,
-            shares_user: false,
             ports: BTreeSet::new(),
             exposed: BTreeSet::new(),
             snapshots: Default::default(),

@@ -17,8 +17,6 @@ pub enum AllowedRevisions {
     #[default]
     Any,
     Unprivileged {
-        /// The argument of `Component::privilege`.
-        has_users: bool,
         /// Also allows privileged services, which authenticate their clients themselves.
         or_service: bool,
     },
@@ -39,25 +37,19 @@ impl AllowedRevisions {
     pub fn allows(self, class: PrivilegeClass) -> bool {
         match self {
             Self::Any => true,
-            Self::Unprivileged {
-                has_users,
-                or_service,
-            } => !class.is_privileged(has_users) || (or_service && !class.is_job_or_function()),
+            Self::Unprivileged { or_service } => {
+                !class.is_privileged() || (or_service && !class.is_job_or_function())
+            }
         }
     }
 
     #[cfg(feature = "daemon")]
     pub fn write(self, headers: &mut HeaderMap) {
-        if let Self::Unprivileged {
-            has_users,
-            or_service,
-        } = self
-        {
-            let value = match (has_users, or_service) {
-                (false, false) => "unprivileged",
-                (false, true) => "unprivileged,service",
-                (true, false) => "unprivileged,auto-user",
-                (true, true) => "unprivileged,auto-user,service",
+        if let Self::Unprivileged { or_service } = self {
+            let value = if or_service {
+                "unprivileged,service"
+            } else {
+                "unprivileged"
             };
             headers.insert(HEADER, HeaderValue::from_static(value));
         }
@@ -68,7 +60,6 @@ impl AllowedRevisions {
         headers.get(HEADER).map_or(Self::Any, |value| {
             let value = value.to_str().unwrap_or_default();
             Self::Unprivileged {
-                has_users: value.contains("auto-user"),
                 or_service: value.contains("service"),
             }
         })
@@ -82,25 +73,19 @@ mod tests {
 
     #[test]
     fn hash_collision_does_not_authorize_a_privileged_revision() {
-        let colliding = |kind: &str, user: &str| {
-            let doc = serde_json::json!({"kind": kind, "command": "x", "user": user});
+        let colliding = |kind: &str, privileged: bool| {
+            let doc = serde_json::json!({"kind": kind, "image": "x", "privileged": privileged});
             let component = Component::parse(&"a".parse().unwrap(), &doc).unwrap();
             format!("{:016}{}", 0, &component.fingerprint(None)[16..])
         };
-        for (has_users, or_service) in [(false, false), (false, true), (true, false), (true, true)]
-        {
+        for or_service in [false, true] {
             let mut headers = HeaderMap::new();
-            AllowedRevisions::Unprivileged {
-                has_users,
-                or_service,
-            }
-            .write(&mut headers);
+            AllowedRevisions::Unprivileged { or_service }.write(&mut headers);
             let allowed = AllowedRevisions::read(&headers);
-            assert!(allowed.contains(&colliding("job", "own")));
-            assert!(!allowed.contains(&colliding("job", "root")));
+            assert!(allowed.contains(&colliding("job", false)));
+            assert!(!allowed.contains(&colliding("job", true)));
             assert!(!allowed.contains("malformed"));
-            assert_eq!(allowed.contains(&colliding("job", "auto")), has_users);
-            assert_eq!(allowed.contains(&colliding("service", "root")), or_service);
+            assert_eq!(allowed.contains(&colliding("service", true)), or_service);
         }
     }
 }

@@ -48,7 +48,7 @@ const NOBODY: u32 = 65_534;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UpstreamAddress {
     address: SocketAddr,
-    /// Whether this is the main port, the only one verified to belong to the instance.
+    /// Whether this is the main port, which passed the readiness check.
     pub(crate) is_main: bool,
 }
 

@@ -60,9 +60,6 @@ pub(crate) struct Token {
     pub(crate) name: String,
     /// Allowed names or `prefix*` patterns. Empty allows all.
     pub(crate) only: Vec<String>,
-    /// The argument of `Component::privilege` at the time of the request. Stored so that every node
-    /// reaches the same decision.
-    pub(crate) has_users: bool,
     /// The listener ports of all nodes. Not stored: a release is checked against them when planned.
     #[serde(skip)]
     pub(crate) node_ports: BTreeSet<u16>,
@@ -71,10 +68,7 @@ pub(crate) struct Token {
 impl Token {
     /// The revisions that this token may run.
     pub(crate) fn revisions(&self) -> AllowedRevisions {
-        AllowedRevisions::Unprivileged {
-            has_users: self.has_users,
-            or_service: false,
-        }
+        AllowedRevisions::Unprivileged { or_service: false }
     }
 }
 

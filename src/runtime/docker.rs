@@ -175,7 +175,7 @@ impl DockerRuntime {
         Ok(Self(shared))
     }
 
-    /// Checks whether Docker is reachable on `host`, for runtime auto-detection.
+    /// Checks whether Docker is reachable on `host`.
     ///
     /// # Errors
     /// Docker does not respond. The message suggests a fix.
@@ -449,8 +449,7 @@ impl Runtime for DockerRuntime {
                     .filter_map(rustix::process::Pid::from_raw)
                     .collect()
             };
-            tokio::task::spawn_blocking(move || listening::check_owner(address, false, pids))
-                .await?
+            tokio::task::spawn_blocking(move || listening::check_owner(address, pids)).await?
         })
     }
 

@@ -15,8 +15,6 @@ pub enum CheckError {
     Unsupported(&'static str),
     #[error("the container no longer exists")]
     ContainerGone,
-    #[error("the process has exited")]
-    ProcessGone,
     #[error("the instance is no longer listening on {0}")]
     NotListening(SocketAddr),
     #[error("{address} is in use by an unrelated process owned by user {user}")]
@@ -50,9 +48,7 @@ pub enum CheckError {
 /// An error starting a command in an instance.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    #[error(
-        "--user applies only to containers; a host process runs as the component's configured user"
-    )]
+    #[error("--user applies only to containers; a host process runs as the daemon's user")]
     UserOfProcess,
     #[error("the {0} runtime does not support exec")]
     Unsupported(&'static str),

@@ -41,8 +41,6 @@ const GATE_DIR: &str = "gate";
 pub(super) enum FileAccess {
     /// The user of the daemon.
     Daemon,
-    /// Another local user, by UID and GID.
-    User(u32, u32),
     /// Any user, because an image may run as any UID. Other host users are still blocked by the
     /// parent directory's permissions, which containers bypass because the files are bind-mounted.
     Anyone,
@@ -170,12 +168,7 @@ impl InstanceFiles {
     ) -> io::Result<SettingsFiles> {
         let (dir_mode, file_mode) = match reader {
             FileAccess::Daemon => (0o700, 0o400),
-            FileAccess::User(..) => (0o710, 0o400),
             FileAccess::Anyone => (0o755, 0o444),
-        };
-        let (uid, gid) = match reader {
-            FileAccess::User(uid, gid) => (Some(uid), Some(gid)),
-            FileAccess::Daemon | FileAccess::Anyone => (None, None),
         };
         let instance_dir = root.join(spec.id.as_str());
         let (named, placed) = (
@@ -185,12 +178,6 @@ impl InstanceFiles {
         {
             let _changing = self.changing.lock();
             create_root(root)?;
-            if reader != FileAccess::Daemon {
-                fs::set_permissions(
-                    root,
-                    fs::Permissions::from_mode(if uid.is_some() { 0o711 } else { 0o700 }),
-                )?;
-            }
             match fs::remove_dir_all(&instance_dir) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -198,15 +185,7 @@ impl InstanceFiles {
             for dir in [&instance_dir, &named, &placed, &instance_dir.join(MESH_DIR)] {
                 fs::create_dir(dir)?;
                 // Set the mode explicitly to override the daemon's umask.
-                let listing = if uid.is_some() && *dir == named {
-                    0o040
-                } else {
-                    0
-                };
-                fs::set_permissions(dir, fs::Permissions::from_mode(dir_mode | listing))?;
-                // Keep ownership of the directories so that the instance cannot modify its mesh
-                // names.
-                std::os::unix::fs::chown(dir, None, gid)?;
+                fs::set_permissions(dir, fs::Permissions::from_mode(dir_mode))?;
             }
         }
         let mut all = SettingsFiles::default();
@@ -229,7 +208,6 @@ impl InstanceFiles {
                 .open(&file)?;
             open.write_all(&setting.value)?;
             open.set_permissions(fs::Permissions::from_mode(file_mode))?;
-            std::os::unix::fs::fchown(&open, uid, gid)?;
             all.variables.extend(
                 variable
                     .iter()

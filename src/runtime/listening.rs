@@ -86,14 +86,12 @@ pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -
 }
 
 /// Verifies that the listener at `address` belongs to the instance's `pids`, since any user could
-/// hijack the port during startup. Unless the instance has its own user, sockets of root and the
-/// daemon's user are trusted, to allow helpers such as `docker run -p`.
+/// hijack the port during startup. Sockets of root and the daemon's user are trusted.
 ///
 /// # Errors
 /// Nothing listens there, or a foreign process does.
 pub(super) fn check_owner(
     address: SocketAddr,
-    has_own_user: bool,
     pids: impl FnOnce() -> Vec<Pid>,
 ) -> Result<(), CheckError> {
     let mut candidates = listeners(None);
@@ -109,7 +107,7 @@ pub(super) fn check_owner(
         return Err(CheckError::NotListening(address));
     }
     let me = rustix::process::geteuid().as_raw();
-    candidates.retain(|one| has_own_user || ![0, me].contains(&one.user));
+    candidates.retain(|one| ![0, me].contains(&one.user));
     if candidates.is_empty() {
         return Ok(());
     }

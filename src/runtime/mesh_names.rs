@@ -172,7 +172,7 @@ impl MeshNames {
             callees: callees.collect(),
             peers: component.peer_names(),
             hostname: qualified_hostname(component).map(str::to_owned),
-            is_privileged: component.privilege(true).is_some(),
+            is_privileged: component.privilege().is_some(),
             invoke_api: invokes.then(|| {
                 if is_on_host {
                     address(254)

@@ -1,12 +1,10 @@
-//! Process runtime. Each instance has its own process group, directory and, where permitted,
-//! cgroup.
+//! Process runtime. Each instance has its own process group and directory. It runs as the
+//! daemon's user and without limits, so this runtime is for the demo, development and tests.
 //!
 //! On-disk records (see `record`) allow adoption after a daemon crash. A process is signaled only
 //! if its record, start time and environment match.
 
-mod account;
 mod capture;
-mod cgroup;
 mod command;
 mod exec;
 mod file_limit;
@@ -15,7 +13,6 @@ pub(super) mod tree;
 mod user;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -37,11 +34,9 @@ use super::exec::Pipes;
 use super::files::{FileAccess, InstanceFiles, SettingsFiles};
 use super::freezer;
 use super::logs::LogStore;
-use super::oom;
 use super::{
-    AdoptedInstance, BlobFetcher, BoxFuture, InstanceExit, InstanceOwner, InstanceSpec,
-    IsolationConfig, Progress, ProgressCallback, RunningInstance, Runtime, RuntimeError,
-    RuntimeEvent, listening, supervisor,
+    AdoptedInstance, BlobFetcher, BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, Progress,
+    ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, listening, supervisor,
 };
 use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
@@ -55,9 +50,7 @@ use crate::model::instance::ResourceUsage;
 use crate::model::session::Exec;
 use crate::runtime::{CheckError, ExecError};
 
-use account::ProcessUser;
 use capture::OutputCapture;
-use cgroup::{Cgroup, Hierarchies, Limits};
 use command::CommandRole;
 pub use file_limit::set_file_limit;
 use record::{InstanceDir, ProcessRecord};
@@ -65,9 +58,6 @@ use tree::ProcessTree;
 
 /// Output poll interval while an instance is writing, short enough for near-real-time following.
 const POLL_BUSY: Duration = Duration::from_millis(10);
-
-/// Poll interval for an instance's OOM kill counter.
-const OOM_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Output poll interval for idle instances.
 const POLL_QUIET: Duration = Duration::from_millis(200);
@@ -102,8 +92,6 @@ struct Inner {
     owner: InstanceOwner,
     logs: Arc<LogStore>,
     events: mpsc::Sender<RuntimeEvent>,
-    cgroups: Hierarchies,
-    confinement: OnceLock<IsolationConfig>,
     /// Host-wide OOM kill count at the last instance exit.
     out_of_memory_kills: AtomicU64,
     files: InstanceFiles,
@@ -118,11 +106,7 @@ struct RunningProcess {
     record: ProcessRecord,
     leader: GroupLeader,
     instance_dir: InstanceDir,
-    group: Cgroup,
     frozen: AtomicBool,
-    /// Canceled once the process has been moved into its cgroup, if any. Freezing must wait until
-    /// then.
-    joined: CancellationToken,
     /// Canceled once the instance is fully cleaned up.
     gone: CancellationToken,
 }
@@ -185,15 +169,12 @@ impl ProcessRuntime {
             .create(&instances);
         created
             .map_err(|error| failed(format!("cannot create {}: {error}", instances.display())))?;
-        let cgroups = Hierarchies::detect(owner.node);
         Ok(Self(Arc::new(Inner {
             instances,
             reserve: BallastFile::new(data_dir),
             owner,
             logs,
             events,
-            cgroups,
-            confinement: OnceLock::new(),
             out_of_memory_kills: AtomicU64::new(tree::out_of_memory_kills()),
             files: InstanceFiles::new(&owner),
             blobs: OnceLock::new(),
@@ -211,7 +192,6 @@ pub fn kill(id: &InstanceId, owner: &InstanceOwner) {
         owner,
         group: None,
         since: 0,
-        cgroup: &Cgroup::default(),
     };
     for pid in tree.kill() {
         tracing::warn!(instance = %id, ?pid, "a process did not exit after SIGKILL");
@@ -240,17 +220,6 @@ impl Inner {
 
     fn note(&self, id: &InstanceId, text: impl Into<String>) {
         self.logs.system(LogStore::stamp(), id, text);
-    }
-
-    fn confinement(&self) -> IsolationConfig {
-        self.confinement.get().copied().unwrap_or_default()
-    }
-
-    /// Resolves the user to run as; `None` means the daemon's user.
-    fn login(&self, component: &Component) -> Result<Option<ProcessUser>, RuntimeError> {
-        let wanted = command::command_of(component)?;
-        account::choose(&component.name, wanted, self.confinement().has_users, true)
-            .map_err(|error| failed(error.to_string()))
     }
 
     /// Fetches and unpacks a component's uploaded files, if it has any.
@@ -286,8 +255,7 @@ impl Inner {
         files: Option<&Path>,
     ) -> Result<RunningInstance, RuntimeError> {
         let component = &spec.component;
-        let (wanted, login) = (command::command_of(component)?, self.login(component)?);
-        let user = login.as_ref().map(|login| &login.account);
+        let wanted = command::command_of(component)?;
         let used_ports = self
             .running
             .lock()
@@ -307,56 +275,17 @@ impl Inner {
         instance_dir.remove().map_err(io)?;
         self.reserve.release_if_full();
         instance_dir
-            .create(wanted.cwd.is_none(), files, user)
+            .create(wanted.cwd.is_none(), files)
             .inspect_err(|_| instance_dir.clear())
             .map_err(io)?;
-        let limits = Limits {
-            memory: component.memory_limit,
-            cpu: component.cpu.map(std::num::NonZeroU32::get),
-            total_memory: self.confinement().memory,
-        };
-        let group = self.cgroups.create(&spec.id, limits);
-        let settings_files = self.files.write_files(
-            spec,
-            user.map_or(FileAccess::Daemon, |user| {
-                FileAccess::User(user.uid, user.gid)
-            }),
-            &[],
-        );
+        let settings_files = self.files.write_files(spec, FileAccess::Daemon, &[]);
         let started = settings_files.and_then(|settings_files| {
-            self.spawn(
-                spec,
-                (address, listener),
-                (&instance_dir, login.as_ref()),
-                &group,
-                &settings_files,
-            )
+            self.spawn(spec, (address, listener), &instance_dir, &settings_files)
         });
         if started.is_err() {
-            group.remove();
             self.files.remove(&spec.id);
             instance_dir.clear();
             return started;
-        }
-        let (memory, cpu) = group.holds(limits);
-        for (held, resource) in [(memory, "memory"), (cpu, "cpu")] {
-            if !held {
-                self.note(
-                    &spec.id,
-                    format!(
-                        "the {resource} limit is not enforced, because maelstromd lacks \
-                         permission to create cgroups"
-                    ),
-                );
-            }
-        }
-        if supervisor::tmp_size(component).is_some()
-            && let Err(why) = supervisor::may_mount()
-        {
-            self.note(
-                &spec.id,
-                format!("cannot create a private /tmp, so this instance shares /tmp with all other processes on the host: {why}"),
-            );
         }
         if !component.uses.is_empty()
             && let Err(why) = supervisor::may_mount()
@@ -377,15 +306,14 @@ impl Inner {
         self: &Arc<Self>,
         spec: &InstanceSpec,
         (address, listener): (SocketAddr, Option<TcpListener>),
-        (instance_dir, login): (&InstanceDir, Option<&ProcessUser>),
-        group: &Cgroup,
+        instance_dir: &InstanceDir,
         settings_files: &SettingsFiles,
     ) -> Result<RunningInstance, RuntimeError> {
         let mut command = command::build(
             spec,
             &self.owner,
             address,
-            (instance_dir, login),
+            instance_dir,
             settings_files,
             CommandRole::Instance,
         )?;
@@ -399,11 +327,6 @@ impl Inner {
             ))
         };
         let (out, err) = capture::create(instance_dir).map_err(io)?;
-        for file in [&out, &err].into_iter().filter(|_| login.is_some()) {
-            // Allow the process to reopen `/dev/stdout`.
-            std::os::unix::fs::fchown(file, login.map(|login| login.account.uid), None)
-                .map_err(io)?;
-        }
         let newest = u64::try_from(err.as_raw_fd()).unwrap_or(u64::MAX);
         let child = file_limit::spawn(command.stdout(out).stderr(err), newest)
             .map_err(|error| command::explain(&command, &error))?;
@@ -418,7 +341,7 @@ impl Inner {
         tree::set_mark(pid, &spec.id);
         // The daemon may be protected from the OOM killer; its components must not be.
         _ = fs::write(format!("/proc/{raw}/oom_score_adj"), "0");
-        let started = self.watch_new(spec, address, instance_dir, group, pid);
+        let started = self.watch_new(spec, address, instance_dir, pid);
         if started.is_err() {
             _ = rustix::process::kill_process_group(pid, Signal::KILL);
             _ = rustix::process::waitid(WaitId::Pid(pid), WaitIdOptions::EXITED);
@@ -426,17 +349,16 @@ impl Inner {
         started
     }
 
-    /// Builds a command with an instance's user, environment, files and working directory.
+    /// Builds a command with an instance's environment, files and working directory.
     fn beside(
         &self,
         spec: &InstanceSpec,
         started: SocketAddr,
-        argv: impl FnOnce(Option<&ProcessUser>) -> Vec<String>,
+        argv: Vec<String>,
     ) -> Result<std::process::Command, RuntimeError> {
-        let login = self.login(&spec.component)?;
         let mut beside = Component::clone(&spec.component);
         if let Workload::Command(workload) = &mut beside.workload {
-            workload.argv = argv(login.as_ref());
+            workload.argv = argv;
         }
         // Run the auxiliary command as a worker: unlike a job or function, it does not wait for an
         // event.
@@ -451,7 +373,7 @@ impl Inner {
             &spec,
             owner,
             started,
-            (&instance_dir, login.as_ref()),
+            &instance_dir,
             &settings_files,
             CommandRole::Auxiliary,
         )
@@ -462,7 +384,6 @@ impl Inner {
         spec: &InstanceSpec,
         address: SocketAddr,
         instance_dir: &InstanceDir,
-        group: &Cgroup,
         pid: Pid,
     ) -> Result<RunningInstance, RuntimeError> {
         let raw = pid.as_raw_nonzero().get();
@@ -488,30 +409,21 @@ impl Inner {
         let handle = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::NONBLOCK);
         let handle =
             handle.map_err(|error| failed(format!("cannot monitor process {raw}: {error}")))?;
-        self.watch(
-            record,
-            pid,
-            handle,
-            instance_dir.clone(),
-            group.clone(),
-            None,
-        )?;
+        self.watch(record, pid, handle, instance_dir.clone(), false)?;
         Ok(RunningInstance {
             address,
             handle: raw.to_string(),
         })
     }
 
-    /// Starts watching an instance, reporting its exit and logging its output. `adopted` is `None`
-    /// for a new instance, or else whether the adopted one is frozen.
+    /// Starts watching an instance, reporting its exit and logging its output.
     fn watch(
         self: &Arc<Self>,
         record: ProcessRecord,
         pid: Pid,
         handle: OwnedFd,
         instance_dir: InstanceDir,
-        group: Cgroup,
-        adopted: Option<bool>,
+        frozen: bool,
     ) -> Result<(), RuntimeError> {
         let id = record.id.clone();
         let io = |error: io::Error| failed(format!("cannot monitor instance {id}: {error}"));
@@ -526,16 +438,11 @@ impl Inner {
             record,
             leader: GroupLeader(Mutex::new(Some(pid))),
             instance_dir,
-            group,
-            frozen: AtomicBool::new(adopted.unwrap_or(false)),
-            joined: CancellationToken::new(),
+            frozen: AtomicBool::new(frozen),
             gone: CancellationToken::new(),
         });
         self.running.lock().insert(id, Arc::clone(&running));
-        telemetry::spawn_supervised(
-            "process",
-            Arc::clone(self).follow(running, handle, capture, adopted.is_none()),
-        );
+        telemetry::spawn_supervised("process", Arc::clone(self).follow(running, handle, capture));
         Ok(())
     }
 
@@ -544,27 +451,13 @@ impl Inner {
         running: Arc<RunningProcess>,
         handle: AsyncFd<OwnedFd>,
         capture: OutputCapture,
-        new: bool,
     ) {
-        if new {
-            // Move the process into its cgroup here rather than in `start`, since this takes 10 ms
-            // or more. The PID cannot be reused until this task reaps the process.
-            let joining = Arc::clone(&running);
-            let joined =
-                tokio::task::spawn_blocking(move || joining.group.add_tree(joining.record.pid))
-                    .await;
-            if let Ok(Err(error)) = joined {
-                tracing::debug!(instance = %running.record.id, %error, "cannot add the process to the instance's cgroup");
-            }
-        }
-        running.joined.cancel();
         let capture = Arc::new(Mutex::new(capture));
         let drain = |last| {
             let capture = Arc::clone(&capture);
             on_disk(move || capture.lock().drain(last))
         };
         let mut interval = POLL_BUSY;
-        let mut oom_watch = Box::pin(self.watch_oom_kills(&running, new));
         loop {
             let copied = async {
                 tokio::select! {
@@ -578,7 +471,6 @@ impl Inner {
                 biased;
                 () = self.detached.cancelled() => return,
                 _ = handle.readable() => break,
-                never = &mut oom_watch => match never {},
                 has_more = copied => has_more,
             };
             interval = if has_more {
@@ -587,7 +479,6 @@ impl Inner {
                 POLL_QUIET.min(interval * 2)
             };
         }
-        drop(oom_watch);
         let this = Arc::clone(&self);
         let ended = Arc::clone(&running);
         let exit = tokio::task::spawn_blocking(move || this.end(&ended, &handle)).await;
@@ -606,25 +497,8 @@ impl Inner {
         let _ = self.events.send(exit).await;
     }
 
-    /// Reports OOM kills of child processes. Must be dropped when the leader exits.
-    async fn watch_oom_kills(&self, running: &RunningProcess, new: bool) -> Infallible {
-        let mut reported = if new { 0 } else { running.group.oom_kills() };
-        loop {
-            tokio::time::sleep(OOM_POLL_INTERVAL).await;
-            let kills = running.group.oom_kills();
-            if kills > reported {
-                reported = kills;
-                tokio::time::sleep(oom::SURVIVAL_TIME).await;
-                let event = RuntimeEvent::ChildOomKilled(running.record.id.clone());
-                _ = self.events.send(event).await;
-            }
-        }
-    }
-
     /// Cleans up after the leader has exited. Blocks for a few milliseconds.
     fn end(&self, running: &RunningProcess, handle: &AsyncFd<OwnedFd>) -> InstanceExit {
-        // Thaw, because frozen processes cannot be killed.
-        _ = running.group.set_frozen(false);
         let id = &running.record.id;
         // The process group ID is still valid because the leader has not been reaped.
         for pid in self.tree_of(running).kill() {
@@ -640,14 +514,12 @@ impl Inner {
                 .or_else(|| status.terminating_signal().map(|signal| 128 + signal))
         });
         let code = code.or_else(|| running.instance_dir.exit_code());
-        let out_of_memory = running.group.oom_kills() > 0;
-        running.group.remove();
         self.files.remove(id);
         let kills = tree::out_of_memory_kills();
         let is_host_oom = kills > self.out_of_memory_kills.swap(kills, Ordering::AcqRel);
         InstanceExit {
             code,
-            out_of_memory,
+            out_of_memory: false,
             is_host_oom,
             is_graceful_stop: false,
             architectures: None,
@@ -660,38 +532,27 @@ impl Inner {
             owner: &self.owner,
             group: running.leader.pid(),
             since: running.record.start,
-            cgroup: &running.group,
         }
     }
 
-    /// The processes whose listening sockets count as the instance's.
-    fn port_owners(&self, running: &RunningProcess) -> Vec<Pid> {
-        self.tree_of(running)
-            .verified_members(running.instance_dir.uid())
-    }
-
-    /// Freezes an instance and waits until its threads have stopped, because both the cgroup freezer
-    /// and `SIGSTOP` are asynchronous. After a timeout, the instance keeps running.
+    /// Freezes an instance and waits until its threads have stopped, because `SIGSTOP` is
+    /// asynchronous. After a timeout, the instance keeps running.
     async fn freeze(&self, id: &InstanceId) -> Result<(), RuntimeError> {
         self.set_frozen(id, true)?;
         let Some(running) = self.get(id) else {
             return Ok(());
         };
-        let result = if let Some(cgroup) = running.group.freezer() {
-            cgroup.freeze().await
-        } else {
-            let members = self.tree_of(&running).members();
-            let stopped = tokio::time::timeout(freezer::FREEZE_TIMEOUT, async {
-                for pid in members {
-                    while !tree::is_stopped(pid) {
-                        // The process may have been forked after its parent was listed.
-                        _ = rustix::process::kill_process(pid, Signal::STOP);
-                        tokio::time::sleep(freezer::POLL_INTERVAL).await;
-                    }
+        let members = self.tree_of(&running).members();
+        let stopped = tokio::time::timeout(freezer::FREEZE_TIMEOUT, async {
+            for pid in members {
+                while !tree::is_stopped(pid) {
+                    // The process may have been forked after its parent was listed.
+                    _ = rustix::process::kill_process(pid, Signal::STOP);
+                    tokio::time::sleep(freezer::POLL_INTERVAL).await;
                 }
-            });
-            stopped.await.map_err(io::Error::from)
-        };
+            }
+        });
+        let result = stopped.await.map_err(io::Error::from);
         result.or_else(|error| {
             self.set_frozen(id, false)?;
             Err(RuntimeError::new(Phase::Ready, error.to_string()))
@@ -703,22 +564,16 @@ impl Inner {
         let running = self
             .get(id)
             .ok_or_else(|| ready(format!("instance {id} is not running")))?;
-        match running.group.set_frozen(frozen) {
-            Some(done) => done
-                .map_err(|error| ready(format!("cannot set the cgroup freezer state: {error}")))?,
-            None => {
-                let signal = if frozen { Signal::STOP } else { Signal::CONT };
-                for pid in self.tree_of(&running).members() {
-                    let sent = rustix::process::kill_process(pid, signal);
-                    if let Err(error) = sent
-                        && error != rustix::io::Errno::SRCH
-                    {
-                        return Err(ready(format!(
-                            "cannot signal process {}: {error}",
-                            pid.as_raw_nonzero()
-                        )));
-                    }
-                }
+        let signal = if frozen { Signal::STOP } else { Signal::CONT };
+        for pid in self.tree_of(&running).members() {
+            let sent = rustix::process::kill_process(pid, signal);
+            if let Err(error) = sent
+                && error != rustix::io::Errno::SRCH
+            {
+                return Err(ready(format!(
+                    "cannot signal process {}: {error}",
+                    pid.as_raw_nonzero()
+                )));
             }
         }
         running.frozen.store(frozen, Ordering::Release);
@@ -778,17 +633,7 @@ impl Inner {
         // record.
         for id in tree::of_owner(&self.owner) {
             if self.get(&id).is_none() {
-                self.clear(
-                    &id,
-                    &InstanceDir::of(&self.instances, &id),
-                    &self.cgroups.find(&id),
-                    false,
-                );
-            }
-        }
-        for id in self.cgroups.ids() {
-            if self.get(&id).is_none() {
-                self.cgroups.find(&id).remove();
+                self.clear(&id, &InstanceDir::of(&self.instances, &id), false);
             }
         }
         self.files.sweep(|id| self.get(id).is_some());
@@ -817,7 +662,6 @@ impl Inner {
             tracing::warn!(dir = %instance_dir.0.display(), "ignoring an instance that belongs to another node");
             return Ok(());
         }
-        let group = self.cgroups.find(id);
         let handle = record
             .as_ref()
             .filter(|record| record.runs())
@@ -827,12 +671,11 @@ impl Inner {
             });
         match (record, handle) {
             (Some(record), Some((pid, handle))) => {
-                let stopped = tree::stat(record.pid).is_some_and(|stat| stat.state == 'T');
-                let frozen = stopped || group.is_frozen();
-                self.watch(record, pid, handle, instance_dir, group, Some(frozen))
+                let frozen = tree::stat(record.pid).is_some_and(|stat| stat.state == 'T');
+                self.watch(record, pid, handle, instance_dir, frozen)
             }
             (record, _) => {
-                self.clear(id, &instance_dir, &group, record.is_some());
+                self.clear(id, &instance_dir, record.is_some());
                 Ok(())
             }
         }
@@ -840,7 +683,7 @@ impl Inner {
 
     /// Cleans up an instance whose main process has exited. If `read` is set, its remaining output
     /// is logged first.
-    fn clear(&self, id: &InstanceId, instance_dir: &InstanceDir, group: &Cgroup, read: bool) {
+    fn clear(&self, id: &InstanceId, instance_dir: &InstanceDir, read: bool) {
         if read
             && let Ok(mut capture) = OutputCapture::open(instance_dir, id, Arc::clone(&self.logs))
         {
@@ -853,16 +696,13 @@ impl Inner {
                 },
             );
         }
-        _ = group.set_frozen(false);
         let tree = ProcessTree {
             id,
             owner: &self.owner,
             group: None,
             since: 0,
-            cgroup: group,
         };
         tree.kill();
-        group.remove();
         self.files.remove(id);
         instance_dir.clear();
     }
@@ -886,36 +726,6 @@ impl RunningProcess {
 impl Runtime for ProcessRuntime {
     fn name(&self) -> &'static str {
         "process"
-    }
-
-    fn confine(&self, confinement: IsolationConfig) {
-        if rustix::process::geteuid().is_root() && !crate::supervisor::user::can_switch_user() {
-            tracing::warn!(
-                "host processes will run as root because maelstromd cannot switch users; grant it the Linux capabilities SETUID, SETGID and SYS_PTRACE"
-            );
-        }
-        _ = self.0.confinement.set(confinement);
-    }
-
-    fn notes(&self, component: &Component) -> Vec<String> {
-        let Workload::Command(wanted) = &component.workload else {
-            return Vec::new();
-        };
-        match account::choose(
-            &component.name,
-            wanted,
-            self.0.confinement().has_users,
-            false,
-        ) {
-            Ok(login) => login.map_or_else(Vec::new, |login| {
-                command::notes(component, wanted, &login.account)
-            }),
-            Err(problem) => vec![problem.to_string()],
-        }
-    }
-
-    fn uid(&self, id: &InstanceId) -> Option<u32> {
-        InstanceDir::of(&self.0.instances, id).uid()
     }
 
     fn files(&self) -> Option<&InstanceFiles> {
@@ -961,29 +771,14 @@ impl Runtime for ProcessRuntime {
                 unavailable: true,
                 ..failed("this node's disk is not responding".to_owned())
             })?;
-            let started = started.ok_or_else(|| {
+            started.ok_or_else(|| {
                 failed("internal error: panic while starting the instance".to_owned())
-            })??;
-            let component = &spec.component;
-            let is_limited = component.memory_limit.is_some() || component.cpu.is_some();
-            // Wait for the supervisor to join the cgroup, so that the job inherits its limits.
-            if is_limited
-                && supervisor::is_needed(component)
-                && let Some(running) = self.0.get(&spec.id)
-            {
-                running.joined.cancelled().await;
-            }
-            Ok(started)
+            })?
         })
     }
 
     fn freeze<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        Box::pin(async move {
-            if let Some(running) = self.0.get(id) {
-                running.joined.cancelled().await;
-            }
-            self.0.freeze(id).await
-        })
+        Box::pin(self.0.freeze(id))
     }
 
     fn thaw<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Result<(), RuntimeError>> {
@@ -1016,7 +811,7 @@ impl Runtime for ProcessRuntime {
         limit: Duration,
     ) -> BoxFuture<'a, Result<(), CheckError>> {
         Box::pin(async move {
-            command::run(self.0.beside(spec, started, |_| command.to_vec())?, limit).await
+            command::run(self.0.beside(spec, started, command.to_vec())?, limit).await
         })
     }
 
@@ -1032,14 +827,8 @@ impl Runtime for ProcessRuntime {
     fn usage<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<ResourceUsage>> {
         Box::pin(async move {
             let running = self.0.get(id)?;
-            let measure = move || {
-                let mut members = running.group.members();
-                if members.is_empty() {
-                    // Without cgroups, measure only descendants; a full scan would be slow.
-                    members = tree::with_descendants(running.record.pid);
-                }
-                tree::usage(&members)
-            };
+            // Measure only descendants, because a full scan would be slow.
+            let measure = move || tree::usage(&tree::with_descendants(running.record.pid));
             tokio::task::spawn_blocking(measure).await.ok()
         })
     }
@@ -1048,25 +837,8 @@ impl Runtime for ProcessRuntime {
         Box::pin(async move {
             let running = self.0.get(id)?;
             let inner = Arc::clone(&self.0);
-            let list_sockets = move || listening::of_processes(&inner.port_owners(&running));
+            let list_sockets = move || listening::of_processes(&inner.tree_of(&running).members());
             tokio::task::spawn_blocking(list_sockets).await.ok()
-        })
-    }
-
-    fn check_port<'a>(
-        &'a self,
-        id: &'a InstanceId,
-        address: SocketAddr,
-    ) -> BoxFuture<'a, Result<(), CheckError>> {
-        Box::pin(async move {
-            let running = self.0.get(id).ok_or(CheckError::ProcessGone)?;
-            let inner = Arc::clone(&self.0);
-            let check = move || {
-                listening::check_owner(address, running.instance_dir.has_user(), || {
-                    inner.port_owners(&running)
-                })
-            };
-            tokio::task::spawn_blocking(check).await?
         })
     }
 
@@ -1077,7 +849,7 @@ impl Runtime for ProcessRuntime {
             };
             let (inner, port) = (Arc::clone(&self.0), running.record.address.port());
             let restrict =
-                move || listening::restrict_to_loopback(port, || inner.port_owners(&running));
+                move || listening::restrict_to_loopback(port, || inner.tree_of(&running).members());
             if let Ok(Err(error)) = tokio::task::spawn_blocking(restrict).await {
                 tracing::debug!(instance = %id, %error, "cannot restrict the instance's port to loopback");
             }

@@ -20,8 +20,8 @@ pub(super) use crate::supervisor::VARIABLE;
 /// The name of the supervisor binary, installed next to `maelstromd`.
 const BINARY_NAME: &str = "maelstrom-supervisor";
 
-/// Path of the current executable, usable regardless of directory permissions.
-pub(super) const SELF_EXE: &str = "/proc/self/exe";
+/// Path of the current executable.
+const SELF_EXE: &str = "/proc/self/exe";
 
 /// Whether instances of this component have a supervisor.
 pub(super) fn is_needed(component: &Component) -> bool {
@@ -45,23 +45,12 @@ pub(super) fn installed() -> Option<PathBuf> {
         .next()
 }
 
-/// Minimum size of a function's `/tmp` in bytes, as on AWS Lambda.
-const TMP_MIN: u64 = 512 << 20;
-
-/// Size of a function's private `/tmp` under the process runtime. `None` for other kinds, which
-/// share the host's.
-pub(super) fn tmp_size(component: &Component) -> Option<u64> {
-    let size = TMP_MIN.max(component.memory_reserve);
-    (component.kind == Kind::Function).then_some(size)
-}
-
-/// Checks whether this host permits mounting a private `/tmp` and hosts file for an instance. The
-/// first call spawns a probe process; the result is cached.
+/// Checks whether this host permits mounting a hosts file for an instance. The first call spawns
+/// a probe process; the result is cached.
 pub(super) fn may_mount() -> Result<(), &'static io::Error> {
     static FOUND: OnceLock<io::Result<()>> = OnceLock::new();
     let probe = || {
-        let unused_address = SocketAddr::from(([127, 0, 0, 1], 0));
-        let config = json!({"kind": "check", "listen": unused_address, "own_tmp": TMP_MIN});
+        let config = json!({"kind": "check", "calls": {"hosts": "/etc/hosts"}});
         let mut command = Command::new(host_binary());
         command.arg0("maelstrom-supervisor").arg("check");
         command.env_clear().env(VARIABLE, config.to_string());
@@ -76,7 +65,7 @@ pub(super) fn may_mount() -> Result<(), &'static io::Error> {
     let found = FOUND.get_or_init(|| {
         probe().inspect_err(|why| {
             tracing::warn!(%why,
-                "cannot isolate /etc/hosts (host processes) or /tmp (functions) per instance; instances will share them with the host"
+                "cannot mount an /etc/hosts per instance; host processes will share the host's"
             );
         })
     });
@@ -90,8 +79,6 @@ pub(super) struct LaunchOptions<'a> {
     /// Whether stdin is a socket already listening on `listen`.
     pub(super) is_listening: bool,
     pub(super) exit_file: Option<&'a Path>,
-    /// Size of the private `/tmp`, if any.
-    pub(super) own_tmp: Option<u64>,
     /// Directory containing a function's Lambda extensions.
     pub(super) extensions: Option<&'a str>,
 }
@@ -131,7 +118,7 @@ pub(super) fn config(
     } = component;
     let mut config = json!({
         "listen": place.listen, "is_listening": place.is_listening, "exit_file": place.exit_file,
-        "own_tmp": place.own_tmp, "calls": calls,
+        "calls": calls,
     });
     if place.listen.ip().is_loopback() {
         config["node_user"] = rustix::process::geteuid().as_raw().into();

@@ -19,9 +19,7 @@ pub(super) enum SupervisorMode {
     Function,
     /// Runs nothing; only checks that the host permits the other settings.
     Check,
-    /// Execs a service or worker. The `exec_as` alias is used when a user is set, so that older
-    /// supervisors fail instead of running it as root.
-    #[serde(alias = "exec_as")]
+    /// Execs a service or worker.
     Exec,
     /// Holds the service mesh listening sockets of a service or worker. The command argument is the
     /// directory from [`MeshSettings`].
@@ -42,9 +40,6 @@ pub(super) struct Settings {
     /// File for the exit code. A restarted daemon is no longer the parent and cannot `wait` for it.
     #[serde(default)]
     pub(super) exit_file: Option<PathBuf>,
-    /// Size in bytes of a private `/tmp`, if any.
-    #[serde(default)]
-    pub(super) own_tmp: Option<u64>,
     #[serde(default)]
     pub(super) function: FunctionSettings,
     #[serde(default)]
@@ -52,9 +47,6 @@ pub(super) struct Settings {
     /// `argv[0]` override for [`SupervisorMode::Exec`].
     #[serde(default)]
     pub(super) arg0: Option<String>,
-    /// User to switch to for [`SupervisorMode::Exec`].
-    #[serde(default)]
-    pub(super) user: Option<super::user::Account>,
     /// The daemon's UID, set if other local users can reach `listen`.
     #[serde(default)]
     pub(super) node_user: Option<u32>,
@@ -166,13 +158,11 @@ mod tests {
         let settings = Settings {
             calls: None,
             arg0: None,
-            user: None,
             node_user: None,
             kind: SupervisorMode::Job,
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             is_listening: false,
             exit_file: Some(dir.path().join("exit")),
-            own_tmp: None,
             function: FunctionSettings::default(),
         };
         settings.store_exit_code(125);

@@ -346,7 +346,6 @@ impl Node {
             .args(more)
             // Run instances as root, so that the caller component can write its address to the
             // benchmark's directory.
-            .env("MAEL_RUN_AS", "root")
             .env("TOKIO_WORKER_THREADS", "1")
             .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1")
             .env("FAKETIME", "+0 x0.02")

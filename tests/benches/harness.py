@@ -119,7 +119,7 @@ class Node(Proxy):
         self.spawn(stack, programs / 'maelstromd', 'serve', '--log', 'error', '--data-dir', Path(self.socket).parent,
                    '--http', f'127.0.0.1:{self.http}', '--https', f'127.0.0.1:{self.https}', '--acme-ca', 'none',
                    '--redirect-port', self.http + 2, '--peer', f'127.0.0.1:{self.http + 3}', '--trusted-proxies', 'none',
-                   '--on-shutdown', 'stop', *flags, MAEL_RUN_AS='root', **env)
+                   '--on-shutdown', 'stop', *flags, **env)
         until('the node is up', lambda: self.ctl('node', 'ls'))
 
     def ctl(self, *arguments):

@@ -119,7 +119,7 @@ fn slope(values: &[f64]) -> f64 {
 }
 
 fn measure_idle(cluster: &Cluster, lines: &mut MetricLines) {
-    let single = Daemon::start("auto");
+    let single = Daemon::start("process");
     std::thread::sleep(IDLE_TIME);
     let rss_mb = |node: &Daemon| bench::rss_mib(node.pid()) * 1.048_576;
     lines.put("soak.idle_single_node_mb", rss_mb(&single), 1);

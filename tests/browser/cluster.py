@@ -59,7 +59,6 @@ listen nodes
 {servers}
 """
 HAS_TLS = bool(os.environ.get('HTTPS'))
-USER = os.environ.get('AS_USER')
 
 
 class Cluster:
@@ -123,7 +122,7 @@ class Cluster:
         await self.processes.start(
             f'node{n}', self.folder / 'maelstromd', 'serve', '--runtime', 'process', '--data-dir', data,
             '--name', f'node{n}', '--http', f'127.0.0.1:{port}', '--api', f'127.0.0.1:{port + 1}',
-            '--peer', f'127.0.0.1:{port + 2}', '--drain-timeout', '2s', '--run-as', 'auto' if USER else 'root', *join, *tls)
+            '--peer', f'127.0.0.1:{port + 2}', '--drain-timeout', '2s', *join, *tls)
         if n == 0:
             self.api = port + 1
             await until(lambda: (data / 'token').exists(), 120, 'the first node starts')

@@ -9,7 +9,7 @@ from playwright.async_api import Error as BrowserError
 
 from browser import Browser
 from clients import Crowd
-from cluster import USER, Cluster
+from cluster import Cluster
 from processes import Failure, Processes, until
 
 TABS = 3
@@ -49,13 +49,11 @@ class Play:
 
     async def put(self, release, *how):
         await self.cluster.ctl('comp', 'put', self.application.name, *self.application.put(), '--idle', f'{IDLE}s',
-                               '--env', f'RELEASE={release}', *(['--user', USER] if USER else []), *how)
+                               '--env', f'RELEASE={release}', *how)
 
     async def run(self):
         application, cluster = self.application, self.cluster
         await application.prepare()
-        if USER:
-            await application.run('chown', '-R', USER, application.folder)
         await cluster.start()
         self.say(f'three nodes, and a balancer at port {cluster.port}')
         application.url = cluster.url(application.name)

@@ -42,7 +42,7 @@ def main(binaries, out, work):
     def maelctl(*args, stdin=""):
         return subprocess.check_output(["maelctl", *args], input=stdin, text=True, env=env, cwd=work)
 
-    flags = "--name n1 --runtime process --run-as root --api none --http 127.0.0.1:18008 --peer 127.0.0.1:18374"
+    flags = "--name n1 --runtime process --api none --http 127.0.0.1:18008 --peer 127.0.0.1:18374"
     command = ["maelstromd", "serve", "--data-dir", data, "--token", TOKEN]
     daemon = subprocess.Popen(command + flags.split(), env=env)
     try:

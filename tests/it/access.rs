@@ -108,12 +108,12 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
     let node = Daemon::start("process");
     for line in [
         "comp put bank --image bank:1 --pull never",
-        "comp put shop-root --command true --user root",
+        "comp put shop-root --command true",
         "es put bank -c bank --http-host bank.test",
         "cfg put SHARED=hush --secret",
         "cfg put SHARED=own --component shop-shadow",
         "comp put shop-agent --image agent:1 --pull never --privileged --volume shop-agent:/app",
-        "comp put shop-backup --kind job --command true --user root",
+        "comp put shop-backup --kind job --command true",
     ] {
         expect(0, &node, line);
     }
@@ -131,21 +131,7 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
     }
     let put = "PUT components/shop";
     for (line, body, why) in [
-        (
-            put,
-            json!({"command": ["id"], "user": "root"}),
-            "the root user",
-        ),
-        (
-            put,
-            json!({"command": ["id"], "user": "00"}),
-            "the root user",
-        ),
-        (
-            put,
-            json!({"command": ["id"], "user": "daemon"}),
-            "choose the user",
-        ),
+        (put, json!({"command": ["id"]}), "the daemon's user"),
         (
             put,
             image("volumes", json!(["/etc:/etc"])),
@@ -183,7 +169,7 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         (
             put,
             image("uses", json!(["shop-backup"])),
-            "shop-backup with the root user",
+            "shop-backup with the daemon's user",
         ),
         (
             "PUT projects/shop",
@@ -204,7 +190,7 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         ("GET components/bank/paths", Value::Null, "component bank"),
         ("GET logs?components=shop,bank", Value::Null, "API for bank"),
         ("GET logs", Value::Null, "logs API for"),
-        ("POST exec/shop-root", Value::Null, "the root user"),
+        ("POST exec/shop-root", Value::Null, "the daemon's user"),
         ("DELETE cfg/SHARED", Value::Null, "use a shared setting"),
         (
             "PUT sources/login",
@@ -234,10 +220,9 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
 }
 
 #[test]
-#[ignore = "requires root"]
 fn deploy_token_cannot_exec_into_an_earlier_revision() {
     let node = Daemon::start("process");
-    let privileged = json!({"command": [testapp()], "user": "root", "min": 1, "max": 1});
+    let privileged = json!({"command": [testapp()], "min": 1, "max": 1});
     node.put("components", "shop", &privileged.to_string());
     node.until("it is ready", || node.states() == ["ready"]);
     let old = node.instances()[0]["id"]

@@ -181,8 +181,8 @@ fn set_changes_one_value_and_put_lists_the_values_that_it_removes() {
     let before = shown(&daemon);
     assert_eq!(
         before.as_object().map(serde_json::Map::len),
-        Some(2),
-        "defaults are left out, except for the user: {before}"
+        Some(1),
+        "defaults are left out: {before}"
     );
     let (code, _, notes) = maelctl(
         &daemon,

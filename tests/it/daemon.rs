@@ -455,6 +455,23 @@ fn config_precedence_is_flag_env_file_and_errors_name_the_source() {
 }
 
 #[test]
+fn a_daemon_without_docker_exits_instead_of_running_host_processes() {
+    let dir = crate::support::cluster::dir("no-docker");
+    let site = Ports::free().into();
+    let mut daemon = Daemon::launch(dir.clone(), "process", site, |command| {
+        let mut default = std::process::Command::new(command.get_program());
+        let args = command.get_args();
+        default.args(args.filter(|word| *word != "--runtime" && *word != "process"));
+        default.args(["--docker-host", "unix:///nonexistent"]);
+        default.stderr(std::fs::File::create(dir.join("daemon.log")).expect("a log file"));
+        *command = default;
+    });
+
+    assert_eq!(daemon.wait(), Some(1));
+    crate::support::workstation::assert_has(&daemon.log(), &["Docker", "/nonexistent"]);
+}
+
+#[test]
 fn a_second_daemon_on_the_same_directory_or_port_is_refused_with_an_explanation() {
     let daemon = Daemon::start("process");
     for (http, part) in [(free_port(), "use"), (daemon.http.port(), "--http")] {

@@ -70,11 +70,10 @@ fn doctor_finds_a_relayed_pair_and_a_stopped_node() {
 }
 
 #[test]
-fn doctor_finds_a_node_that_started_without_docker_and_reports_problems() {
-    let flags = ["--name", "n0", "--docker-host", "unix:///nonexistent"];
-    let node = Daemon::start_in(cluster::dir("doctor-auto"), "auto", &flags);
+fn doctor_reports_the_problems_of_components() {
+    let node = Daemon::start("process");
     node.put("components", "api", r#"{"command": ["false"], "min": 1}"#);
-    until_diagnosed(&node, &["docker n0 failed", "status api failed"]);
+    until_diagnosed(&node, &["status api failed"]);
 }
 
 #[test]

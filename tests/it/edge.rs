@@ -239,28 +239,6 @@ fn maelctl_sends_nothing_to_a_port_of_another_user() {
 }
 
 #[test]
-#[ignore = "requires root"]
-fn instance_is_not_ready_while_another_user_holds_its_port() {
-    assert_root();
-    let node = Daemon::start("process");
-    let (port, started) = (free_port(), node.dir.join("started"));
-    let script = format!("touch {}; exec sleep 100", started.display());
-    let component = json!({"command": ["sh", "-c", script], "port": port, "start_timeout": "5s"});
-    node.put("components", "app", &component.to_string());
-    maelctl(&node, "es put app -c app --http-host app.localhost");
-    std::thread::scope(|scope| {
-        let request = scope.spawn(|| node.ask("app.localhost", "/login"));
-        node.until("the program has started", || started.exists());
-        let _stranger = PortSquatter::at(port);
-        let (status, body) = request.join().expect("a thread");
-        assert!(
-            status == 503 && body.contains("process owned by user 65534"),
-            "{status} {body}"
-        );
-    });
-}
-
-#[test]
 fn headers_that_override_the_checked_path_do_not_reach_the_instance() {
     for trusted_proxies in ["127.0.0.1/32", "192.0.2.1/32"] {
         let dir = crate::support::cluster::dir("overrides");

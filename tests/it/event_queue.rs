@@ -203,14 +203,10 @@ fn a_full_queue_rejects_only_its_own_events() {
 }
 
 #[test]
-#[ignore = "requires root"]
 fn queued_events_do_not_reach_a_later_privileged_revision() {
     let node = Daemon::start("process");
-    let define = |user: &str| {
-        let job = json!({"kind": "job", "command": ["true"], "user": user, "cwd": "/"});
-        node.put("components", "app", &job.to_string());
-    };
-    define("nobody");
+    let plain = json!({"kind": "job", "image": "app:1", "pull": "never"});
+    node.put("components", "app", &plain.to_string());
     expect(0, &node, "stop app");
     let ci = token(&node, "ci", "deploy", &["app"]);
     id(call(
@@ -220,7 +216,8 @@ fn queued_events_do_not_reach_a_later_privileged_revision() {
         &Value::Null,
     ));
 
-    define("root");
+    let privileged = json!({"kind": "job", "command": ["true"]});
+    node.put("components", "app", &privileged.to_string());
     expect(0, &node, "start app");
 
     node.until("it is a dead letter", || queue(&node)["dlq_messages"] == 1);

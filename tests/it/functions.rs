@@ -73,23 +73,6 @@ fn a_function_serves_http_and_invoke_requests_in_one_process() {
 }
 
 #[test]
-fn each_instance_has_a_private_tmp_or_logs_a_warning() {
-    let (daemon, api) = start("process");
-    for name in ["one", "two"] {
-        put(&daemon, name, &json!({}));
-    }
-    let note = |name| call(api, name, "", r#"{"do": "note"}"#).1;
-    let noted = [note("one"), note("two"), note("one")];
-    let shared = std::path::Path::new("/tmp/maelstrom-test-note");
-    if std::fs::remove_file(shared).is_ok() {
-        let (_, log) = daemon.api("GET", "/v1/logs/one?tail=100", "");
-        assert!(log.contains("instance shares /tmp"), "{log}");
-    } else {
-        assert_eq!(noted, ["1", "1", "2"]);
-    }
-}
-
-#[test]
 fn a_client_behind_a_trusted_proxy_cannot_choose_its_source_ip() {
     let (daemon, _) = start("process");
     put(&daemon, "echo", &json!({}));

@@ -23,7 +23,6 @@ struct ProcessFixture;
 
 fn program(argv: &[&str]) -> Workload {
     Workload::Command(Command {
-        user: None,
         argv: argv.iter().map(|&word| word.into()).collect(),
         cwd: None,
         files: None,

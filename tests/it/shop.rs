@@ -2,8 +2,7 @@
 //! Under load, each daemon and node is killed once and upgraded once. Database sessions survive the
 //! upgrades and a network outage.
 //!
-//! Uses Debian's packages, both as processes with dedicated users and in containers that mount the
-//! host's `/usr`.
+//! Uses Debian's packages, both as host processes and in containers that mount the host's `/usr`.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpStream};
@@ -143,19 +142,11 @@ fn deploy(cluster: &Cluster, shop: &str, db_node: usize, directory: &Path, is_do
     let uses = ["db", "cache"].map(|name| format!("{name}={shop}-{name}"));
     let ready = "pg_isready -h 127.0.0.1 -p $PORT";
     let mut db = json!({"port": postgres, "max": 1, "constraints": on(db_node), "stop": {"signal": "SIGINT"}});
-    let mut script = POSTGRES_START_SCRIPT.to_owned();
-    if is_docker {
-        // A new volume is owned by root, so change its owner before dropping privileges.
-        script = format!(
-            "chown postgres $DATA; exec setpriv --reuid=postgres --regid=postgres --clear-groups sh -c '{script}'"
-        );
-    } else {
-        let made = Command::new("install")
-            .args(["-d", "-o", "postgres"])
-            .arg(directory.join(shop))
-            .status();
-        assert!(made.expect("it runs").success());
-        db["user"] = json!("postgres");
+    // Postgres refuses to run as root, which owns a new volume or directory.
+    let script = format!(
+        "mkdir -p $DATA; chown postgres $DATA; exec setpriv --reuid=postgres --regid=postgres --clear-groups sh -c 'cd /; {POSTGRES_START_SCRIPT}'"
+    );
+    if !is_docker {
         // Add an explicit health check: Postgres opens its port before it is ready, and without an
         // image the node cannot recognize it as Postgres.
         db["health"] =
@@ -388,7 +379,7 @@ fn two_shops_in_containers_lose_no_order_and_no_call_while_nodes_die_and_are_upg
 fn two_shops_of_programs_lose_no_order_and_no_call_while_nodes_die_and_are_upgraded() {
     let directory = AppDir(dir("shop-of-programs"));
     run_scenario(
-        Cluster::start_with("shop-programs", 3, &["--run-as", "auto"]),
+        Cluster::start("shop-programs", 3),
         &directory,
         None,
         &|_, instances| {

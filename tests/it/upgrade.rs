@@ -311,7 +311,6 @@ fn a_daemon_whose_listener_fails_exits_and_the_next_one_adopts_its_instances() {
                 .args(["--exact", "--include-ignored", "--nocapture"])
                 .arg(std::thread::current().name().expect("the name of the test"))
                 .env(FLAGS, flags)
-                .env("MAEL_RUN_AS", "root")
                 .stdin(input)
                 .stdout(std::process::Stdio::null())
                 .stderr(std::fs::File::create(dir.join("daemon.log")).expect("a log"));
@@ -361,7 +360,7 @@ fn the_watchdog_is_pinged_after_an_upgrade_and_during_a_drain() {
             .arg(command.get_program())
             .args(command.get_args())
             .envs(AWS_TEST_ENV)
-            .envs([("MAEL_RUN_AS", "root"), ("WATCHDOG_USEC", "400000")])
+            .env("WATCHDOG_USEC", "400000")
             .env("NOTIFY_SOCKET", &path)
             .stdin(std::process::Stdio::null())
             .stderr(std::fs::File::create(dir.join("daemon.log")).expect("a log"));

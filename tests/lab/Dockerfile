@@ -4,7 +4,7 @@ ARG DEBIAN_FRONTEND=noninteractive
 # Downloaded but not installed: installing them is part of what is tested.
 RUN echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/lab && apt-get update && \
     apt-get install -y --no-install-recommends libpam-systemd && \
-    apt-get install -y --download-only --no-install-recommends docker.io restic libnss-systemd apparmor
+    apt-get install -y --download-only --no-install-recommends docker.io restic apparmor
 # One SSH key for all logins, and one certificate for all the services that the workstation stands in for.
 RUN mkdir /lab && cd /lab && ssh-keygen -q -t ed25519 -N '' -f id_ed25519 && \
     new='openssl req -x509 -days 3650 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes' && \

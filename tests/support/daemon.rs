@@ -157,9 +157,6 @@ pub fn command(
     }
     command
         .envs(AWS_TEST_ENV)
-        // Run instances as root, because most test workloads use root-owned files.
-        // `tests/it/users.rs` covers the default user isolation.
-        .env("MAEL_RUN_AS", "root")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log.expect("a log file"));

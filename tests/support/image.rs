@@ -129,13 +129,18 @@ impl TestImage {
             panic!("no Docker engine at {}: {error}", socket().display());
         }
         sweep();
-        let image = Arc::new(Self::build());
+        let image = Arc::new(Self::build(&sample::static_testapp()));
         *shared = Arc::downgrade(&image);
         image
     }
 
-    fn build() -> Self {
-        let tar = tarball().expect("the files of the image");
+    /// An image whose `/testapp` is the sample Lambda function.
+    pub fn of_function() -> Self {
+        Self::build(&sample::static_testfunction())
+    }
+
+    fn build(program: &Path) -> Self {
+        let tar = tarball_of(program).expect("the files of the image");
         let pid = std::process::id();
         let name = format!("maelstrom-test:{pid}-{}", super::contract::unique());
         let (repository, tag) = name.split_once(':').expect("a tag");
@@ -215,6 +220,10 @@ fn sweep() {
 
 /// The root file system of the image: the sample component and a static shell.
 pub fn tarball() -> io::Result<Vec<u8>> {
+    tarball_of(&sample::static_testapp())
+}
+
+fn tarball_of(program: &Path) -> io::Result<Vec<u8>> {
     let mut tar = tar::Builder::new(Vec::new());
     tar.mode(tar::HeaderMode::Deterministic);
     tar.sparse(false);
@@ -222,7 +231,7 @@ pub fn tarball() -> io::Result<Vec<u8>> {
         (Path::new("/"), "bin"),
         (Path::new("/"), "tmp"),
         (Path::new("/bin/busybox"), "bin/sh"),
-        (&sample::static_testapp(), "testapp"),
+        (program, "testapp"),
     ] {
         let added = tar.append_path_with_name(source, name);
         added.map_err(|error| io::Error::other(format!("{}: {error}", source.display())))?;

@@ -53,6 +53,12 @@ pub fn testfunction() -> PathBuf {
     compile("testfunction.rs", "testfunction", &[])
 }
 
+/// The sample Lambda function, statically linked for images without a libc.
+pub fn static_testfunction() -> PathBuf {
+    let flags = ["-Ctarget-feature=+crt-static", "-Cstrip=symbols"];
+    compile("testfunction.rs", "testfunction-static", &flags)
+}
+
 /// Locks an existing file until the result is dropped. Unlike a mutex, this also works under
 /// nextest, where each test is a process.
 pub fn lock(path: &Path) -> File {

@@ -13,7 +13,9 @@
 //! - `leave`: like `exit`, but leaves a child running in its own session and writes its PID to the
 //!   file `left`
 //! - `stuck`: responds, then stops polling for events
-//! - `note`: appends a byte to `/tmp/maelstrom-test-note` and returns the file's size
+//! - `ping`: prints `pinged` and returns `done`
+//! - `post`: sends a `ping` with the invocation type `type` to `url`, in which `$NAME` is an
+//!   environment variable. Returns the status, the expanded URL and the body
 //! - `print`: prints a line that contains a carriage return
 //! - `stream`: streams two chunks, the second once the file `go-on` exists
 //! - `broken`: fails after the first chunk
@@ -87,13 +89,11 @@ fn work() {
             }
             "echo" => format!(r#"{{"statusCode": 200, "body": {event:?}}}"#),
             "context" => format!("{head:?}"),
-            "note" => {
-                let mut file = std::fs::OpenOptions::new();
-                let file = file.append(true).create(true);
-                let mut file = file.open("/tmp/maelstrom-test-note").unwrap();
-                file.write_all(b"x").unwrap();
-                file.metadata().unwrap().len().to_string()
+            "ping" => {
+                println!("pinged");
+                "\"done\"".to_owned()
             }
+            "post" => format!("{:?}", post(&event)),
             "print" => {
                 println!("Error\r  in a file");
                 "null".to_owned()
@@ -131,6 +131,30 @@ fn work() {
         };
         call("POST", &path, "", &result);
     }
+}
+
+fn post(event: &str) -> String {
+    let mut url = field(event, "url").unwrap();
+    for (name, value) in std::env::vars() {
+        url = url.replace(&format!("${name}"), &value);
+    }
+    let (host, path) = url["http://".len()..].split_once('/').unwrap();
+    let (kind, ping) = (field(event, "type").unwrap(), r#"{"do": "ping"}"#);
+    let request = format!(
+        "POST /{path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\
+         x-amz-invocation-type: {kind}\r\ncontent-length: {}\r\n\r\n{ping}",
+        ping.len()
+    );
+    let stream = if host.contains(':') {
+        TcpStream::connect(host)
+    } else {
+        TcpStream::connect((host, 80))
+    };
+    let (mut stream, mut response) = (stream.unwrap(), String::new());
+    stream.write_all(request.as_bytes()).unwrap();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    format!("status={} {url} {body}", &head[9..12])
 }
 
 fn stream(path: &str, breaks: bool) {

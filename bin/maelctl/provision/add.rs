@@ -56,7 +56,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             .hint(
                 "nothing was changed. Check the address. If the other cluster no longer needs this \
                  host, run `sudo apt purge maelstrom` on it and retry; purging deletes the node's \
-                 configuration, its data directory and the home directories of host processes",
+                 configuration and its data directory",
             ));
         }
         hosts.push(host);

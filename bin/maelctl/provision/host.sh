@@ -141,7 +141,7 @@ stage() { # stage SHA256 ACME-ROOT 'KEY = "VALUE"'... <PACKAGE
     getent group maelstrom >/dev/null || groupadd --system maelstrom
     [ ! -e $staging/acme-root.pem ] || export MAEL_ACME_ROOT=$staging/acme-root.pem
     # Docker may not be installed yet.
-    ! grep -q '^runtime = "docker"' $staging/config || export MAEL_RUNTIME=auto
+    export MAEL_RUNTIME=process
     (umask 077 && PATH=$staging/usr/bin:$PATH maelstromd serve --config $staging/config --check)
     trap - EXIT
 }

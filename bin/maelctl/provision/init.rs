@@ -47,7 +47,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let mut config = args.config()?;
+    let config = args.config()?;
     let host = Host::probe(&args.host).await?;
     check_context(&args.name, &host)?;
     let packages = Package::load(std::slice::from_ref(&args.package), &host).await?;
@@ -58,10 +58,6 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         context.print_status(
             "note: Maelstrom is already installed; to change the version, run `maelctl cluster upgrade`",
         );
-    }
-    if !host.is_in_use() && !host.config.options.contains_key("runtime") {
-        // With `auto`, a broken Docker installation would go unnoticed.
-        config.set_default("runtime", "docker");
     }
     let plan = Plan::new(&host, (!keeps_package).then_some(package), config);
     if !args.options.confirm(std::slice::from_ref(&plan), context)? {

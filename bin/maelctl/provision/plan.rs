@@ -92,12 +92,7 @@ impl<'a> Plan<'a> {
                 .get(key)
                 .or_else(|| host.config.options.get(key))
         };
-        let needs_docker = match option("runtime").map(String::as_str) {
-            Some("docker") => true,
-            Some("process") => false,
-            // Installing Docker would switch the runtime of an existing node.
-            _ => host.version.is_none(),
-        };
+        let needs_docker = option("runtime").is_none_or(|runtime| runtime != "process");
         Self {
             host,
             package: package.filter(|package| host.sha256.as_ref() != Some(&package.sha256)),

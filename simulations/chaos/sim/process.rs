@@ -144,7 +144,6 @@ impl Process {
             info: NodeInfo {
                 acme_ca: None,
                 secret_id: None,
-                shares_user: false,
                 ports: Default::default(),
                 snapshots: Default::default(),
                 problems: Vec::new(),

@@ -85,10 +85,6 @@ pub(crate) async fn open_runtime(
     let logs = Arc::new(logs.map_err(DaemonError::io("open the log files in the data directory"))?);
     let (sender, events) = mpsc::channel(EVENT_CHANNEL_CAPACITY);
     let runtime = connect(config, owner, &logs, sender).await?;
-    runtime.confine(crate::runtime::IsolationConfig {
-        has_users: config.has_users(),
-        memory: config.memory,
-    });
     if config.isolated {
         standalone::check_machine(&*runtime).await?;
     }
@@ -110,22 +106,8 @@ async fn connect(
     events: mpsc::Sender<RuntimeEvent>,
 ) -> Result<Arc<dyn Runtime>, DaemonError> {
     let host = config.docker_host.as_deref();
-    let docker = match config.runtime {
-        RuntimeChoice::Docker => true,
-        RuntimeChoice::Process => false,
-        RuntimeChoice::Auto => match DockerRuntime::ping(host).await {
-            Ok(()) => true,
-            Err(error) => {
-                tracing::info!(
-                    %error,
-                    "Docker is not responding; falling back to host processes only (--runtime auto)"
-                );
-                false
-            }
-        },
-    };
     let failed = |name| move |source| DaemonError::Runtime { name, source };
-    Ok(if docker {
+    Ok(if config.runtime == RuntimeChoice::Docker {
         let connected =
             DockerRuntime::connect(host, &config.data_dir, owner, Arc::clone(logs), events).await;
         Arc::new(connected.map_err(failed("docker"))?)

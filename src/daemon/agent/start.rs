@@ -273,7 +273,6 @@ fn new_node(
                 .chain(config.labels.iter().cloned())
                 .collect(),
             acme_ca: config.acme().map(|acme| acme.id),
-            shares_user: runtime.name() == "process" && !config.has_users(),
             ports: config.ports().collect(),
             ..NodeInfo::default()
         },

@@ -15,7 +15,6 @@ use crate::admin::api::{
     NodeBindingView, PutQuery, PutResponse, StartFailureView, VersionPrecondition, rfc3339,
 };
 use crate::admin::server::{Json, JsonBody, Name, Query, etag};
-use crate::base::disk::on_disk;
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::crdt::Sibling;
@@ -37,9 +36,6 @@ use crate::registry::workers;
 mod release;
 
 pub(super) use release::ComponentRelease;
-
-/// Timeout for the advisory check that warns about files the component's process cannot read.
-const FILE_CHECK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Lists components.
 #[utoipa::path(get, path = "/v1/components", responses((status = 200, body = List<ComponentView>)))]
@@ -373,15 +369,6 @@ impl ApiContext {
         let mut notes = self.notes(&new, &doc, dry_run);
         let published = self.check_published_ports(&new, &[])?;
         notes.extend(published.map(|text| format!("{name} {text}")));
-        if old
-            .as_ref()
-            .is_none_or(|old| old.value.workload != new.workload)
-        {
-            let (runtime, new) = (Arc::clone(&self.runtime), new.clone());
-            let found =
-                tokio::time::timeout(FILE_CHECK_TIMEOUT, on_disk(move || runtime.notes(&new)));
-            notes.extend(found.await.ok().flatten().unwrap_or_default());
-        }
         Ok(ValidatedComponent {
             unresolved: note.as_ref().is_some_and(|note| !note.is_kept),
             notes: note

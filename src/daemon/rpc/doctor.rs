@@ -145,13 +145,6 @@ async fn docker(node: &LocalNode) -> Finding {
     if node.config.runtime == RuntimeChoice::Process {
         return Finding::skipped("the node is configured to run host processes");
     }
-    if node.services.runtime.name() != "docker" {
-        return Finding::failed(
-            "Docker was unavailable when the daemon started",
-            "install and start Docker, then run `sudo systemctl reload maelstrom`; if the node needs \
-             no containers, set `runtime = \"process\"` in maelstrom.toml",
-        );
-    }
     let remedy =
         "on the node, check `journalctl -u docker` and run `sudo systemctl restart docker`";
     match timeout(

@@ -198,9 +198,8 @@ impl MeshState {
     ) {
         // Every local process can connect to a socket on the host network.
         let checks_user = caller.is_on_host && socket.local_addr().is_ok_and(peer::is_supported);
-        // A container creates its sockets as its own user, a host process before it changes user.
-        let creator = rustix::fs::fstat(&socket).map_or(0, |stat| stat.st_uid);
-        let owner = self.services.runtime.uid(&caller.id).unwrap_or(creator);
+        // An instance creates its sockets as its own user.
+        let owner = rustix::fs::fstat(&socket).map_or(0, |stat| stat.st_uid);
         let trusted = [0, rustix::process::geteuid().as_raw(), owner];
         let serve = |stream: TcpStream, client, permit| {
             // Clear `SO_LINGER`, which the stream inherits from the listener and which could make

@@ -84,18 +84,14 @@ impl ContainerOptions {
     pub(super) fn exclusive_fields() -> &'static [&'static str] {
         static FIELDS: LazyLock<Vec<&str>> = LazyLock::new(|| {
             let all = ContainerOptions::specs().into_iter().map(|spec| spec.path);
-            all.filter(|name| !["cwd", "user"].contains(name)).collect()
+            all.filter(|name| *name != "cwd").collect()
         });
         &FIELDS
     }
 }
 
 fields! { ContainerOptions {
-    /// User name or UID that the application runs as. For a host process, `--user own` runs the
-    /// process as an unprivileged Linux user, mael-NAME, that Maelstrom creates for the component
-    /// [default: a container runs as the image's user. If the daemon runs as root, a host process
-    /// runs as the owner of its working directory or, if that owner is root, as an unprivileged
-    /// Linux user that Maelstrom creates]
+    /// User name or UID that the application runs as [default: the image's user]
     #[flag(Security, 1, "USER[:GROUP]")]
     user: "user" parsed(|text| values::key(text, "USER or USER:GROUP")),
     /// Working directory [default: the image's working directory; a temporary directory for a host

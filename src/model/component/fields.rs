@@ -15,7 +15,7 @@ use crate::model::blob::Digest;
 use crate::model::component::{
     AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, EventFormat,
     HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RestartPolicy, RolloutOrder,
-    RolloutStrategy, Singleton, StopConfig, UpdateOrder, User, Volume, VolumeKind, Workload, mesh,
+    RolloutStrategy, Singleton, StopConfig, UpdateOrder, Volume, VolumeKind, Workload, mesh,
     settings, values, volumes,
 };
 use crate::model::fields::{NamedEnum, ToDocValue as _, fields};
@@ -136,7 +136,8 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Common, 6, "NAME[=TARGET]")]
     // The fingerprint covers settings separately, through the settings hash.
     cfg: live "cfg" with(settings::read) = Vec::new(),
-    /// Memory limit per instance. An instance that exceeds the limit is killed [default: unlimited]
+    /// Memory limit per instance. A container that exceeds the limit is killed; a host process has no
+    /// limit [default: unlimited]
     #[flag(Resources, 2, "SIZE")]
     // Docker refuses to start a container with less than 6 MiB.
     memory_limit: "memory.limit" bytes(6 << 20..=MEMORY_MAX),
@@ -145,7 +146,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Resources, 1, "SIZE", long = "memory")]
     memory_reserve: "memory.reserve" bytes(0..=MEMORY_MAX)
         = memory_limit.map_or(DEFAULT_MEMORY_RESERVE, |limit| limit.min(DEFAULT_MEMORY_RESERVE)),
-    /// CPU limit in cores, such as 0.5 or 500m [default: unlimited]
+    /// CPU limit in cores, such as 0.5 or 500m. A host process has no limit [default: unlimited]
     #[flag(Resources, 3, "CORES")]
     cpu: "cpu" parsed(values::cpu)
         => json!(cpu.map(|thousandths| f64::from(thousandths.get()) / 1000.0)),
@@ -337,7 +338,6 @@ fields! { Image(credentials: Option<Credentials>) {
 fields! { Command {
     argv: "command" command_line() = Vec::new(),
     cwd: "cwd" parsed(volumes::absolute_path),
-    user: "user" parsed(|text| text.parse::<User>()),
     /// Digest of the uploaded files in the working directory of a host process. Set by
     /// `maelctl deploy --command`
     files: "files" parsed(|text| text.parse::<Digest>()) => json!(files),

@@ -1,72 +1,19 @@
-//! The run-as user of a process, and detection of fields that grant host privileges.
+//! Detection of fields that grant host privileges.
 //!
 //! The patterns here have no `..`, so a new field does not compile until it is given a role:
 //! `field: _` opens it to `deploy`, and a field that yields a [`Privilege`] needs `admin`.
 
-use std::str::FromStr;
-
-use serde_json::Value;
-
 use crate::model::component::{
-    Command, Component, ContainerOptions, HealthCheckConfig, Image, Kind, LogOptions,
-    RolloutStrategy, StopConfig, Volume, VolumeKind, Workload,
+    Component, ContainerOptions, HealthCheckConfig, Image, Kind, LogOptions, RolloutStrategy,
+    StopConfig, Volume, VolumeKind, Workload,
 };
-use crate::model::fields::ToDocValue;
-use crate::model::validation::ValueError;
 
 const DEFAULT_CPU_SHARES: u32 = 1024;
-
-/// The user that a process runs as.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum User {
-    /// The working directory's owner, or [`Self::Own`] if that is root. Uses the daemon's user if
-    /// the daemon is unprivileged or configured that way.
-    Auto,
-    /// A dedicated user for this component.
-    Own,
-    /// A host user and optional group, each by name or ID.
-    Named(String, Option<String>),
-}
-
-impl FromStr for User {
-    type Err = ValueError;
-
-    fn from_str(text: &str) -> Result<Self, ValueError> {
-        let is_name = |name: &str| {
-            let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"._-@".contains(&b);
-            (1..=64).contains(&name.len()) && !name.starts_with('-') && name.bytes().all(is_plain)
-        };
-        match (text, text.split_once(':')) {
-            ("auto", _) => Ok(Self::Auto),
-            ("own", _) => Ok(Self::Own),
-            (user, None) if is_name(user) => Ok(Self::Named(user.to_owned(), None)),
-            (_, Some((user, group))) if is_name(user) && is_name(group) => {
-                Ok(Self::Named(user.to_owned(), Some(group.to_owned())))
-            }
-            _ => Err(ValueError::new(
-                "is not a valid user",
-                "`auto` (the working directory's owner, or a dedicated user if the owner is root), `own` (a dedicated user for the component), USER or USER:GROUP",
-            )),
-        }
-    }
-}
-
-impl ToDocValue for User {
-    fn written(&self) -> Value {
-        match self {
-            Self::Auto => "auto".into(),
-            Self::Own => "own".into(),
-            Self::Named(user, None) => user.as_str().into(),
-            Self::Named(user, Some(group)) => format!("{user}:{group}").into(),
-        }
-    }
-}
 
 /// A class of access to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PrivilegeKind {
     DaemonUser,
-    RootUser,
     HostPath,
     Network,
     Privileged,
@@ -86,7 +33,6 @@ impl PrivilegeKind {
     const fn description(self) -> &'static str {
         match self {
             Self::DaemonUser => "the daemon's user",
-            Self::RootUser => "the root user",
             Self::HostPath => "a host path mount",
             Self::Network => "a host or custom Docker network",
             Self::Privileged => "privileged",
@@ -127,17 +73,12 @@ pub struct PrivilegeClass(pub(super) u8);
 
 impl PrivilegeClass {
     const PRIVILEGED: u8 = 1;
-    const PRIVILEGED_WITHOUT_USERS: u8 = 2;
-    const JOB_OR_FUNCTION: u8 = 4;
+    const JOB_OR_FUNCTION: u8 = 2;
 
     pub fn of(component: &Component) -> Self {
         let flag = |flag, is_set: bool| if is_set { flag } else { 0 };
         Self(
-            flag(Self::PRIVILEGED, component.privilege(true).is_some())
-                | flag(
-                    Self::PRIVILEGED_WITHOUT_USERS,
-                    component.privilege(false).is_some(),
-                )
+            flag(Self::PRIVILEGED, component.privilege().is_some())
                 | flag(
                     Self::JOB_OR_FUNCTION,
                     matches!(component.kind, Kind::Job | Kind::Function),
@@ -155,42 +96,12 @@ impl PrivilegeClass {
         )
     }
 
-    /// `has_users` is as for [`Component::privileges`].
-    pub fn is_privileged(self, has_users: bool) -> bool {
-        let flag = if has_users {
-            Self::PRIVILEGED
-        } else {
-            Self::PRIVILEGED_WITHOUT_USERS
-        };
-        self.0 & flag != 0
+    pub fn is_privileged(self) -> bool {
+        self.0 & Self::PRIVILEGED != 0
     }
 
     pub fn is_job_or_function(self) -> bool {
         self.0 & Self::JOB_OR_FUNCTION != 0
-    }
-}
-
-impl Command {
-    fn privilege(&self, has_users: bool) -> Option<Privilege> {
-        let Self {
-            user,
-            argv: _,
-            // Admitted as an artifact.
-            files: _,
-            cwd: _,
-        } = self;
-        let is_root = |name: &&String| *name == "root" || name.parse() == Ok(0_u32);
-        match user {
-            Some(User::Own) => None,
-            Some(User::Auto) if has_users => None,
-            None | Some(User::Auto) => {
-                Some(Privilege::new(PrivilegeKind::DaemonUser, "user", "auto"))
-            }
-            Some(User::Named(user, group)) => {
-                let root = std::iter::once(user).chain(group).find(is_root)?;
-                Some(Privilege::new(PrivilegeKind::RootUser, "user", root))
-            }
-        }
     }
 }
 
@@ -347,9 +258,8 @@ impl ContainerOptions {
 }
 
 impl Component {
-    /// Lists the host privileges that this definition requires. `has_users` says whether all nodes
-    /// map [`User::Auto`] to a user other than the daemon's.
-    pub fn privileges(&self, has_users: bool) -> Vec<Privilege> {
+    /// Lists the host privileges that this definition requires.
+    pub fn privileges(&self) -> Vec<Privilege> {
         let Self {
             workload,
             volumes,
@@ -426,7 +336,9 @@ impl Component {
         } = self;
         let mut all = match workload {
             Workload::Image(image) => image.privileges(),
-            Workload::Command(command) => return Vec::from_iter(command.privilege(has_users)),
+            Workload::Command(_) => {
+                return vec![Privilege::new(PrivilegeKind::DaemonUser, "command", "")];
+            }
         };
         all.extend(volumes.iter().filter_map(Volume::privilege));
         all.extend(
@@ -452,8 +364,8 @@ impl Component {
     }
 
     /// Describes the first of [`Self::privileges`], if any.
-    pub fn privilege(&self, has_users: bool) -> Option<&'static str> {
-        Some(self.privileges(has_users).first()?.kind.description())
+    pub fn privilege(&self) -> Option<&'static str> {
+        Some(self.privileges().first()?.kind.description())
     }
 
     /// Returns the bind-mounted host paths.
@@ -468,6 +380,8 @@ impl Component {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     #[test]
@@ -487,7 +401,7 @@ mod tests {
             for (field, value) in fields.as_object().unwrap() {
                 let doc = serde_json::json!({"image": "app:1", "kind": "worker", field: value});
                 let component = parse(&doc).unwrap();
-                assert_eq!(component.privilege(true).is_some(), expected, "{field}");
+                assert_eq!(component.privilege().is_some(), expected, "{field}");
                 assert_eq!(parse(&component.to_doc()).unwrap(), component);
             }
         }
@@ -501,7 +415,7 @@ mod tests {
         for (limit, expected) in [("rtprio", true), ("nice", true), ("nofile", false)] {
             let doc = serde_json::json!({"image": "app:1", "ulimits": {limit: "40"}});
             let component = Component::parse(&"a".parse().unwrap(), &doc).unwrap();
-            assert_eq!(component.privilege(true).is_some(), expected, "{limit}");
+            assert_eq!(component.privilege().is_some(), expected, "{limit}");
         }
     }
 }

@@ -207,7 +207,6 @@ fn a_program_gets_a_free_port_for_each_instance() {
             argv,
             cwd: None,
             files: None,
-            user: None
         })
     );
     assert_eq!(component.named_port(), None);
@@ -386,11 +385,12 @@ fn a_component_that_writes_to_a_volume_is_replaced_stop_first_by_default() {
 }
 
 #[test]
-fn container_with_a_process_only_user_gets_a_warning() {
-    for (user, count) in [("own", 1), ("auto", 1), ("app", 0), ("1234:1234", 0)] {
-        let doc = json!({"image": "a", "user": user, "min": 1});
-        assert_eq!(good(doc.clone()).notes(&doc).len(), count, "{user}");
-    }
+fn a_host_process_cannot_choose_its_user() {
+    let error = validation_error(json!({"command": "a", "user": "app"}));
+    assert_eq!(
+        (&*error.field, &*error.problem),
+        ("user", "requires an image")
+    );
 }
 
 #[test]
@@ -908,7 +908,7 @@ fn the_fingerprint_is_the_same_in_every_release() {
             "b85481b82284aa830",
             "3eb848c8b7ae54ce0",
             "bbda11a6f159823e0",
-            "281123e83ef3ba3b3"
+            "281123e83ef3ba3b1"
         ]
     );
 }

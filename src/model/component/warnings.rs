@@ -42,14 +42,6 @@ impl Component {
                     .to_owned(),
             );
         }
-        if let Workload::Image(image) = &self.workload
-            && let Some(user @ ("own" | "auto")) = image.container.user.as_deref()
-        {
-            warnings.push(format!(
-                "`user: {user}` applies only to host processes; a container requires a UID or a user that \
-                 exists in its image"
-            ));
-        }
         if self.kind == Kind::Service && self.min_instances == 0 {
             warnings.push(format!(
                 "an instance stops after being idle for {}; set `instances.min: 1` if the application relies on timers \

@@ -98,10 +98,7 @@ impl CallingInstance {
     ) -> AllowedRevisions {
         match self.restricted_by(definitions, callee) {
             Some(tokens) if tokens.is_empty() => AllowedRevisions::Any,
-            tokens => AllowedRevisions::Unprivileged {
-                has_users: tokens.is_some_and(|all| all.iter().all(|token| token.has_users)),
-                or_service: true,
-            },
+            _ => AllowedRevisions::Unprivileged { or_service: true },
         }
     }
 
@@ -147,9 +144,6 @@ impl CallingInstance {
                 .require_unprivileged("invoke", function)
                 .map_err(explain)?;
         }
-        Ok(tokens
-            .into_iter()
-            .min_by_key(|token| token.has_users)
-            .cloned())
+        Ok(tokens.into_iter().next().cloned())
     }
 }

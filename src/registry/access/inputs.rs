@@ -29,13 +29,7 @@ pub(crate) fn check_all_inputs(
     definitions: &Definitions,
     component: &Component,
 ) -> Result<(), Denied> {
-    let mut authors = definitions.authors.0.values();
-    if authors.len() == 0
-        || component.privilege(false).is_none()
-        || component
-            .privilege(authors.all(|author| author.token.has_users))
-            .is_none()
-    {
+    if definitions.authors.0.is_empty() || component.privilege().is_none() {
         return Ok(());
     }
     let mut inputs = Change::new(definitions, &Principal::System).inputs(component);
@@ -50,7 +44,7 @@ pub(crate) fn check_all_inputs(
 pub(crate) fn may_deliver(definitions: &Definitions, source: &Source) -> bool {
     if let Some(dependency) = source.dependency()
         && let Some(guarded) = definitions.component(&source.component)
-        && guarded.value.privilege(false).is_some()
+        && guarded.value.privilege().is_some()
     {
         let inputs = Change::new(definitions, &Principal::System).dependency_inputs(&dependency);
         if inputs
@@ -61,11 +55,11 @@ pub(crate) fn may_deliver(definitions: &Definitions, source: &Source) -> bool {
         }
     }
     let author = definitions.authors.of(&Input::Source(source.name.clone()));
-    author.is_none_or(|author| {
+    author.is_none_or(|_| {
         receivers(source)
             .into_iter()
             .filter_map(|name| definitions.component(&name))
-            .all(|entry| entry.value.privilege(author.has_users).is_none())
+            .all(|entry| entry.value.privilege().is_none())
     })
 }
 
@@ -78,7 +72,7 @@ pub(super) fn grants(component: &Component) -> impl Iterator<Item = Input> {
 }
 
 fn check_author(component: &Component, input: &Input, author: &Token) -> Result<(), Denied> {
-    let Some(privilege) = component.privilege(author.has_users) else {
+    let Some(privilege) = component.privilege() else {
         return Ok(());
     };
     let what = if *input == Input::Definition(component.name.clone()) {
@@ -164,7 +158,7 @@ impl<'a> Change<'a> {
                 .before
                 .authors
                 .of(&revisions)
-                .filter(|token| new.privilege(token.has_users).is_none());
+                .filter(|_| new.privilege().is_none());
             author = author.or(earlier);
         }
         authors.insert(definition, author);
@@ -299,11 +293,10 @@ impl<'a> Change<'a> {
         if (written.is_empty() && self.declared.is_empty()) || tokens().next().is_none() {
             return Ok(());
         }
-        let has_users = tokens().all(|token| token.has_users);
         let unchanged = Self::new(self.before, self.principal);
         for component in self
             .all_components()
-            .filter(|one| one.privilege(has_users).is_some())
+            .filter(|one| one.privilege().is_some())
         {
             for input in self.inputs(component) {
                 let author = written

@@ -6,7 +6,7 @@ use super::change::{callees, receivers};
 use super::{Change, Denied, Principal, Token};
 use crate::base::id::ComponentName;
 use crate::model::cfg::{CfgKey, CfgName};
-use crate::model::component::{User, Workload};
+use crate::model::component::Workload;
 use crate::model::source::{Http, Trigger};
 use crate::model::{Component, Source};
 use crate::registry::audit::changed_fields;
@@ -67,7 +67,7 @@ impl Token {
         action: &str,
         component: &Component,
     ) -> Result<(), Denied> {
-        let Some(privilege) = component.privilege(self.has_users) else {
+        let Some(privilege) = component.privilege() else {
             return Ok(());
         };
         if !self.has(component.name.as_str()) {
@@ -78,15 +78,12 @@ impl Token {
         }
         let name = &component.name;
         let hint = match component.workload {
-            Workload::Command(_) => format!(
-                "this operation requires the admin role; alternatively, ask an admin to give the component a dedicated OS user with `maelctl comp set {name} --user own`"
-            ),
-            Workload::Image(_) => "this operation requires the admin role".to_owned(),
+            Workload::Command(_) => {
+                "host processes require the admin role; deploy an image instead"
+            }
+            Workload::Image(_) => "this operation requires the admin role",
         };
-        Err(self.deny(
-            &format!("{action} component {name} with {privilege}"),
-            &hint,
-        ))
+        Err(self.deny(&format!("{action} component {name} with {privilege}"), hint))
     }
 
     /// Checks that the token may modify and invoke a component, which confers its privileges.
@@ -164,22 +161,6 @@ impl Change<'_> {
         new.before
             .iter()
             .try_for_each(|job| token.may_use(self.before, job))?;
-        if let Workload::Command(new) = &new.workload
-            && new.user != Some(User::Own)
-        {
-            // With the user `auto`, the working directory determines the effective user.
-            let is_kept = matches!(old.map(|old| &old.workload), Some(Workload::Command(old))
-                if old.user == new.user && (old.user != Some(User::Auto) || old.cwd == new.cwd));
-            if !is_kept {
-                let hint = format!(
-                    "set `user: own` to run the component as a dedicated user, or ask an admin to make this change, for example with `maelctl comp set {name} --user USER`"
-                );
-                return Err(token.deny(
-                    "choose the user that a host process runs as, or change its working directory while `user` is `auto`",
-                    &hint,
-                ));
-            }
-        }
         self.volumes(new)
             .iter()
             .try_for_each(|volume| self.check_volume(token, volume))?;
@@ -257,7 +238,7 @@ impl Change<'_> {
             let action = format!("change setting {}, which is used by", key.name);
             let mut users = self
                 .all_components()
-                .filter(|one| one.privilege(token.has_users).is_some() && reads_shared(one));
+                .filter(|one| one.privilege().is_some() && reads_shared(one));
             return users.try_for_each(|user| token.require_unprivileged(&action, user));
         };
         token.may_use(self.before, owner)?;

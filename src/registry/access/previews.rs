@@ -8,7 +8,7 @@ use super::policy::{covers, host_ports};
 use super::{Change, Denied};
 use crate::base::id::ComponentName;
 use crate::model::cfg::CfgName;
-use crate::model::component::{Privilege, PrivilegeKind, User, Volume, VolumeKind, Workload};
+use crate::model::component::{Privilege, PrivilegeKind, Volume, VolumeKind, Workload};
 use crate::model::source::Trigger;
 use crate::model::{Component, Source};
 use crate::registry::rows::previews::Preview;
@@ -103,7 +103,7 @@ impl Change<'_> {
         }
         // Values are omitted, because driver options may contain a password.
         let privileges = new
-            .privileges(true)
+            .privileges()
             .into_iter()
             .filter(|one| !is_contained(one));
         shared.extend(privileges.map(|one| format!("the field {}", one.field)));
@@ -127,9 +127,6 @@ impl Change<'_> {
         );
         if let Workload::Command(command) = &new.workload {
             shared.extend(command.cwd.iter().map(|path| format!("host path {path}")));
-            if let Some(User::Named(user, _)) = &command.user {
-                shared.push(format!("host user {user}"));
-            }
         }
         shared.dedup();
         shared
@@ -189,15 +186,14 @@ fn outside_component(preview: &Preview, name: &ComponentName) -> Option<String> 
 
 fn is_contained(privilege: &Privilege) -> bool {
     match privilege.kind {
-        // Host paths are checked individually. A daemon that is not root has no other user to offer.
+        // Host paths are checked individually. Host processes have no other user to run as.
         PrivilegeKind::HostPath | PrivilegeKind::DaemonUser => true,
         PrivilegeKind::Ulimit | PrivilegeKind::Logging | PrivilegeKind::Priority => true,
         PrivilegeKind::Capability => SAFE_CAPABILITIES
             .split(' ')
             .any(|name| name.eq_ignore_ascii_case(privilege.value.trim_start_matches("CAP_"))),
         PrivilegeKind::Device => privilege.field == "gpus",
-        PrivilegeKind::RootUser
-        | PrivilegeKind::Network
+        PrivilegeKind::Network
         | PrivilegeKind::Privileged
         | PrivilegeKind::HostAccess
         | PrivilegeKind::SecurityOption

@@ -43,7 +43,7 @@ impl AuthorRows {
     pub(crate) fn of_definition(&self, current: &Component) -> Authors {
         let mut authors = self.of_all(parts(current));
         // The row of a token whose definition lost a merge remains.
-        authors.retain(|_, token| current.privilege(token.has_users).is_none());
+        authors.retain(|_, _| current.privilege().is_none());
         authors
     }
 
@@ -51,7 +51,7 @@ impl AuthorRows {
     /// has written one, only the privileged ones are known to be an admin's.
     pub(crate) fn of_revision(&self, earlier: &Component, current: &Component) -> Authors {
         let token = self.of(&Input::Revisions(earlier.name.clone()));
-        let Some(token) = token.filter(|token| earlier.privilege(token.has_users).is_none()) else {
+        let Some(token) = token.filter(|_| earlier.privilege().is_none()) else {
             return Authors::new();
         };
         let is_granted = |input: &Input| {
@@ -97,7 +97,7 @@ impl ProjectSnapshot {
         for (name, wanted) in &self.components {
             if let Ok(component) = Component::parse_stored(name, &wanted.doc, &[]) {
                 // A token's target may include a privileged component, but never changes it.
-                if matches!(&self.principal, Principal::Token(token) if component.privilege(token.has_users).is_some())
+                if matches!(self.principal, Principal::Token(_)) && component.privilege().is_some()
                 {
                     continue;
                 }

@@ -39,7 +39,6 @@ fn principal(actor: &str) -> Principal {
         _ => Principal::Token(Token {
             name: actor.to_owned(),
             only: Vec::from_iter((actor != "all").then(|| format!("{actor}*"))),
-            has_users: true,
             node_ports: BTreeSet::new(),
         }),
     }

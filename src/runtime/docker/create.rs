@@ -370,7 +370,6 @@ pub(super) fn add_supervisor(
         listen: (Ipv4Addr::UNSPECIFIED, port).into(),
         is_listening: false,
         exit_file: None,
-        own_tmp: None,
         extensions: Some(EXTENSIONS),
     };
     let host_config = body.host_config.get_or_insert_default();

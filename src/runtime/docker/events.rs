@@ -18,7 +18,7 @@ use super::{Shared, parking};
 use crate::base::clock::Clock;
 use crate::base::id::InstanceId;
 use crate::base::time::Backoff;
-use crate::runtime::{InstanceOwner, RuntimeEvent, oom};
+use crate::runtime::{InstanceOwner, RuntimeEvent};
 
 /// Reconciliation interval. Docker drops events for slow readers and between subscriptions. Listing
 /// costs about 1 ms per ten containers.
@@ -223,6 +223,9 @@ fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {
     }
 }
 
+/// How long a container must survive an OOM kill for the victim to count as a child process.
+const OOM_SURVIVAL_TIME: Duration = Duration::from_secs(2);
+
 /// Reports an OOM kill if the container survives it. Otherwise the exit status carries it.
 fn oom_killed(shared: &Arc<Shared>, instance: Arc<Instance>) {
     instance.set_out_of_memory();
@@ -231,7 +234,7 @@ fn oom_killed(shared: &Arc<Shared>, instance: Arc<Instance>) {
     }
     let shared = Arc::clone(shared);
     crate::base::telemetry::spawn("docker-oom", async move {
-        tokio::time::sleep(oom::SURVIVAL_TIME).await;
+        tokio::time::sleep(OOM_SURVIVAL_TIME).await;
         instance.is_oom_pending.store(false, Ordering::Release);
         let Some(container) = instance.container() else {
             return;

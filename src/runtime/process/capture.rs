@@ -390,7 +390,7 @@ mod tests {
             let dir = tempfile::tempdir().expect("a directory");
             let instance: InstanceId = "api-1".parse().expect("an id");
             let instance_dir = InstanceDir(dir.path().join("api-1"));
-            instance_dir.create(false, None, None).expect("a home");
+            instance_dir.create(false, None).expect("a home");
             let (out, _) = create(&instance_dir).expect("files");
             let logs = Arc::new(LogStore::open(dir.path()).expect("a log book"));
             let capture = OutputCapture::open(&instance_dir, &instance, Arc::clone(&logs))

@@ -11,18 +11,15 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal};
-use serde_json::json;
 
-use super::account::{ProcessUser, inaccessible_ancestor, is_read_only};
 use super::record::InstanceDir;
 use super::{failed, user};
 use crate::model::Component;
 use crate::model::cfg::DIRECTORY_VARIABLE;
-use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, User, Workload};
+use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, Workload};
 use crate::runtime::files::SettingsFiles;
 use crate::runtime::mesh_names::HOSTS;
 use crate::runtime::{CheckError, InstanceOwner, InstanceSpec, RuntimeError, supervisor};
-use crate::supervisor::user::{Account, PREFIX};
 
 /// The variables that an instance inherits from the daemon. Others may hold secrets of the daemon
 /// (tokens, credentials of SQS) or break programs (`LD_*`, `RUST_*`).
@@ -100,13 +97,12 @@ pub(super) enum CommandRole {
     Auxiliary,
 }
 
-/// Builds the command, except for its output redirection. `login` is the user to run as, if not the
-/// daemon's.
+/// Builds the command, except for its output redirection.
 pub(super) fn build(
     spec: &InstanceSpec,
     owner: &InstanceOwner,
     address: SocketAddr,
-    (home, login): (&InstanceDir, Option<&ProcessUser>),
+    home: &InstanceDir,
     settings_files: &SettingsFiles,
     role: CommandRole,
 ) -> Result<Command, RuntimeError> {
@@ -119,12 +115,7 @@ pub(super) fn build(
             component.name
         )));
     };
-    let program = program(
-        name,
-        &search_path(component),
-        &cwd,
-        login.map(|login| &login.account),
-    )?;
+    let program = program(name, &search_path(component), &cwd)?;
     let is_supervised = supervisor::is_needed(component);
     let has_hosts = !component.uses.is_empty() && supervisor::may_mount().is_ok();
     let hosts = settings_files
@@ -134,13 +125,10 @@ pub(super) fn build(
         .map(|(_, dir)| dir.join(HOSTS));
     let mesh_config = settings_files.calls.as_ref().map(|(names, dir)| {
         let dir = (role == CommandRole::Instance).then_some(dir.as_path());
-        // When switching users, the outer supervisor mounts the hosts file instead, because
-        // mounting must happen before root privileges are dropped.
-        supervisor::calls(names, dir, hosts.as_deref().filter(|_| login.is_none()))
+        supervisor::calls(names, dir, hosts.as_deref())
     });
-    let has_supervisor = is_supervised || mesh_config.is_some();
-    let mut command = if has_supervisor {
-        let mut command = Command::new(supervisor_for(login));
+    let mut command = if is_supervised || mesh_config.is_some() {
+        let mut command = Command::new(supervisor::host_binary());
         command.arg0("maelstrom-supervisor").arg(program);
         command
     } else {
@@ -160,18 +148,6 @@ pub(super) fn build(
             command.env(name, value);
         }
     }
-    let own_tmp = supervisor::tmp_size(component).filter(|_| supervisor::may_mount().is_ok());
-    if own_tmp.is_some() || login.is_some() {
-        // Unset `TMPDIR`: the directory may not exist in a private `/tmp`, or may be accessible
-        // only to the daemon's user.
-        command.env_remove("TMPDIR");
-    }
-    if let Some(ProcessUser { account, home }) = login {
-        command
-            .env("HOME", home)
-            .env("USER", &account.name)
-            .env("LOGNAME", &account.name);
-    }
     // Use a per-instance PID file; Rails and others refuse to start if they share one.
     command.env("PIDFILE", home.pid_file());
     command.envs(spec.variables());
@@ -182,7 +158,6 @@ pub(super) fn build(
             listen: address,
             is_listening: component.kind == Kind::Job,
             exit_file: Some(&home.exit_file()),
-            own_tmp: own_tmp.filter(|_| login.is_none()),
             // Load no Lambda extensions: any installed on the host do not belong to this function.
             extensions: None,
         };
@@ -205,16 +180,7 @@ pub(super) fn build(
         .env("MAELSTROM_VERSION", &spec.version)
         .env("MAELSTROM_NODE_ID", owner.node.to_string())
         .env("MAELSTROM_CLUSTER_ID", owner.cluster.to_string());
-    let Some(ProcessUser { account, .. }) = login else {
-        return Ok(command);
-    };
-    let arg0 = if has_supervisor {
-        "maelstrom-supervisor"
-    } else {
-        name
-    };
-    let config = json!({"kind": "exec_as", "user": account, "arg0": arg0, "own_tmp": own_tmp, "calls": {"hosts": hosts}});
-    Ok(behind_supervisor(&command, &config.to_string()))
+    Ok(command)
 }
 
 fn working_directory(
@@ -235,76 +201,9 @@ fn working_directory(
     Ok(cwd)
 }
 
-/// The supervisor binary for a command that [`build`] starts as this user.
-pub(super) fn supervisor_for(login: Option<&ProcessUser>) -> PathBuf {
-    login.map_or_else(supervisor::host_binary, |_| supervisor::SELF_EXE.into())
-}
-
-/// Wraps a command in a supervisor with `config`. Only the variables that identify our processes
-/// apply to the supervisor itself.
-fn behind_supervisor(inner: &Command, config: &str) -> Command {
-    let mut outer = Command::new(supervisor::host_binary());
-    outer
-        .arg0("maelstrom-supervisor")
-        .arg(inner.get_program())
-        .args(inner.get_args());
-    outer.current_dir(inner.get_current_dir().unwrap_or_else(|| Path::new("/")));
-    outer.stdin(Stdio::null()).process_group(0).env_clear();
-    for (name, value) in inner
-        .get_envs()
-        .filter_map(|(name, value)| Some((name, value?)))
-    {
-        if [
-            "MAELSTROM_INSTANCE_ID",
-            "MAELSTROM_NODE_ID",
-            "MAELSTROM_CLUSTER_ID",
-        ]
-        .iter()
-        .any(|ours| name == *ours)
-        {
-            outer.env(name, value);
-        }
-        outer.env(OsString::from_iter([PREFIX.as_ref(), name]), value);
-    }
-    outer.env(supervisor::VARIABLE, config);
-    outer
-}
-
 fn search_path(component: &Component) -> OsString {
     let own = component.env.get("PATH").map(OsString::from);
     own.or_else(|| std::env::var_os("PATH")).unwrap_or_default()
-}
-
-/// Returns user-facing diagnostics: the user that the command runs as, plus the first path that
-/// this user cannot read or, failing that, an unwritable working directory.
-pub(super) fn notes(component: &Component, wanted: &CommandSpec, account: &Account) -> Vec<String> {
-    let cwd = Path::new(wanted.cwd.as_deref().unwrap_or("/"));
-    let program = wanted
-        .argv
-        .first()
-        .and_then(|name| program(name, &search_path(component), cwd, Some(account)).ok());
-    let arguments = wanted.argv.iter().skip(1).map(|word| cwd.join(word));
-    let mut files = [cwd.to_owned()].into_iter().chain(program).chain(arguments);
-    let inaccessible = files
-        .find_map(|file| inaccessible_ancestor(account, &file))
-        .map(|part| account.permission_error(&part));
-    let read_only = (wanted.cwd.is_some() && is_read_only(account, cwd)).then(|| {
-        format!(
-            "the component's user cannot write to {} (the working directory); if write access is needed, `chown -R` the directory to a non-root user",
-            cwd.display()
-        )
-    });
-    let hint = match wanted.user {
-        Some(User::Named(..)) => "",
-        None | Some(User::Auto | User::Own) => {
-            "; to change the user, set `--user` on the component"
-        }
-    };
-    let user = format!("running as user {}{hint}", account.name);
-    [user]
-        .into_iter()
-        .chain(inaccessible.or(read_only))
-        .collect()
 }
 
 /// Sets the environment variables that point to the settings files.
@@ -344,13 +243,8 @@ pub(super) async fn run(mut command: Command, limit: Duration) -> Result<(), Che
     }
 }
 
-/// Resolves a command name to an executable file, as a shell running as `user` would.
-fn program(
-    name: &str,
-    path: &OsString,
-    cwd: &Path,
-    user: Option<&Account>,
-) -> Result<PathBuf, RuntimeError> {
+/// Resolves a command name to an executable file, as a shell would.
+fn program(name: &str, path: &OsString, cwd: &Path) -> Result<PathBuf, RuntimeError> {
     let executable = |file: &Path| {
         file.is_file() && rustix::fs::access(file, rustix::fs::Access::EXEC_OK).is_ok()
     };
@@ -369,15 +263,7 @@ fn program(
             ))),
         };
     }
-    let mut files =
-        Vec::from_iter(std::env::split_paths(path).map(|directory| directory.join(name)));
-    if let Some(user) = user {
-        // Prefer files that the user can access, since root's `PATH` may start with directories
-        // under `/root`.
-        files.sort_by_cached_key(|file| {
-            !file.is_file() || inaccessible_ancestor(user, file).is_some()
-        });
-    }
+    let files = std::env::split_paths(path).map(|directory| directory.join(name));
     let mut non_executable = None;
     for file in files {
         if executable(&file) {
@@ -439,7 +325,7 @@ mod tests {
     #[test]
     fn error_suggests_application_local_executable() {
         let dir = tempfile::tempdir().expect("a folder");
-        let refused = || program("flask", &"/nowhere".into(), dir.path(), None);
+        let refused = || program("flask", &"/nowhere".into(), dir.path());
         let reason = refused().expect_err("not found").reason;
         assert!(reason.ends_with("not found in PATH (/nowhere)"), "{reason}");
         let folder = dir.path().join(".venv/bin");

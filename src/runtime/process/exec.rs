@@ -1,5 +1,5 @@
-//! Starts an exec session's supervisor with the user, environment, working directory and limits of
-//! a process instance.
+//! Starts an exec session's supervisor with the environment and working directory of a process
+//! instance.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -11,7 +11,7 @@ use super::{Inner, command, file_limit, tree};
 use crate::base::disk::try_on_disk;
 use crate::model::session::Exec;
 use crate::runtime::exec::{Pipes, arguments};
-use crate::runtime::{ExecError, InstanceSpec};
+use crate::runtime::{ExecError, InstanceSpec, supervisor};
 
 pub(super) async fn start(
     inner: &Arc<Inner>,
@@ -19,7 +19,6 @@ pub(super) async fn start(
     address: SocketAddr,
     exec: &Exec,
 ) -> Result<Pipes, ExecError> {
-    // The user is all that isolates a process from the host and from other components.
     if exec.user.is_some() {
         return Err(ExecError::UserOfProcess);
     }
@@ -40,10 +39,9 @@ fn spawn(
     address: SocketAddr,
     exec: &Exec,
 ) -> Result<UnixStream, ExecError> {
-    let running = inner.get(&spec.id).ok_or(ExecError::ProcessGone)?;
-    let mut command = inner.beside(spec, address, |login| {
-        arguments(&command::supervisor_for(login).display().to_string(), exec)
-    })?;
+    inner.get(&spec.id).ok_or(ExecError::ProcessGone)?;
+    let program = supervisor::host_binary().display().to_string();
+    let mut command = inner.beside(spec, address, arguments(&program, exec))?;
     let (ours, input) = UnixStream::pair()?;
     let output = input.try_clone()?;
     let newest = u64::try_from(output.as_raw_fd()).unwrap_or(u64::MAX);
@@ -56,9 +54,6 @@ fn spawn(
     // The daemon may be protected from the OOM killer; the command must not be.
     _ = std::fs::write(format!("/proc/{}/oom_score_adj", child.id()), "0");
     // Use a plain thread, since shutdown would wait for a tokio blocking thread.
-    let reap = std::thread::Builder::new().spawn(move || {
-        _ = running.group.add_tree(pid.as_raw_pid());
-        child.wait()
-    });
+    let reap = std::thread::Builder::new().spawn(move || child.wait());
     Ok(reap.map(|_| ours)?)
 }

@@ -1,26 +1,23 @@
 //! Per-instance directory `data_dir/instances/<id>/`, used for adoption after a daemon crash.
 //! Contains `record`, the output in `log/`, its read `position`, and the working directory
-//! `scratch/`. For a process running as another user, `own` links to a directory writable by that
-//! user.
+//! `scratch/`.
 //!
 //! Nothing is fsynced: a host that loses its page cache has lost the process too. A missing record
 //! indicates an interrupted start.
 
 use std::fs;
-use std::io::{self, Read as _};
+use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown, lchown, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use super::{account, tree};
+use super::tree;
 use crate::base::atomic_file::{self, Durability};
 use crate::base::id::InstanceId;
 use crate::base::time::Wall;
 use crate::runtime::InstanceOwner;
-use crate::supervisor::user::Account;
 
 /// Identifies the process of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,49 +62,16 @@ impl InstanceDir {
         Self(instances.join(id.as_str()))
     }
 
-    /// Creates the daemon-private directory and, if `user` is given, a writable one for that user.
-    /// The scratch directory starts as a copy of `files`.
-    pub(super) fn create(
-        &self,
-        scratch: bool,
-        files: Option<&Path>,
-        user: Option<&Account>,
-    ) -> io::Result<()> {
+    /// Creates the directory. The scratch directory starts as a copy of `files`.
+    pub(super) fn create(&self, scratch: bool, files: Option<&Path>) -> io::Result<()> {
         let mut builder = fs::DirBuilder::new();
         builder.mode(0o700);
         builder.create(&self.0)?;
         builder.create(self.log())?;
-        if user.is_some() {
-            let own = account::instances()?.join(self.0.file_name().unwrap_or_default());
-            symlink(&own, self.0.join("own"))?;
-            builder.create(own)?;
-        }
-        if let Some(files) = files {
+        if scratch {
             builder.create(self.scratch())?;
-            copy_tree(files, &self.scratch(), user)?;
         }
-        // Create the inner directory first; once chowned, the parent is open to symlink attacks.
-        let dirs = scratch.then(|| self.scratch()).into_iter();
-        for dir in dirs.chain(user.map(|_| self.own())) {
-            builder.recursive(true).create(&dir)?;
-            user.map_or(Ok(()), |user| chown(dir, Some(user.uid), Some(user.gid)))?;
-        }
-        Ok(())
-    }
-
-    /// Whether the process runs as a different user from the daemon.
-    pub(super) fn has_user(&self) -> bool {
-        self.own() != self.0
-    }
-
-    /// The UID that the process was started as.
-    pub(super) fn uid(&self) -> Option<u32> {
-        Some(fs::symlink_metadata(self.own()).ok()?.uid())
-    }
-
-    /// Returns the directory writable by the process.
-    fn own(&self) -> PathBuf {
-        fs::read_link(self.0.join("own")).unwrap_or_else(|_| self.0.clone())
+        files.map_or(Ok(()), |files| copy_tree(files, &self.scratch()))
     }
 
     pub(super) fn log(&self) -> PathBuf {
@@ -115,25 +79,22 @@ impl InstanceDir {
     }
 
     pub(super) fn scratch(&self) -> PathBuf {
-        self.own().join("scratch")
+        self.0.join("scratch")
     }
 
     /// Returns the path of the application's PID file.
     pub(super) fn pid_file(&self) -> PathBuf {
-        self.own().join("program.pid")
+        self.0.join("program.pid")
     }
 
     /// The file to which the supervisor writes the exit code of a job.
     pub(super) fn exit_file(&self) -> PathBuf {
-        self.own().join("exit")
+        self.0.join("exit")
     }
 
     /// Reads a finished job's exit code. For adopted jobs, this is the only source.
     pub(super) fn exit_code(&self) -> Option<i32> {
-        // The path is untrusted and may be a FIFO or symlink.
-        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = rustix::fs::open(self.exit_file(), flags, Mode::empty()).ok()?;
-        let text = io::read_to_string(fs::File::from(file).take(16)).ok()?;
+        let text = fs::read_to_string(self.exit_file()).ok()?;
         text.trim().parse().ok()
     }
 
@@ -157,18 +118,15 @@ impl InstanceDir {
 
     /// Removes the directory. It is not an error if it is missing.
     pub(super) fn remove(&self) -> io::Result<()> {
-        [&self.own(), &self.0]
-            .into_iter()
-            .try_for_each(|dir| match fs::remove_dir_all(dir) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => Ok(()),
-            })
+        match fs::remove_dir_all(&self.0) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
     }
 }
 
-/// Copies a directory's content for `user`, without following links. Only the daemon may have
-/// access to either side.
-fn copy_tree(from: &Path, to: &Path, user: Option<&Account>) -> io::Result<()> {
+/// Copies a directory's content, without following links.
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     let mut open = vec![(from.to_owned(), to.to_owned())];
     while let Some((from, to)) = open.pop() {
         for entry in fs::read_dir(from)? {
@@ -182,7 +140,6 @@ fn copy_tree(from: &Path, to: &Path, user: Option<&Account>) -> io::Result<()> {
             } else {
                 fs::copy(entry.path(), &copy)?;
             }
-            user.map_or(Ok(()), |user| lchown(copy, Some(user.uid), Some(user.gid)))?;
         }
     }
     Ok(())

@@ -1,8 +1,8 @@
 //! Finds and kills an instance's processes via `/proc`.
 //!
-//! A process belongs to an instance if it is in its cgroup or process group, or has the instance ID
-//! in its environment, which is inherited across sessions and groups. Without cgroups, processes
-//! that overwrite their environment (php-fpm) are identified by an inherited rlimit marker.
+//! A process belongs to an instance if it is in its process group, or has the instance ID in its
+//! environment, which is inherited across sessions and groups. Processes that overwrite their
+//! environment (php-fpm) are identified by an inherited rlimit marker.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,6 @@ use procfs::FromRead as _;
 use procfs::process::{LimitValue, Process, Stat};
 use rustix::process::{Pid, PidfdFlags, Resource, Rlimit, Signal, WaitId, WaitIdOptions};
 
-use super::cgroup::Cgroup;
 use crate::base::hash::hash64;
 use crate::base::id::InstanceId;
 use crate::model::instance::ResourceUsage;
@@ -161,21 +160,17 @@ pub(super) struct ProcessTree<'a> {
     pub(super) group: Option<Pid>,
     /// The leader's start time in clock ticks since boot, or zero. Older processes are skipped.
     pub(super) since: u64,
-    pub(super) cgroup: &'a Cgroup,
 }
 
 impl ProcessTree<'_> {
     /// All live processes in the tree. Blocks for about 10 µs per process on the host.
     pub(super) fn members(&self) -> Vec<Pid> {
         let own = rustix::process::getpid();
-        let in_cgroup = self.cgroup.members();
         let is_member = |pid: i32, stat: Stat| {
-            in_cgroup.contains(&pid)
-                || self
-                    .group
-                    .is_some_and(|group| stat.pgrp == group.as_raw_nonzero().get())
+            self.group
+                .is_some_and(|group| stat.pgrp == group.as_raw_nonzero().get())
                 || instance_env(pid).is_some_and(|(id, of)| id == *self.id && of == *self.owner)
-                || (in_cgroup.is_empty() && has_mark(pid, self.id))
+                || has_mark(pid, self.id)
         };
         let living = all().into_iter().filter(|pid| {
             stat(*pid).is_some_and(|stat| {
@@ -188,24 +183,6 @@ impl ProcessTree<'_> {
             .filter_map(Pid::from_raw)
             .filter(|pid| *pid != own)
             .collect()
-    }
-
-    /// The members that provably belong to the instance: those in its cgroup, descended from its
-    /// leader, or running as its `user`. Any process can forge the environment and the rlimit marker,
-    /// and join a process group of its session, so these must never decide who receives requests.
-    pub(super) fn verified_members(&self, user: Option<u32>) -> Vec<Pid> {
-        let mut members = self.members();
-        let mut verified = self.cgroup.members();
-        if let Some(leader) = self.group {
-            verified.extend(with_descendants(leader.as_raw_pid()));
-        }
-        let runs_as_user = |pid| {
-            let status = Process::new(pid).and_then(|process| process.status());
-            status.is_ok_and(|status| Some(status.ruid) == user)
-        };
-        members
-            .retain(|pid| verified.contains(&pid.as_raw_pid()) || runs_as_user(pid.as_raw_pid()));
-        members
     }
 
     /// Kills all members until none is left. Returns those that survived. Blocks.
@@ -279,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn daemonized_child_without_environment_is_killed_without_cgroups() {
+    fn daemonized_child_without_environment_is_killed() {
         let id: InstanceId = "api-abcdefgh".parse().expect("an id");
         let owner = InstanceOwner {
             node: crate::base::id::NodeId(1),
@@ -295,7 +272,6 @@ mod tests {
             owner: &owner,
             group: None,
             since: 0,
-            cgroup: &Cgroup::default(),
         };
         let is_helper = |pid: &Pid| {
             let name = fs::read_to_string(format!("/proc/{}/comm", pid.as_raw_nonzero()));

@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 /// `/usr/sbin/nologin`.
 const SHELL: &str = "/bin/sh";
 
-/// `HOME`, `USER`, `LOGNAME` and `SHELL` for processes that run as the daemon's user.
+/// `HOME`, `USER`, `LOGNAME` and `SHELL` of the daemon's user.
 pub(super) fn variables() -> &'static [(&'static str, OsString)] {
     static FOUND: LazyLock<Vec<(&str, OsString)>> = LazyLock::new(|| {
         let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();

@@ -46,7 +46,11 @@ fn privileged_component_gets_no_setting_that_a_token_wrote() {
     );
 
     let shop = token(&node, "shop --only shop*");
-    expect(0, &node, &format!("{shop} comp put shop --command true"));
+    expect(
+        0,
+        &node,
+        &format!("{shop} comp put shop --image shop:1 --pull never"),
+    );
     let guess = format!("{shop} es put shop -c shop --http-host shop.test --basic-auth USERS");
     assert_has(&expect(DENIED, &node, &guess), &["shared setting USERS"]);
 }
@@ -55,7 +59,11 @@ fn privileged_component_gets_no_setting_that_a_token_wrote() {
 fn token_cannot_overlap_the_routes_of_another_owner_with_a_template() {
     let node = Daemon::start("process");
     let shop = token(&node, "shop --only shop*");
-    expect(0, &node, &format!("{shop} comp put shop --command true"));
+    expect(
+        0,
+        &node,
+        &format!("{shop} comp put shop --image shop:1 --pull never"),
+    );
     for line in [
         "comp put bank --command true",
         "es put shop -c shop --http-host a.test",
@@ -89,8 +97,8 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
     let node = Daemon::start("process");
     let [shop, bank] = ["shop", "bank"].map(|name| token(&node, &format!("{name} --only {name}*")));
     for line in [
-        format!("{shop} comp put shop --command true"),
-        format!("{bank} comp put bank --command true --port 6379"),
+        format!("{shop} comp put shop --image shop:1 --pull never"),
+        format!("{bank} comp put bank --image bank:1 --pull never --publish 6379:80"),
         format!("{bank} es put bank -c bank --http-host bank.test"),
         format!("{bank} es rm bank"),
         format!("{shop} es put shop -c shop --http-host shop.test"),
@@ -104,7 +112,7 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
         "es put login -c shop --http-host bank.test",
         "hostname bank.test",
     );
-    denied("comp set shop --port 6379", "port 6379");
+    denied("es put raw -c shop --tcp 6379", "port 6379");
     denied(
         "comp put shop --image shop:1 --pull never --publish 6379:80",
         "port 6379",
@@ -115,7 +123,7 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
     );
     let ingress = node.http.port();
     denied(
-        &format!("comp set shop --port {ingress}"),
+        &format!("comp set shop --publish {ingress}:80"),
         "reserved for maelstromd",
     );
     denied(
@@ -135,17 +143,16 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
 }
 
 #[test]
-#[ignore = "requires root"]
 fn token_releases_a_project_whose_privileged_job_is_unchanged() {
     let (node, laptop) = (Daemon::start("process"), Workstation::new());
     let write = |web: &str, backup: &str| {
-        let job = |version: &str, user: &str| {
+        let job = |version: &str, privileged: bool| {
             json!({
-                "command": "true", "user": user, "environment": {"V": version},
-                "x-maelstrom": {"kind": "job", "cron": {"schedule": "0 2 1 1 *"}},
+                "image": "shop:1", "privileged": privileged, "environment": {"V": version},
+                "x-maelstrom": {"kind": "job", "pull": "never", "cron": {"schedule": "0 2 1 1 *"}},
             })
         };
-        let services = json!({"report": job(web, "nobody"), "backup": job(backup, "root")});
+        let services = json!({"report": job(web, false), "backup": job(backup, true)});
         laptop.write(
             "compose.yaml",
             &json!({"name": "shop", "services": services}).to_string(),
@@ -201,10 +208,10 @@ fn admin_adopts_only_what_the_request_contains() {
 fn project_undo_and_kept_secrets_keep_their_authors() {
     let (node, laptop) = (Daemon::start("process"), Workstation::new());
     let ci = token(&node, "ci");
-    let apply = |user: &str| {
+    let apply = |privileged: bool| {
         let job = json!({
-            "command": "true", "user": user,
-            "x-maelstrom": {"kind": "job", "cron": {"schedule": "0 2 1 1 *"}},
+            "image": "shop:1", "privileged": privileged,
+            "x-maelstrom": {"kind": "job", "pull": "never", "cron": {"schedule": "0 2 1 1 *"}},
         });
         laptop.write(
             "compose.yaml",
@@ -212,17 +219,17 @@ fn project_undo_and_kept_secrets_keep_their_authors() {
         );
         laptop.expect(0, &node, "apply --allow all");
     };
-    apply("own");
+    apply(false);
     expect(
         0,
         &node,
         &format!("{ci} comp set shop-job --env BASH_ENV=x"),
     );
-    apply("root");
+    apply(true);
     for undo in ["project undo shop", "project undo shop --to 3"] {
         expect(0, &node, undo);
         assert_has(
-            &expect(DENIED, &node, "comp set shop-job --user root"),
+            &expect(DENIED, &node, "comp set shop-job --privileged"),
             &["stored definition"],
         );
         expect(0, &node, "project undo shop --to 2");
@@ -233,7 +240,7 @@ fn project_undo_and_kept_secrets_keep_their_authors() {
         &node,
         &format!("{ci} cfg put KEY=x --secret --component bank"),
     );
-    let definition = json!({"command": ["true"], "user": "root"});
+    let definition = json!({"command": ["true"]});
     let spec = json!({"components": {"bank": {"service": "bank", "definition": definition, "secrets": {"KEY": null}}}});
     assert_has(
         &node.api("PUT", "/v1/projects/bank", &spec.to_string()).1,

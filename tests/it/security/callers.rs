@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::access::{call, token, with_token};
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
+use crate::support::image::TestImage;
 use crate::support::maelctl::expect;
 use crate::support::sample::testapp;
 use crate::support::workstation::assert_has;
@@ -146,22 +147,35 @@ fn exec_and_invoke_are_authorized_after_the_body_arrives() {
         assert_eq!(status(&mut stream), 100);
         stream
     });
-    let privileged = json!({"command": [testapp()], "user": "root"});
+    let privileged = json!({"command": [testapp()]});
     node.put("components", "shop", &privileged.to_string());
 
     for mut stream in pending {
         stream.write_all(EXEC.as_bytes()).expect("it is sent");
-        assert_has(&read_rest(stream), &["may not", "the root user"]);
+        assert_has(&read_rest(stream), &["may not", "the daemon's user"]);
     }
 }
 
+fn privileged(image: &TestImage) -> Value {
+    json!({
+        "kind": "service", "image": image.name, "pull": "never", "stop": {"grace": "0s"},
+        "env": {"BIND": "0.0.0.0"}, "cap_add": ["NET_ADMIN"],
+    })
+}
+
+/// An unprivileged service that never opens its port.
+fn never_ready(image: &TestImage) -> Value {
+    json!({
+        "kind": "service", "image": image.name, "pull": "never", "stop": {"grace": "0s"},
+        "entrypoint": ["/bin/sh", "-c", "sleep 1000"],
+    })
+}
+
 #[test]
-#[ignore = "requires root"]
+#[ignore = "requires Docker"]
 fn queued_requests_do_not_reach_a_later_privileged_revision() {
-    let node = Daemon::start("process");
-    let never_ready =
-        json!({"kind": "service", "command": ["sleep", "1000"], "user": "nobody", "cwd": "/"});
-    node.put("components", "shop", &never_ready.to_string());
+    let (image, node) = (TestImage::get(), Daemon::start("docker"));
+    node.put("components", "shop", &never_ready(&image).to_string());
     let mut queued = 0;
     let pending = run_requests(&node).map(|request| {
         let stream = send(&node, &request);
@@ -171,8 +185,7 @@ fn queued_requests_do_not_reach_a_later_privileged_revision() {
         });
         stream
     });
-    let privileged = json!({"command": [testapp()], "user": "root"});
-    node.put("components", "shop", &privileged.to_string());
+    node.put("components", "shop", &privileged(&image).to_string());
 
     for stream in pending {
         assert_has(&read_rest(stream), &[REVISION_DENIED]);
@@ -180,22 +193,20 @@ fn queued_requests_do_not_reach_a_later_privileged_revision() {
 }
 
 #[test]
-#[ignore = "requires root"]
+#[ignore = "requires Docker"]
 fn requests_do_not_reach_an_earlier_privileged_revision_on_another_node() {
-    let cluster = Cluster::start("earlier-revision", 2);
+    let image = TestImage::get();
+    let cluster = Cluster::start_of("earlier-revision", 2, "docker");
     let (entry, host) = (&cluster.nodes[0], &cluster.nodes[1]);
     let [_, invoke, connect] = run_requests(entry);
-    let define = |command: Value, user: &str| {
-        let definition = json!({
-            "kind": "service", "command": command, "user": user, "cwd": "/",
-            "min": 1, "constraints": ["node=n1"],
-        });
+    let define = |mut definition: Value| {
+        (definition["min"], definition["constraints"]) = (json!(1), json!(["node=n1"]));
         entry.put("components", "shop", &definition.to_string());
     };
-    define(json!([testapp()]), "root");
+    define(privileged(&image));
     cluster.until("it is ready", || host.states() == ["ready"]);
     // The new revision never becomes ready, so the old instance keeps serving.
-    define(json!(["sleep", "1000"]), "nobody");
+    define(never_ready(&image));
 
     assert_eq!(entry.api("POST", "/v1/invoke/shop", "").0, 200);
     for request in [invoke, connect] {
@@ -204,34 +215,34 @@ fn requests_do_not_reach_an_earlier_privileged_revision_on_another_node() {
 }
 
 #[test]
-#[ignore = "requires root"]
+#[ignore = "requires Docker"]
 fn deploy_token_runs_an_unprivileged_component() {
-    let node = Daemon::start("process");
-    let job = json!({"kind": "job", "command": ["id"], "user": "nobody", "cwd": "/"});
+    let (image, node) = (TestImage::get(), Daemon::start("docker"));
+    let job = json!({
+        "kind": "job", "image": image.name, "pull": "never", "user": "65534",
+        "entrypoint": ["/bin/sh", "-c", "id"],
+    });
     node.put("components", "shop", &job.to_string());
     let token = token(&node, "ci", "deploy", &["shop"]);
-    for line in ["run shop", "exec --new shop -- id"] {
+    for line in ["run shop", "exec --new shop -- /bin/sh -c id"] {
         assert_has(
             &expect(0, &node, &format!("--token {token} {line}")),
-            &["nobody"],
+            &["uid=65534"],
         );
     }
 }
 
 #[test]
-#[ignore = "requires root"]
+#[ignore = "requires Docker"]
 fn pending_cron_run_does_not_reach_a_later_privileged_revision() {
-    let node = Daemon::start("process");
-    let never_ready =
-        json!({"kind": "service", "command": ["sleep", "1000"], "user": "nobody", "cwd": "/"});
-    node.put("components", "shop", &never_ready.to_string());
+    let (image, node) = (TestImage::get(), Daemon::start("docker"));
+    node.put("components", "shop", &never_ready(&image).to_string());
     let source = json!({"component": "shop", "cron": {"schedule": "0 0 29 2 *", "retries": 1}});
     node.put("sources", "shop", &source.to_string());
     let token = token(&node, "ci", "deploy", &["shop"]);
     let (status, body) = call(&node, &token, "POST sources/shop/run", &Value::Null);
     assert_eq!(status, 200, "{body}");
-    let privileged = json!({"command": [testapp()], "user": "root"});
-    node.put("components", "shop", &privileged.to_string());
+    node.put("components", "shop", &privileged(&image).to_string());
 
     node.until("the run and its retry are denied", || {
         let runs = node.api("GET", "/v1/sources/shop/runs", "").1;

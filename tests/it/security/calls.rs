@@ -1,35 +1,27 @@
 //! What an instance can call through the Lambda API and the service mesh.
 
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
 use serde_json::{Value, json};
 
 use crate::access::{call, token};
+use crate::support::assert_root;
 use crate::support::daemon::Daemon;
+use crate::support::image::TestImage;
 use crate::support::maelctl::code_and_text;
-use crate::support::workstation::assert_has;
-use crate::users;
-
-/// Posts to the URL in its event, and returns the status, the expanded URL and the body.
-const FUNCTION: &str = r#"
-import json, os, urllib.request as u
-api = "http://" + os.environ["AWS_LAMBDA_RUNTIME_API"] + "/2018-06-01/runtime/invocation/"
-while True:
-    request = u.urlopen(api + "next")
-    event, answer = json.load(request), "done"
-    print("event", event, flush=True)
-    if "url" in event:
-        url = os.path.expandvars(event["url"])
-        try:
-            response = u.urlopen(u.Request(url, b"{}", {"x-amz-invocation-type": event["type"]}))
-        except u.HTTPError as error:
-            response = error
-        answer = "status=%d %s %s" % (response.code, url, response.read())
-    u.urlopen(api + request.headers["Lambda-Runtime-Aws-Request-Id"] + "/response", json.dumps(answer).encode())
-"#;
+use crate::support::workstation::{assert_has, outcome};
 
 const SYNC: &str = "RequestResponse";
 
-fn function(user: &str, uses: &[&str]) -> Value {
-    json!({"kind": "function", "command": ["/usr/bin/python3", "-c", FUNCTION], "user": user, "uses": uses})
+fn function(image: &TestImage, uses: &[&str]) -> Value {
+    json!({"kind": "function", "image": image.name, "pull": "never", "uses": uses})
+}
+
+fn privileged(image: &TestImage) -> Value {
+    let mut function = function(image, &[]);
+    function["network"] = "host".into();
+    function
 }
 
 fn put(node: &Daemon, token: &str, name: &str, definition: &Value) {
@@ -38,7 +30,7 @@ fn put(node: &Daemon, token: &str, name: &str, definition: &Value) {
 }
 
 fn post(node: &Daemon, from: &str, url: &str, kind: &str) -> String {
-    let event = json!({"url": url, "type": kind}).to_string();
+    let event = json!({"do": "post", "url": url, "type": kind}).to_string();
     code_and_text(node, &["invoke", from, "-d", &event]).1
 }
 
@@ -48,15 +40,16 @@ fn invoke(node: &Daemon, from: &str, to: &str, kind: &str) -> String {
 }
 
 #[test]
-#[ignore = "requires root and Python"]
+#[ignore = "requires root and Docker"]
 fn function_invokes_only_what_its_author_may() {
-    let node = users::node("invoke-author");
+    assert_root();
+    let (image, node) = (TestImage::of_function(), Daemon::start("docker"));
     let admin = token(&node, "admin", "admin", &[]);
     let ci = token(&node, "ci", "deploy", &["shop*"]);
-    put(&node, &admin, "shop-root", &function("root", &[]));
-    put(&node, &admin, "bank", &function("own", &[]));
-    put(&node, &ci, "shop", &function("own", &[]));
-    put(&node, &ci, "shop-cart", &function("own", &[]));
+    put(&node, &admin, "shop-root", &privileged(&image));
+    put(&node, &admin, "bank", &function(&image, &[]));
+    put(&node, &ci, "shop", &function(&image, &[]));
+    put(&node, &ci, "shop-cart", &function(&image, &[]));
 
     assert_has(
         &invoke(&node, "shop", "shop-cart", "Event"),
@@ -65,7 +58,7 @@ fn function_invokes_only_what_its_author_may() {
     node.until("the event is delivered", || {
         code_and_text(&node, &["logs", "shop-cart"])
             .1
-            .contains("event {}")
+            .contains("pinged")
     });
     assert_has(
         &invoke(&node, "shop", "shop-cart", SYNC),
@@ -80,23 +73,42 @@ fn function_invokes_only_what_its_author_may() {
         }
     }
 
-    put(&node, &admin, "shop-admin", &function("own", &[]));
-    let exec = |name| code_and_text(&node, &["--token", &ci, "exec", name, "--", "true"]);
+    put(&node, &admin, "shop-admin", &function(&image, &[]));
+    let exec = |name| {
+        code_and_text(
+            &node,
+            &["--token", &ci, "exec", name, "--", "/bin/sh", "-c", "true"],
+        )
+    };
     assert_has(&exec("shop-admin").1, &["different scope"]);
     assert_eq!(exec("shop").0, 0);
 
-    let allowed = invoke(&node, "bank", "shop-root", SYNC);
+    assert_has(
+        &invoke(&node, "bank", "shop-root", SYNC),
+        &["status=200", "done"],
+    );
+
+    // Every local user can connect to the endpoint of an instance on the host network.
+    let allowed = invoke(&node, "shop-root", "bank", SYNC);
     assert_has(&allowed, &["status=200", "done"]);
     let borrowed = allowed
         .split(' ')
         .find(|word| word.starts_with("http://"))
         .expect("a URL");
-    assert_has(
-        &post(&node, "shop", borrowed, SYNC),
-        &["status=403", "another user"],
-    );
+    let mut thief = Command::new("curl");
+    thief.args([
+        "-s",
+        "--noproxy",
+        "*",
+        "-w",
+        "status=%{http_code}",
+        "-d",
+        "{}",
+        borrowed,
+    ]);
+    assert_has(&outcome(thief.uid(1)).1, &["status=403", "another user"]);
 
-    let preview = json!({"preview_ttl_seconds": 3600, "components": {"bank--pr-app": {"definition": function("own", &[])}}});
+    let preview = json!({"preview_ttl_seconds": 3600, "components": {"bank--pr-app": {"definition": function(&image, &[])}}});
     assert_eq!(
         call(&node, &admin, "PUT projects/bank--pr", &preview).0,
         200
@@ -106,7 +118,7 @@ fn function_invokes_only_what_its_author_may() {
     });
 
     // A dependency that an admin declared survives the token's next deployment.
-    let mut granted = function("own", &["shop-root"]);
+    let mut granted = function(&image, &["shop-root"]);
     put(&node, &admin, "shop-pay", &granted);
     granted["env"] = json!({"VERSION": "2"});
     put(&node, &ci, "shop-pay", &granted);
@@ -117,20 +129,21 @@ fn function_invokes_only_what_its_author_may() {
 }
 
 #[test]
-#[ignore = "requires root and Python"]
+#[ignore = "requires Docker"]
 fn stale_instance_cannot_call_a_function_that_became_privileged() {
-    let node = users::node("stale-route");
+    let (image, node) = (TestImage::of_function(), Daemon::start("docker"));
     let admin = token(&node, "admin", "admin", &[]);
     let ci = token(&node, "ci", "deploy", &[]);
-    put(&node, &admin, "vault", &function("own", &[]));
-    put(&node, &ci, "stale", &function("own", &["vault"]));
-    let mesh = || post(&node, "stale", "http://$VAULT_HOST:$VAULT_PORT/", SYNC);
+    put(&node, &admin, "vault", &function(&image, &[]));
+    put(&node, &ci, "stale", &function(&image, &["vault"]));
+    let mesh = || post(&node, "stale", "http://vault/ping", SYNC);
     assert_has(&mesh(), &["status=200", "done"]);
 
     // The admin's revision never becomes ready, so the token's instance keeps serving.
-    let never_ready = json!({"kind": "function", "command": ["sleep", "1000"], "user": "own"});
+    let mut never_ready = function(&image, &[]);
+    never_ready["entrypoint"] = json!(["/bin/sh", "-c", "sleep 1000"]);
     put(&node, &admin, "stale", &never_ready);
-    put(&node, &admin, "vault", &function("root", &[]));
+    put(&node, &admin, "vault", &privileged(&image));
 
     assert_has(&mesh(), &["status=403", "privileged"]);
     assert_has(

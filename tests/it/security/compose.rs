@@ -43,14 +43,9 @@ fn consent_comes_from_the_caller_and_is_remembered_per_service_and_value() {
         1,
         laptop,
         node,
-        "apply --allow host-process=root,local-paths",
+        "apply --allow host-process,local-paths=/elsewhere",
     );
-    run(
-        0,
-        laptop,
-        node,
-        "apply --allow host-process=auto,local-paths",
-    );
+    run(0, laptop, node, "apply --allow host-process,local-paths");
     assert_eq!(
         node.get_json("/v1/components/p-a")["definition"]["env"]["FROM_OUTSIDE"],
         "1"
@@ -62,8 +57,6 @@ fn consent_comes_from_the_caller_and_is_remembered_per_service_and_value() {
     refused("local-paths");
     write(laptop, &json!({"b": job("../one")}));
     refused("host-process,local-paths");
-    write(laptop, &json!({"a": {"command": ["true"], "user": "root"}}));
-    refused("host-process");
 }
 
 #[test]

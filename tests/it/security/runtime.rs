@@ -2,7 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
@@ -15,8 +15,7 @@ use crate::support::engine::{Engine, IMAGE, Store};
 use crate::support::image::TestImage;
 use crate::support::maelctl::{code_and_text, expect};
 use crate::support::netns::Hosts;
-use crate::support::workstation::assert_has;
-use crate::users;
+use crate::support::workstation::{assert_has, outcome};
 
 #[test]
 fn processes_do_not_inherit_the_daemons_descriptors() {
@@ -44,63 +43,67 @@ fn processes_do_not_inherit_the_daemons_descriptors() {
     );
 }
 
-#[test]
-#[ignore = "requires root"]
-fn forged_environment_and_process_group_do_not_prove_port_ownership() {
-    assert_root();
-    let (node, port) = (users::node("forged-env"), free_port());
-    let victim =
-        json!({"command": ["sleep", "1000"], "port": port, "min": 1, "start_timeout": "10s"});
-    node.put("components", "forged-env", &victim.to_string());
-    let mut found = None;
-    node.until("the victim runs", || {
-        let mut all = procfs::process::all_processes().expect("/proc").flatten();
-        found = all.find_map(|process| {
-            let stat = process.stat().ok()?;
-            let is_victim = stat.comm == "sleep" && stat.ppid.cast_unsigned() == node.pid();
-            let env = is_victim.then(|| process.environ())?.ok()?;
-            (!env.is_empty()).then_some((process.pid, env))
-        });
-        found.is_some()
-    });
-    let (group, env) = found.expect("the victim");
-    let mut thief = Command::new("busybox");
-    thief.args(["httpd", "-f", "-p", &format!("127.0.0.1:{port}")]);
-    thief.envs(env).process_group(group).current_dir("/").uid(1);
-    let mut thief = thief.spawn().expect("busybox");
-
-    // The thief is killed with the instance that it impersonates.
-    node.until("the start fails", || {
-        assert_ne!(node.states(), ["ready"]);
-        matches!(thief.try_wait(), Ok(Some(_)))
-    });
-    assert_eq!(thief.wait().expect("a status").code(), None);
+/// Runs `curl` as an unprivileged user and returns its output.
+fn curl_as_another_user(args: &[&str]) -> String {
+    let mut curl = Command::new("curl");
+    outcome(curl.args(["-sS", "--noproxy", "*"]).args(args).uid(1)).1
 }
 
 #[test]
 #[ignore = "requires root"]
-fn symlinks_in_tmp_are_resolved_as_the_functions_user() {
+fn another_user_cannot_use_the_admin_api() {
     assert_root();
-    let node = users::node("tmp-link");
-    let [private, public] =
-        [(0o700, "private-data\n"), (0o755, "public-data\n")].map(|(mode, text)| {
-            let parent = tempfile::tempdir_in("/tmp").expect("a directory");
-            let file = parent.path().join("file");
-            fs::write(&file, text).expect("a file");
-            fs::set_permissions(&file, Permissions::from_mode(0o644)).expect("a mode");
-            fs::set_permissions(&parent, Permissions::from_mode(mode)).expect("a mode");
-            // Root owns the link, so the result does not depend on `fs.protected_symlinks`.
-            let link = tempfile::Builder::new().make_in("/tmp", |path| symlink(&file, path));
-            (link.expect("a link"), parent)
-        });
-    let command = json!(["cat", private.0.path(), public.0.path()]);
-    let function = json!({"kind": "function", "command": command, "min": 1});
-    node.put("components", "tmp-link", &function.to_string());
-    let logs = || code_and_text(&node, &["logs", "tmp-link"]).1;
-    node.until("it reads the public file", || {
-        logs().contains("public-data")
-    });
-    assert!(!logs().contains("private-data"), "{}", logs());
+    let node = Daemon::start("process");
+    // The test created the directory, so apply the mode the daemon would use.
+    fs::set_permissions(&node.dir, Permissions::from_mode(0o700)).expect("a mode");
+    let url = format!("http://{}/v1/version", node.api);
+    let socket = node.dir.join("maelstrom.sock").display().to_string();
+
+    let text =
+        curl_as_another_user(&[&url]) + &curl_as_another_user(&["--unix-socket", &socket, &url]);
+
+    assert_has(&text, &["unless the client runs as root", "curl: (7)"]);
+    assert!(!text.contains("node_id"), "{text}");
+}
+
+#[test]
+#[ignore = "requires root"]
+fn another_user_cannot_send_events_to_a_function() {
+    assert_root();
+    let node = Daemon::start("process");
+    let script = "while curl -s --noproxy '*' $AWS_LAMBDA_RUNTIME_API/2018-06-01/runtime/invocation/next; do :; done";
+    let function = json!({"kind": "function", "command": ["sh", "-c", script], "min": 1});
+    node.put("components", "function", &function.to_string());
+    node.until("it waits for an event", || node.states() == ["ready"]);
+    let instances = node.instances();
+    let address = instances[0]["address"].as_str().expect("an address");
+
+    let text = curl_as_another_user(&["-d", "1", address]);
+
+    assert!(
+        text.contains("curl: (52)") || text.contains("curl: (56)") || text.contains("curl: (55)"),
+        "{text}"
+    );
+}
+
+#[test]
+#[ignore = "requires root"]
+fn a_program_cannot_make_the_node_connect_to_the_admin_api_for_it() {
+    assert_root();
+    let node = Daemon::start("process");
+    let api = node.ports.api;
+    let server = "exec busybox httpd -f -p 127.0.0.1:$PORT";
+    let callee = json!({"command": ["sh", "-c", server], "expose": [api]});
+    node.put("components", "deputy", &callee.to_string());
+    let script =
+        format!("curl -sS --noproxy '*' -H 'Host: localhost' http://$DEPUTY_HOST:{api}/v1/tokens");
+    let caller = json!({"kind": "job", "command": ["sh", "-c", script], "uses": ["deputy"]});
+    node.put("components", "caller", &caller.to_string());
+
+    assert_has(
+        &expect(0, &node, "run caller"),
+        &["access denied for user nobody"],
+    );
 }
 
 #[test]

@@ -9,40 +9,16 @@ use crate::base::id::{ComponentName, InstanceId};
 use crate::daemon::api::{ApiContext, change};
 use crate::deploy::release::ProjectResources;
 use crate::model::Component;
-use crate::model::component::{Command, ENGINE_SOCKET_PATHS, User, Workload};
+use crate::model::component::{ENGINE_SOCKET_PATHS, Workload};
 use crate::registry::access::{self, Authors, Change, Principal, Token};
 use crate::registry::rows::releases::ProjectSnapshot;
 
-fn program(component: &Component) -> Option<&Command> {
-    match &component.workload {
-        Workload::Command(program) => Some(program),
-        Workload::Image(_) => None,
-    }
-}
-
 impl ApiContext {
-    /// Finalizes a submitted definition: sets a command's default user and encrypts the image
-    /// registry password.
+    /// Finalizes a submitted definition: checks its host mounts and encrypts the image registry
+    /// password.
     pub(in crate::daemon::api) fn complete(&self, new: &mut Component) -> Result<(), ApiError> {
         let old = self.catalog.read().component(&new.name).cloned();
         let old = old.as_ref().map(|old| &*old.value);
-        if let Workload::Command(Command {
-            user: user @ None,
-            cwd,
-            ..
-        }) = &mut new.workload
-        {
-            *user = match (old.and_then(program), Caller::current()?.role()) {
-                (Some(old), _) if old.user == Some(User::Own) => Some(User::Own),
-                (Some(old), Role::View | Role::Deploy)
-                    if old.user != Some(User::Auto) || old.cwd == *cwd =>
-                {
-                    old.user.clone()
-                }
-                (_, Role::Certificates | Role::View | Role::Deploy) => Some(User::Own),
-                (_, Role::Admin) => Some(User::Auto),
-            };
-        }
         self.check_host_access(new, old)?;
         self.catalog.seal_login(new).map_err(change::to_api_error)
     }
@@ -93,7 +69,6 @@ impl ApiContext {
                 .map(|(name, _)| name.clone())
                 .unwrap_or_default(),
             only: caller.patterns().to_vec(),
-            has_users: status.nodes.values().all(|node| !node.shares_user),
             node_ports: status
                 .nodes
                 .values()

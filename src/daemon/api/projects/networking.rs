@@ -84,7 +84,7 @@ impl ApiContext {
                 ));
             }
             if let Some(old) = definitions.component(name).map(|entry| &entry.value)
-                && old.privilege(token.has_users).is_some()
+                && old.privilege().is_some()
                 && old.peers != new.peers
                 && let Some(doc) = wanted.doc.as_object_mut()
             {

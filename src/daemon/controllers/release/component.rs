@@ -135,7 +135,7 @@ mod tests {
             serde_json::from_value::<ProjectSnapshot>(doc).unwrap()
         });
         let scaled = json_row(&json!({"image": "app:1", "max": 7}));
-        let token = json!({"name": "ci", "only": [], "has_users": true});
+        let token = json!({"name": "ci", "only": []});
         let author = json_row(&json!({"token": token, "at": Wall(1)}));
         let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
         for (write, is_merged) in [
