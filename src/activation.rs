@@ -48,7 +48,6 @@ use memory::MemoryAccounting;
 pub use messages::{
     ActivationInput, Effect, EffectError, Headroom, InstanceView, StartFailureDetails,
 };
-use overload::OverloadState;
 pub use preemption::PreemptionCandidate;
 pub use queue::WaiterId;
 use queue::{Queue, Waiter};
@@ -111,7 +110,8 @@ pub struct Activation {
     last_reconciled: Mono,
     /// Total number of events served by all instances, as of the last load check.
     last_served: u64,
-    overload: OverloadState,
+    /// Time since which all planned instances have been ready, including one on this node.
+    at_scale_since: Option<Mono>,
     /// Hashes of the instances and their states, for change detection: the current hash, and the
     /// hash at the last [`Activation::take_changed`].
     state_hash: (u64, u64),
@@ -148,7 +148,7 @@ impl Activation {
             next_load_check: Mono(0),
             last_reconciled: Mono(0),
             last_served: 0,
-            overload: OverloadState::default(),
+            at_scale_since: None,
             state_hash: (0, 0),
         }
     }

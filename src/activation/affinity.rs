@@ -10,7 +10,7 @@ use crate::base::time::Mono;
 impl Activation {
     /// Grants permits to queued events that are pinned to an instance.
     pub(super) fn grant_bound(&mut self, now: Mono, out: &mut Vec<Effect>) {
-        for (since, ticket, id) in self.queue.bound(self.overload.order) {
+        for (since, ticket, id) in self.queue.bound(now) {
             let Some(instance) = self
                 .instances
                 .get(&id)

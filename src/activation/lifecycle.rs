@@ -87,7 +87,7 @@ impl Activation {
         instance.next_check = now.mono.after(instance.component.health.interval);
         // Jobs are not health-checked; they run to completion.
         instance.checking = instance.component.kind == Kind::Job;
-        let mut limit = instance.component.concurrency.get();
+        let mut limit = instance.component.max_concurrency().get();
         if mutants::is(Mutant::JobReused) {
             limit += 1;
         }
@@ -513,7 +513,7 @@ impl Activation {
             let endpoint = Endpoint::with_timings(
                 id.clone(),
                 address,
-                self.component.concurrency.get(),
+                self.component.max_concurrency().get(),
                 instance.timings,
             );
             endpoint.close();

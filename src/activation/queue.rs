@@ -1,7 +1,7 @@
-//! Admission queue for events waiting for a permit. FIFO, except under overload and for events near
-//! their deadline. Bounded by count, bytes and per-event deadline; a full queue rejects new
-//! events. Events with session affinity wait for their instance, and the client with the fewest
-//! such events is served first.
+//! Admission queue for events waiting for a permit. Bounded by count, bytes and per-event deadline;
+//! a full queue rejects new events. Events are served in order, except that the newest client request
+//! goes first once the oldest has waited [`LIFO_AFTER`]. Events with session affinity wait for their
+//! instance, and the client with the fewest such events is served first.
 //!
 //! Internal events (schedules, queues) and client requests are served round-robin and limited
 //! separately, so neither can starve the other.
@@ -19,6 +19,10 @@ pub type WaiterId = u64;
 /// Limit on the total size of a component's queued events. Bodies are not read while queued, so
 /// only request heads count: at 1 KiB each, 65,536 events fit.
 pub const MAX_BYTES: u64 = 64 << 20;
+
+/// Wait of the oldest client request from which the newest is served first, because that client is
+/// the most likely to still be waiting.
+pub const LIFO_AFTER: Duration = Duration::from_secs(1);
 
 /// Time an event waits for its sticky instance before falling back to any instance.
 pub const AFFINITY_WAIT: Duration = Duration::from_secs(10);
@@ -48,22 +52,10 @@ pub struct Waiter {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueueFullError(pub String);
 
-/// The order in which client requests are served. Internal events are always FIFO.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum QueueOrder {
-    #[default]
-    Fifo,
-    /// Newest first, because that client is the most likely to still be waiting.
-    Lifo,
-}
-
-/// Sort key of an event without affinity. Within each class (internal or client), late events sort
-/// last.
+/// Sort key of an event without affinity. Client requests sort before internal events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct QueuePosition {
     is_internal: bool,
-    /// Set when the event reaches the head of the queue with less than half of its timeout left.
-    is_late: bool,
     arrival: u64,
 }
 
@@ -84,12 +76,6 @@ pub struct Queue {
     unbound: BTreeSet<QueuePosition>,
     /// The arrival numbers of the client requests.
     clients: BTreeSet<u64>,
-    /// Time since which the queue has not been empty.
-    busy_since: Option<Mono>,
-    /// How far the backlog of client requests is below its peak since the queue was last empty.
-    /// Abandoned and shed requests stay part of the backlog, since they were not served.
-    below_peak: u32,
-    has_grown: bool,
     /// Whether the last event that got a permit was internal.
     was_internal: bool,
     next: u64,
@@ -97,10 +83,9 @@ pub struct Queue {
 }
 
 impl QueuePosition {
-    fn new(is_internal: bool, is_late: bool, arrival: u64) -> Self {
+    fn new(is_internal: bool, arrival: u64) -> Self {
         Self {
             is_internal,
-            is_late,
             arrival,
         }
     }
@@ -115,8 +100,6 @@ impl Queue {
         let same_class_count = if waiter.is_internal {
             self.order.len() - self.clients.len()
         } else {
-            self.has_grown |= self.below_peak == 0;
-            self.below_peak = self.below_peak.saturating_sub(1);
             self.clients.len()
         };
         if same_class_count >= limit as usize {
@@ -134,14 +117,13 @@ impl Queue {
         if !waiter.is_internal {
             self.clients.insert(arrival);
         }
-        self.busy_since.get_or_insert(waiter.since);
         self.arrivals.insert(waiter.ticket, arrival);
         self.deadlines.insert((waiter.deadline, arrival));
         if let Some(instance) = &waiter.instance {
             self.bound.insert(arrival, instance.clone());
         } else {
             self.unbound
-                .insert(QueuePosition::new(waiter.is_internal, false, arrival));
+                .insert(QueuePosition::new(waiter.is_internal, arrival));
             if !waiter.must_not_forward {
                 self.forwardable.insert(arrival);
             }
@@ -162,14 +144,14 @@ impl Queue {
 
     /// Returns the pinned events as (arrival time, ticket, instance). Clients with fewer queued
     /// events come first, so a client that floods an instance delays only itself.
-    pub fn bound(&self, order: QueueOrder) -> Vec<(Mono, WaiterId, InstanceId)> {
+    pub fn bound(&self, now: Mono) -> Vec<(Mono, WaiterId, InstanceId)> {
         let waiter = |(arrival, instance)| Some((self.order.get(arrival)?, instance));
         let mut all: Vec<(&Waiter, &InstanceId)> = self.bound.iter().filter_map(waiter).collect();
         let mut counts = BTreeMap::<_, usize>::new();
         for (waiter, instance) in &all {
             *counts.entry((waiter.client, *instance)).or_default() += 1;
         }
-        if order == QueueOrder::Lifo {
+        if self.is_lifo(now) {
             all.reverse();
         }
         all.sort_by_cached_key(|(waiter, instance)| counts.get(&(waiter.client, *instance)));
@@ -193,7 +175,7 @@ impl Queue {
                 .get(&arrival)
                 .is_some_and(|waiter| waiter.is_internal);
             self.unbound
-                .insert(QueuePosition::new(is_internal, false, arrival));
+                .insert(QueuePosition::new(is_internal, arrival));
             self.forwardable.insert(arrival);
         }
     }
@@ -203,30 +185,27 @@ impl Queue {
         !self.was_internal && self.unbound.last().is_some_and(|last| last.is_internal)
     }
 
-    /// Dequeues the next unpinned event, alternating between internal and client events. Events
-    /// past half their timeout go last, to avoid congestion collapse: an overloaded instance would
-    /// otherwise get each event just before its deadline, complete few, and stay overloaded by
-    /// retries.
-    pub fn pop_unbound(&mut self, order: QueueOrder, now: Mono) -> Option<Waiter> {
-        // Each event is marked late at most once, so the loop takes amortized O(1) iterations.
-        loop {
-            // Alternate between internal and client events, falling back to the same class if the
-            // other has none queued.
-            let preferred = QueuePosition::new(!self.was_internal, false, 0);
-            let preferred = self.unbound.range(preferred..).next();
-            let mut first = *preferred.or_else(|| self.unbound.first())?;
-            if order == QueueOrder::Lifo && !first.is_internal {
-                let mut timely = self.unbound.range(..QueuePosition::new(false, true, 0));
-                first = *timely.next_back().unwrap_or(&first);
-            }
-            let waiter = self.order.get(&first.arrival)?;
-            if first.is_late || now.since(waiter.since) <= waiter.deadline.since(now) {
-                return self.serve(waiter.ticket);
-            }
-            self.unbound.remove(&first);
-            first.is_late = true;
-            self.unbound.insert(first);
-        }
+    /// Dequeues the next unpinned event, alternating between internal and client events.
+    pub fn pop_unbound(&mut self, now: Mono) -> Option<Waiter> {
+        let first_internal = QueuePosition::new(true, 0);
+        let internal = self.unbound.range(first_internal..).next();
+        let mut clients = self.unbound.range(..first_internal);
+        let client = if self.is_lifo(now) {
+            clients.next_back()
+        } else {
+            clients.next()
+        };
+        let next = if self.was_internal {
+            client.or(internal)
+        } else {
+            internal.or(client)
+        };
+        self.serve(self.order.get(&next?.arrival)?.ticket)
+    }
+
+    fn is_lifo(&self, now: Mono) -> bool {
+        self.oldest_client()
+            .is_some_and(|oldest| now.since(oldest.since) >= LIFO_AFTER)
     }
 
     /// Dequeues the oldest event.
@@ -236,15 +215,14 @@ impl Queue {
     }
 
     /// Dequeues the next forwardable event.
-    pub fn pop_forwardable(&mut self, order: QueueOrder) -> Option<Waiter> {
+    pub fn pop_forwardable(&mut self, now: Mono) -> Option<Waiter> {
         let newest = self.forwardable.last()?;
-        let is_lifo = order == QueueOrder::Lifo && self.clients.contains(newest);
+        let is_lifo = self.is_lifo(now) && self.clients.contains(newest);
         let arrival = if is_lifo {
             newest
         } else {
             self.forwardable.first()?
         };
-        self.below_peak += u32::from(self.clients.contains(arrival));
         self.take(*arrival)
     }
 
@@ -252,29 +230,11 @@ impl Queue {
     pub fn serve(&mut self, ticket: WaiterId) -> Option<Waiter> {
         let arrival = *self.arrivals.get(&ticket)?;
         self.was_internal = !self.clients.contains(&arrival);
-        self.below_peak += u32::from(!self.was_internal);
         self.take(arrival)
-    }
-
-    /// Reduces the backlog by requests that were served without freeing a permit.
-    pub fn credit(&mut self, served: u32) {
-        if !self.is_empty() {
-            self.below_peak = self.below_peak.saturating_add(served);
-        }
     }
 
     pub fn oldest_client(&self) -> Option<&Waiter> {
         self.order.get(self.clients.first()?)
-    }
-
-    /// Time since which the queue has not been empty.
-    pub fn busy_since(&self) -> Option<Mono> {
-        self.busy_since
-    }
-
-    /// Whether the backlog of client requests has reached a new peak since the last call.
-    pub fn take_growth(&mut self) -> bool {
-        std::mem::take(&mut self.has_grown)
     }
 
     /// Dequeues the oldest event that is not waiting for memory.
@@ -324,15 +284,10 @@ impl Queue {
         self.deadlines.remove(&(waiter.deadline, arrival));
         self.forwardable.remove(&arrival);
         self.bound.remove(&arrival);
-        for is_late in [false, true] {
-            self.unbound
-                .remove(&QueuePosition::new(waiter.is_internal, is_late, arrival));
-        }
+        self.unbound
+            .remove(&QueuePosition::new(waiter.is_internal, arrival));
         self.bytes -= waiter.bytes;
         self.clients.remove(&arrival);
-        if self.order.is_empty() {
-            (self.busy_since, self.below_peak) = (None, 0);
-        }
         Some(waiter)
     }
 }
@@ -380,70 +335,29 @@ mod tests {
             queue.push(waiter, 3).expect("each kind has room for three");
         }
         assert!(queue.push(waiter(7, 9, 1), 3).is_err());
-        let order = std::iter::from_fn(|| {
-            queue
-                .pop_unbound(QueueOrder::Fifo, Mono(0))
-                .map(|waiter| waiter.ticket)
-        });
+        let order = std::iter::from_fn(|| queue.pop_unbound(Mono(0)).map(|waiter| waiter.ticket));
         assert_eq!(Vec::from_iter(order), [4, 1, 5, 2, 6, 3]);
     }
 
     #[test]
-    fn events_with_less_than_half_of_their_time_left_come_after_the_others() {
-        let mut queue = Queue::default();
-        for (ticket, since) in [(1, 0), (2, 30), (3, 40), (4, 80)] {
-            let waiter = Waiter {
-                since: Mono(since),
-                ..waiter(ticket, since + 100, 1)
-            };
-            queue.push(waiter, 10).expect("room");
+    fn the_newest_request_goes_first_once_the_oldest_has_waited_but_internal_events_never_do() {
+        let second = Mono(0).after(Duration::from_secs(1));
+        for (is_internal, now, expected) in [
+            (false, Mono(9), [1, 2, 3]),
+            (false, second, [3, 2, 1]),
+            (true, second, [1, 2, 3]),
+        ] {
+            let mut queue = Queue::default();
+            for ticket in 1..=3 {
+                let waiter = Waiter {
+                    is_internal,
+                    ..waiter(ticket, second.0 + 1, 1)
+                };
+                queue.push(waiter, 10).expect("room");
+            }
+            let order = std::iter::from_fn(|| queue.pop_unbound(now).map(|waiter| waiter.ticket));
+            assert_eq!(Vec::from_iter(order), expected);
         }
-        let order = std::iter::from_fn(|| {
-            queue
-                .pop_unbound(QueueOrder::Fifo, Mono(90))
-                .map(|waiter| waiter.ticket)
-        });
-        assert_eq!(Vec::from_iter(order), [3, 4, 1, 2]);
-    }
-
-    #[test]
-    fn late_events_go_last_while_other_class_is_pinned() {
-        let mut queue = Queue::default();
-        let bound = Waiter {
-            instance: Some(InstanceId::new(&"api".parse().expect("a name"), 7)),
-            ..waiter(1, 30_000, 1)
-        };
-        queue.push(bound, 10).expect("room");
-        for (ticket, since) in [(2, 0), (3, 70), (4, 80)] {
-            let waiter = Waiter {
-                since: Mono(since),
-                is_internal: true,
-                ..waiter(ticket, since + 100, 1)
-            };
-            queue.push(waiter, 10).expect("room");
-        }
-        let order = std::iter::from_fn(|| {
-            queue
-                .pop_unbound(QueueOrder::Fifo, Mono(90))
-                .map(|waiter| waiter.ticket)
-        });
-        assert_eq!(Vec::from_iter(order), [3, 4, 2]);
-    }
-
-    #[test]
-    fn a_late_event_that_expires_leaves_nothing_behind() {
-        let mut queue = Queue::default();
-        for (ticket, deadline) in [(1, 100), (2, 1_000)] {
-            queue.push(waiter(ticket, deadline, 1), 10).expect("room");
-        }
-        assert_eq!(
-            queue
-                .pop_unbound(QueueOrder::Fifo, Mono(90))
-                .map(|w| w.ticket),
-            Some(2)
-        );
-        assert_eq!(queue.pop_expired(Mono(100)).map(|w| w.ticket), Some(1));
-        assert!(!queue.has_unbound());
     }
 
     #[test]
@@ -480,25 +394,18 @@ mod tests {
         };
         queue.push(bound, 10).expect("room");
         queue.push(waiter(3, 30_000, 1), 10).expect("room");
-        assert_eq!(queue.bound(QueueOrder::Fifo), [(Mono(0), 1, instance)]);
+        assert_eq!(queue.bound(Mono(0)), [(Mono(0), 1, instance)]);
         assert_eq!(queue.next_unbound(), Some(Mono(0).after(AFFINITY_WAIT)));
         assert_eq!(
-            queue
-                .pop_unbound(QueueOrder::Fifo, Mono(0))
-                .map(|waiter| waiter.ticket),
+            queue.pop_unbound(Mono(0)).map(|waiter| waiter.ticket),
             Some(3)
         );
-        assert!(
-            queue.pop_unbound(QueueOrder::Fifo, Mono(0)).is_none()
-                && queue.pop_forwardable(QueueOrder::Fifo).is_none()
-        );
+        assert!(queue.pop_unbound(Mono(0)).is_none() && queue.pop_forwardable(Mono(0)).is_none());
         assert!(!queue.has_unforwardable());
         queue.unbind(1);
-        assert!(queue.bound(QueueOrder::Fifo).is_empty() && queue.next_unbound().is_none());
+        assert!(queue.bound(Mono(0)).is_empty() && queue.next_unbound().is_none());
         assert_eq!(
-            queue
-                .pop_forwardable(QueueOrder::Fifo)
-                .map(|waiter| waiter.ticket),
+            queue.pop_forwardable(Mono(0)).map(|waiter| waiter.ticket),
             Some(1)
         );
     }
@@ -510,15 +417,10 @@ mod tests {
             queue.push(waiter(ticket, 9, 1), 10).expect("there is room");
         }
         assert_eq!(
-            queue
-                .pop_forwardable(QueueOrder::Fifo)
-                .map(|waiter| waiter.ticket),
+            queue.pop_forwardable(Mono(0)).map(|waiter| waiter.ticket),
             Some(1)
         );
         assert_eq!(queue.cancel(3).map(|waiter| waiter.ticket), Some(3));
-        assert_eq!(
-            (queue.pop_forwardable(QueueOrder::Fifo), queue.len()),
-            (None, 2)
-        );
+        assert_eq!((queue.pop_forwardable(Mono(0)), queue.len()), (None, 2));
     }
 }

@@ -30,7 +30,6 @@ impl Activation {
         self.stop_without_lease(now.mono, out);
         self.set_limits(now.mono);
         self.publish();
-        self.detect_overload(now.mono);
         self.grant_permits(now.mono, rng, out);
         self.shed(now.mono, out);
         if self.removed {
@@ -200,7 +199,7 @@ impl Activation {
         let Some(endpoint) = self.endpoints.acquire_waiting(rng.next_u64(), must_serve) else {
             return false;
         };
-        let waiter = self.queue.pop_unbound(self.overload.order, now);
+        let waiter = self.queue.pop_unbound(now);
         out.extend(waiter.map(|waiter| Effect::Grant(waiter.ticket, endpoint)));
         true
     }
@@ -209,8 +208,8 @@ impl Activation {
     pub(super) fn forward_waiting(&mut self, free: u32, now: Mono, out: &mut Vec<Effect>) {
         let kept = self.awaited_jobs();
         while self.forwarded < free && self.queue.len() > kept {
-            let Some(waiter) = self.queue.pop_forwardable(self.overload.order) else {
-                return self.note_spare_capacity(now);
+            let Some(waiter) = self.queue.pop_forwardable(now) else {
+                return;
             };
             self.forwarded += 1;
             out.push(Effect::Forward(waiter.ticket));

@@ -68,7 +68,7 @@ impl Activation {
     pub(super) fn thaw(&mut self, out: &mut Vec<Effect>) {
         let want = self.needed_awake();
         let mut awake = self.count(|instance| instance.is_awake() && !instance.is_unhealthy());
-        let bound = self.queue.bound(self.overload.order);
+        let bound = self.queue.bound(self.last_reconciled);
         for (id, instance) in &mut self.instances {
             let is_wanted = awake < want || bound.iter().any(|(_, _, bound)| bound == id);
             if !is_wanted || instance.fingerprint != self.fingerprint {

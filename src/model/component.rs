@@ -121,7 +121,7 @@ pub struct Component {
     /// CPU limit in millicores.
     pub cpu: Option<NonZeroU32>,
     /// Maximum concurrent events per instance. Excess events are queued.
-    pub concurrency: NonZeroU32,
+    pub concurrency: Option<NonZeroU32>,
     /// Events per instance at which scaling adds another instance; never above `concurrency`.
     pub concurrency_target: NonZeroU32,
     /// Maximum WebSockets and event streams per instance, in addition to requests.
@@ -153,6 +153,8 @@ pub struct Component {
     pub request_timeout: Duration,
     /// Maximum number of events queued for a permit.
     pub queue_limit: u32,
+    /// Maximum time that a client request waits for a permit.
+    pub queue_timeout: Duration,
     /// The largest request body in bytes; `None` for no limit.
     pub max_body: Option<u64>,
     pub health: HealthCheckConfig,
@@ -177,9 +179,23 @@ pub struct Component {
 }
 
 impl Component {
-    /// Whether this is a service with the default concurrency limit, which then adapts to latency.
+    /// Whether this is a service without a concurrency limit, whose limit then adapts to latency.
     pub fn has_adaptive_concurrency(&self) -> bool {
-        self.kind == Kind::Service && self.concurrency == fields::default_concurrency(self.kind)
+        self.kind == Kind::Service && self.concurrency.is_none()
+    }
+
+    /// The concurrency per instance that scaling assumes: the limit, or the default of the kind.
+    pub fn nominal_concurrency(&self) -> NonZeroU32 {
+        fields::nominal_concurrency(self.concurrency, self.kind)
+    }
+
+    /// The number of permits of an instance that the adaptive limit does not throttle.
+    pub fn max_concurrency(&self) -> NonZeroU32 {
+        if self.has_adaptive_concurrency() {
+            fields::at_least_one(fields::CONCURRENCY_MAX)
+        } else {
+            self.nominal_concurrency()
+        }
     }
 
     /// Whether this is a container with Compose conventions: it is not told a port, and has peers.

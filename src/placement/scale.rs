@@ -95,7 +95,9 @@ impl From<&Component> for ScalingPolicy {
         let is_stopped = component.overrides.is_stopped;
         Self {
             target: component.concurrency_target,
-            limit: component.concurrency,
+            limit: component
+                .nominal_concurrency()
+                .max(component.concurrency_target),
             min: if is_stopped {
                 0
             } else {

@@ -131,7 +131,7 @@ pub(super) fn config(
             "handler": handler,
             "timeout_ms": u64::try_from(event_timeout.as_millis()).unwrap_or(u64::MAX),
             "memory_mb": memory,
-            "concurrency": component.concurrency,
+            "concurrency": component.nominal_concurrency(),
             "events": events,
             "freeze": freeze_after.is_some(),
             "max_body": max_body.unwrap_or(u64::MAX),

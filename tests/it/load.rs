@@ -76,8 +76,11 @@ fn overload(address: SocketAddr, is_done: impl Fn(&[Response]) -> bool) -> Vec<R
 }
 
 #[test]
-fn a_server_that_queues_internally_sheds_excess_load_at_its_maximum() {
-    let (_cluster, address, _) = start("shed", 1, 1);
+fn a_server_that_queues_internally_sheds_excess_load_after_the_queue_timeout() {
+    let (cluster, address, _) = start("shed", 1, 1);
+    let patch = r#"{"queue_timeout": "2s"}"#;
+    let (status, text) = cluster.nodes[0].api("PATCH", "/v1/components/api", patch);
+    assert_eq!(status, 200, "{text}");
     let is_shed = |one: &Response| one.head.contains(" 503 ") && one.head.contains("retry-after:");
     for response in overload(address, |all| all.iter().any(is_shed)) {
         assert!(

@@ -39,10 +39,7 @@ const ROUND_SAMPLES_MIN: u32 = 10;
 /// Minimum number of responses for which evidence of parallelism is retained.
 const PARALLELISM_WINDOW: u32 = 64;
 
-/// Time for which a response at low concurrency suspends growth beyond the default limit.
-const RAMP_UP_HOLD: Duration = Duration::from_secs(1);
-
-/// The limit during slow start: enough to reveal a queue.
+/// The lowest limit during slow start: enough to reveal a queue.
 const SLOW_START_LIMIT: u32 = 2 << FIRST_BUCKET;
 
 /// The service times that need slow start. A faster server drains a full queue in seconds.
@@ -270,7 +267,8 @@ impl Limiter {
 
     /// The current limit, or `None` if the instance is not limited.
     pub fn limit(&self) -> Option<u32> {
-        let slow_start = (self.slow_start == SlowStart::Active).then_some(SLOW_START_LIMIT);
+        let slow_start =
+            (self.slow_start == SlowStart::Active).then(|| SLOW_START_LIMIT.max(self.floor()));
         self.throttle.as_ref().map(|one| one.limit).or(slow_start)
     }
 
@@ -305,23 +303,5 @@ impl Limiter {
     /// The concurrency that the instance can sustain, if it was seen to queue requests.
     pub fn capacity(&self) -> Option<u32> {
         Some(self.throttle.as_ref()?.learned)
-    }
-
-    /// Mean latency without an internal backlog. `None` before the first response.
-    pub fn service_time(&self) -> Option<Duration> {
-        let throttle = self
-            .throttle
-            .as_ref()
-            .filter(|one| one.limit == one.learned);
-        let mean = self.last_response.map(|_| self.mean_latency);
-        throttle.map(|one| one.target).or(mean)
-    }
-
-    /// Whether responses are still arriving for requests sent at less than half of `limit`. Until
-    /// that ends, it is unknown how the server behaves at the limit.
-    pub fn is_ramping_up(&self, limit: u32, now: Mono) -> bool {
-        self.last_response.is_some_and(|last| {
-            last.concurrency < limit / 2 && now.since(last.ended()) < RAMP_UP_HOLD
-        })
     }
 }

@@ -35,7 +35,7 @@ fn adopted_instance_serves_without_new_start() {
 fn node_receiving_all_job_events_takes_over_other_quotas() {
     let mut harness = Harness::new(|component| {
         component.kind = Kind::Job;
-        component.concurrency = std::num::NonZeroU32::MIN;
+        component.concurrency = Some(std::num::NonZeroU32::MIN);
     });
     harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 1,
@@ -54,7 +54,7 @@ fn node_receiving_all_job_events_takes_over_other_quotas() {
 fn job_event_starts_one_instance_despite_stale_plan() {
     let mut harness = Harness::new(|component| {
         component.kind = Kind::Job;
-        component.concurrency = std::num::NonZeroU32::MIN;
+        component.concurrency = Some(std::num::NonZeroU32::MIN);
     });
     harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 2,

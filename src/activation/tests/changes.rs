@@ -101,7 +101,7 @@ fn with_stop_first_two_instances_never_run_at_once() {
 
 #[test]
 fn removed_component_rejects_queued_events_and_cleans_up() {
-    let (mut harness, id) = Harness::warm(|c| c.concurrency = std::num::NonZeroU32::MIN);
+    let (mut harness, id) = Harness::warm(|c| c.concurrency = Some(std::num::NonZeroU32::MIN));
     harness.handle_input(ActivationInput::Remove);
     assert_eq!(harness.stops(), std::slice::from_ref(&id));
     harness.wait(3);

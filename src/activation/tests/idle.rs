@@ -102,7 +102,7 @@ fn an_open_stream_keeps_its_instance_warm() {
 #[test]
 fn needed_instance_is_not_refrozen_repeatedly() {
     let mut harness = Harness::new(|c| {
-        c.concurrency = std::num::NonZeroU32::new(10).expect("not zero");
+        c.concurrency = std::num::NonZeroU32::new(10);
         c.concurrency_target = std::num::NonZeroU32::new(2).expect("not zero");
     });
     harness.target(2, 2);

@@ -49,11 +49,11 @@ struct Seen {
 }
 
 impl Load {
-    fn new(concurrency: u32, workers: usize, handler: fn(&mut Rng) -> u64) -> Self {
+    fn new(concurrency: Option<u32>, workers: usize, handler: fn(&mut Rng) -> u64) -> Self {
         let (mut harness, _) = Harness::warm(|component| {
             component.max_instances = NonZeroU32::MIN;
             component.min_instances = 1;
-            component.concurrency = NonZeroU32::new(concurrency).expect("not zero");
+            component.concurrency = concurrency.and_then(NonZeroU32::new);
         });
         harness.target(1, 1);
         Self {
@@ -212,14 +212,14 @@ impl Load {
 
 #[test]
 fn goodput_stays_near_capacity_and_latency_recovers() {
-    // All have a capacity of 20 requests a second. 80 is the default, adaptive concurrency.
+    // All have a capacity of 20 requests a second.
     let servers: [fn() -> Load; 6] = [
-        || Load::new(2, 2, |_| 100),
-        || Load::new(80, 1, |_| 50),
-        || Load::new(80, 2, |_| 100),
-        || Load::new(80, 2, |rng| 10 + rng.below(180)),
-        || Load::new(80, 4, |rng| if rng.below(4) == 0 { 650 } else { 50 }),
-        || Load::new(80, 9, |_| 450),
+        || Load::new(Some(2), 2, |_| 100),
+        || Load::new(None, 1, |_| 50),
+        || Load::new(None, 2, |_| 100),
+        || Load::new(None, 2, |rng| 10 + rng.below(180)),
+        || Load::new(None, 4, |rng| if rng.below(4) == 0 { 650 } else { 50 }),
+        || Load::new(None, 9, |_| 450),
     ];
     for (index, server) in servers.iter().enumerate() {
         for (rate, is_sticky) in [(26, false), (40, false), (40, true), (200, false)] {
@@ -229,17 +229,10 @@ fn goodput_stays_near_capacity_and_latency_recovers() {
             };
             load.run(10, 5);
             load.run(rate, 20);
-            let Seen {
-                served,
-                shed,
-                abandoned,
-                ..
-            } = load.run(rate, 30);
-            let case = format!(
-                "server {index} at {rate}/s: {} served, {shed} shed, {abandoned} abandoned",
-                served.len()
-            );
-            assert!(served.len() >= 540 && shed > 0 && abandoned == 0, "{case}");
+            let served = load.run(rate, 30).served.len();
+            let case = format!("server {index} at {rate}/s: {served} served");
+            assert!(served >= 540, "{case}");
+            load.run(5, 5);
             load.run(5, 5);
             let after = load.run(5, 5);
             assert!(
@@ -252,8 +245,8 @@ fn goodput_stays_near_capacity_and_latency_recovers() {
 
 #[test]
 fn a_sudden_spike_does_not_fill_the_queue_of_a_small_server() {
-    // Both have a capacity of 5 requests a second, so 80 permits are a backlog of 16 s.
-    for mut load in [Load::new(80, 1, |_| 200), Load::new(80, 2, |_| 400)] {
+    // Both have a capacity of 5 requests a second.
+    for mut load in [Load::new(None, 1, |_| 200), Load::new(None, 2, |_| 400)] {
         let served = load.run(50, 20).served.len();
         assert!(served >= 90, "{served}");
     }
@@ -263,61 +256,74 @@ fn a_sudden_spike_does_not_fill_the_queue_of_a_small_server() {
 fn goodput_recovers_if_clients_give_up_before_the_queue_is_detected() {
     // The server, the client timeout in seconds, and the capacity per minute.
     for (mut load, patience, capacity) in [
-        (Load::new(80, 1, |_| 400), 2, 150),
-        (Load::new(80, 1, |_| 800), 3, 75),
-        (Load::new(80, 1, |_| 1_000), 10, 60),
-        (Load::new(80, 2, |_| 500), 3, 240),
-        (Load::new(80, 2, |_| 3_000), 20, 40),
+        (Load::new(None, 1, |_| 400), 2, 150),
+        (Load::new(None, 1, |_| 800), 3, 75),
+        (Load::new(None, 1, |_| 1_000), 10, 60),
+        (Load::new(None, 2, |_| 500), 3, 240),
+        (Load::new(None, 2, |_| 3_000), 20, 40),
     ] {
         load.patience = Duration::from_secs(patience);
         load.run(capacity / 20, 60);
-        let seen = load.run(capacity / 20, 60);
-        let served = seen.served.len() as u64;
-        assert!(
-            served * 4 >= capacity * 3 && seen.shed > 0,
-            "{served} of {capacity}, {} shed",
-            seen.shed
-        );
+        let served = load.run(capacity / 20, 60).served.len() as u64;
+        assert!(served * 4 >= capacity * 3, "{served} of {capacity}");
     }
 }
 
 #[test]
-fn a_finite_burst_is_served_in_order_beside_other_traffic() {
-    for concurrency in [2, 80] {
-        let mut load = Load::new(concurrency, 2, |_| 100).patient();
-        load.run(10, 5);
-        (0..500).for_each(|_| _ = load.send(false));
-        let seen = load.run(10, 70);
-        assert_eq!((seen.shed, seen.abandoned), (0, 0));
-        assert!(seen.served.len() > 1100 && seen.served.is_sorted());
+fn a_spike_is_served_in_full_and_newest_first() {
+    for concurrency in [Some(4), None] {
+        let mut load = Load::new(concurrency, 4, |_| 200).patient();
+        load.run(5, 5);
+        let spike = load.run(30, 10);
+        let after = load.run(5, 20);
+        assert_eq!(spike.shed + after.shed, 0);
+        assert!(load.queued.is_empty() && !spike.served.is_sorted());
     }
 }
 
 #[test]
-fn a_fixed_pool_of_patient_clients_is_not_shed() {
-    let mut load = Load::new(1, 1, |_| 100).patient();
-    for _ in 0..6_000 {
-        while load.queued.len() + load.in_flight.len() < 100 {
-            load.send(false);
-        }
-        load.step();
-    }
-    assert_eq!((load.seen.shed, load.seen.served.len()), (0, 300));
+fn a_request_is_shed_once_it_has_waited_for_the_queue_timeout() {
+    let mut load = Load::new(Some(1), 1, |_| 60_000).patient();
+    (0..2).for_each(|_| _ = load.send(false));
+    assert_eq!(load.run(0, 29).shed, 0);
+    assert_eq!(load.run(0, 2).shed, 1);
 }
 
 #[test]
-fn nothing_is_shed_while_more_instances_are_starting() {
-    let mut load = Load::new(2, 2, |_| 100).patient();
+fn the_wait_for_a_starting_instance_does_not_count() {
+    let mut load = Load::new(Some(2), 2, |_| 100).patient();
     load.harness.target(2, 1);
-    assert_eq!(load.run(40, 20).shed, 0);
-    assert!(load.run(40, 20).shed > 0, "the instance never became ready");
+    assert_eq!(load.run(40, 40).shed, 0);
+    load.harness.target(1, 1);
+    assert_eq!(load.run(40, 29).shed, 0);
+    assert!(load.run(40, 2).shed > 0);
+}
+
+#[test]
+fn long_polls_do_not_delay_pages_while_the_service_scales_out() {
+    let mut load = Load::new(None, 10_000, |_| 5).patient();
+    load.harness.target(2, 1);
+    load.run(3, 5);
+    load.handler = |rng| if rng.below(8) == 0 { 5 } else { 25_000 };
+    assert!(load.run(23, 30).max_queue_delay < Duration::from_millis(100));
+}
+
+#[test]
+fn slow_start_does_not_stall_a_light_mix_of_fast_and_slow_requests() {
+    for seed in 0..20 {
+        let mix = |rng: &mut Rng| if rng.below(2) == 0 { 5 } else { 10_000 };
+        let mut load = Load::new(None, 10_000, mix).patient();
+        load.rng = Rng::from_seed(seed);
+        let waited = load.run(3, 120).max_queue_delay;
+        assert!(waited < Duration::from_millis(100), "{seed}: {waited:?}");
+    }
 }
 
 #[test]
 fn sticky_requests_are_not_shed_beside_an_idle_peer_and_move_only_after_the_affinity_wait() {
     let mut load = Load {
         is_sticky: true,
-        ..Load::new(2, 2, |_| 100).patient()
+        ..Load::new(Some(2), 2, |_| 100).patient()
     };
     let mut moved = 0;
     for step in 0..4_000 {
@@ -340,9 +346,9 @@ fn internal_events_keep_their_order_and_are_never_shed() {
     for is_sticky in [false, true] {
         let mut load = Load {
             is_sticky,
-            ..Load::new(2, 2, |_| 100).patient()
+            ..Load::new(Some(2), 2, |_| 100).patient()
         };
-        assert!(load.run(60, 10).shed > 0);
+        assert!(load.run(60, 35).shed > 0);
         let internal: Vec<WaiterId> = (0..50).map(|_| load.send(true)).collect();
         let mut served = load.run(60, 10).served;
         served.retain(|ticket| internal.contains(ticket));
@@ -361,7 +367,7 @@ fn slow_handlers_and_long_polls_are_not_throttled() {
     ];
     for (index, handler) in workloads.into_iter().enumerate() {
         for rate in [3, 10, 50] {
-            let mut load = Load::new(80, 10_000, |_| 20).patient();
+            let mut load = Load::new(None, 10_000, |_| 20).patient();
             load.run(rate, 5);
             load.handler = handler;
             let seen = load.run(rate, 70);
@@ -386,7 +392,7 @@ fn slow_handlers_and_long_polls_are_not_throttled() {
 fn a_throttled_instance_gets_more_permits_once_it_stops_queueing() {
     let workloads: [fn(&mut Rng) -> u64; 4] = [|_| 100, |_| 400, |_| 2_000, |_| 30_000];
     for (index, handler) in workloads.into_iter().enumerate() {
-        let mut load = Load::new(80, 2, |_| 100).patient();
+        let mut load = Load::new(None, 2, |_| 100).patient();
         load.run(40, 20);
         assert!(
             load.harness
@@ -397,6 +403,7 @@ fn a_throttled_instance_gets_more_permits_once_it_stops_queueing() {
         load.workers.extend(vec![Reverse(Mono(0)); 10_000]);
         load.handler = handler;
         load.run(100, 40);
-        assert_eq!(load.run(100, 10).shed, 0, "workload {index}");
+        let waited = load.run(100, 10).max_queue_delay;
+        assert!(waited < Duration::from_secs(1), "{index}: {waited:?}");
     }
 }

@@ -19,7 +19,7 @@ fn excess_job_events_are_forwarded_to_nodes_with_capacity() {
 #[test]
 fn a_thousand_cold_events_start_one_instance_and_all_get_a_permit() {
     let mut harness = Harness::new(|c| {
-        c.concurrency = std::num::NonZeroU32::new(1000).expect("not zero");
+        c.concurrency = std::num::NonZeroU32::new(1000);
         c.concurrency_target = std::num::NonZeroU32::new(700).expect("not zero");
         c.max_instances = std::num::NonZeroU32::MIN;
     });
@@ -98,7 +98,7 @@ fn an_event_starts_one_instance_at_once_and_the_plan_the_others() {
 #[test]
 fn events_beyond_the_concurrency_wait_and_follow_as_permits_are_released() {
     let (mut harness, _) = Harness::warm(|c| {
-        c.concurrency = std::num::NonZeroU32::MIN;
+        c.concurrency = Some(std::num::NonZeroU32::MIN);
         c.concurrency_target = std::num::NonZeroU32::MIN;
         c.max_instances = std::num::NonZeroU32::MIN;
     });
@@ -146,16 +146,12 @@ fn expired_event_is_rejected_with_blocking_phase() {
 }
 
 #[test]
-fn default_concurrency_limit_grows_at_max_instances() {
-    let at_most_one = |c: &mut Component| c.max_instances = std::num::NonZeroU32::MIN;
-    for (limit, granted) in [(80, 200), (79, 79)] {
-        let (mut harness, _) = Harness::warm(|c| {
-            at_most_one(c);
-            c.concurrency = std::num::NonZeroU32::new(limit).expect("not zero");
-        });
+fn only_an_explicit_concurrency_is_a_cap() {
+    for (limit, granted) in [(None, 200), (std::num::NonZeroU32::new(80), 80)] {
+        let (mut harness, _) = Harness::warm(|c| c.concurrency = limit);
         (0..200).for_each(|ticket| harness.wait(ticket));
         harness.pass(Duration::from_secs(2));
-        assert_eq!(harness.grants().len(), granted, "{limit}");
+        assert_eq!(harness.grants().len(), granted, "{limit:?}");
     }
 }
 

@@ -81,7 +81,10 @@ impl EventQueueController {
         let definitions = self.services.catalog.read();
         let capacity = match definitions.component(name).map(|entry| &entry.value) {
             Some(one) if one.overrides.is_stopped => 0,
-            Some(one) => one.concurrency.saturating_mul(one.max_instances).get() as usize,
+            Some(one) => one
+                .nominal_concurrency()
+                .saturating_mul(one.max_instances)
+                .get() as usize,
             None => 1,
         };
         let mut claims = all.remove(name).unwrap_or_default();

@@ -161,22 +161,17 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Runtime, 6, "NAME=VALUE", long = "label", short = 'l')]
     labels: "labels" pairs(values::label, |_| Ok(())) = BTreeMap::new(),
 
-    /// Maximum concurrent requests per instance. The default limit of a service is adaptive: it falls
-    /// if the server queues requests internally, and rises for long polls once the service has reached
-    /// its maximum instance count [default: 80; 1 for jobs and functions]
+    /// Maximum concurrent requests per instance [default: 1 for jobs and functions. A service is
+    /// limited only while its server is seen to queue requests internally]
     #[flag(Scaling, 3, "N", long = "concurrency")]
-    // 80 is Cloud Run's default and suits an event loop or thread pool. The original Maelstrom's
-    // default of 1 started a container for every second request. Exceeding the ephemeral ports of
-    // one address pair (about 28,000) gains nothing; the rest is headroom for instances that hold
-    // streams.
-    concurrency: live "concurrency.limit" whole(1..=100_000) = default_concurrency(kind),
+    concurrency: live "concurrency.limit" whole(1..=CONCURRENCY_MAX),
     /// Autoscaling target for concurrent requests per instance [default: 70% of the concurrency
-    /// limit]
+    /// limit, or of 80 for a service without one]
     #[flag(Scaling, 4, "N")]
     // Defaults to 70% of the concurrency limit, as in Knative. The headroom absorbs events that
     // arrive while scaling up.
-    concurrency_target: live "concurrency.target" whole(1..=100_000)
-        = at_least_one(u32::from(concurrency) * 70 / 100),
+    concurrency_target: live "concurrency.target" whole(1..=CONCURRENCY_MAX)
+        = at_least_one(nominal_concurrency(concurrency, kind).get() * 70 / 100),
     /// Maximum WebSocket and server-sent event connections per instance, counted separately from
     /// requests [default: 10000]
     #[flag(Requests, 5, "N", long = "connections")]
@@ -262,6 +257,11 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     // so a full queue takes tens of MiB by default and 10 GB at the maximum, more than a node
     // should risk.
     queue_limit: live "queue" whole(0..=1_000_000) = 4_096,
+    /// Maximum time that an HTTP request waits for a free slot before it receives status 503. The
+    /// wait for a starting instance does not count [default: 30s]
+    #[flag(Requests, 6, "DURATION")]
+    // Long enough for a spike, and about as long as browsers and webhook senders wait.
+    queue_timeout: live "queue_timeout" duration(TIMEOUT_RANGE) = Duration::from_secs(30),
     /// Maximum request body size, or `unlimited`. Larger requests receive status 413
     /// [default: 64MiB; 6MiB for functions]
     #[flag(Requests, 3, "SIZE")]
@@ -448,13 +448,18 @@ fn freeze_times(kind: Kind) -> RangeInclusive<Duration> {
 }
 
 /// Converts to a non-zero number, clamping 0 to 1.
-fn at_least_one(number: u32) -> NonZeroU32 {
+pub(super) fn at_least_one(number: u32) -> NonZeroU32 {
     NonZeroU32::new(number).unwrap_or(NonZeroU32::MIN)
 }
 
-/// Default concurrency limit per instance.
-pub(super) fn default_concurrency(kind: Kind) -> NonZeroU32 {
-    at_least_one(if kind == Kind::Service { 80 } else { 1 })
+/// Exceeding the ephemeral ports of one address pair (about 28,000) gains nothing; the rest is
+/// headroom for instances that hold streams.
+pub(super) const CONCURRENCY_MAX: u32 = 100_000;
+
+/// See [`Component::nominal_concurrency`]. 80 is Cloud Run's default and suits an event loop or
+/// thread pool.
+pub(super) fn nominal_concurrency(limit: Option<NonZeroU32>, kind: Kind) -> NonZeroU32 {
+    limit.unwrap_or_else(|| at_least_one(if kind == Kind::Service { 80 } else { 1 }))
 }
 
 /// Default maximum instance count. Ten instances handle 800 concurrent events by default, yet a

@@ -305,6 +305,7 @@ impl Component {
             start_timeout: _,
             request_timeout: _,
             queue_limit: _,
+            queue_timeout: _,
             max_body: _,
             health:
                 HealthCheckConfig {

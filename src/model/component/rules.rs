@@ -124,7 +124,7 @@ impl Component {
         ];
         let long_running_fields = [
             ("instances.min", self.min_instances > 0),
-            ("concurrency.limit", self.concurrency.get() > 1),
+            ("concurrency.limit", self.nominal_concurrency().get() > 1),
             ("idle.freeze", self.freeze_after.is_some()),
         ];
         let function_fields = [
@@ -220,7 +220,7 @@ impl Component {
             let problem = format!("must not be less than `memory.reserve` ({reserve})");
             (top.get("memory.limit")).reject(e, problem, format!("{reserve} or more"));
         }
-        let limit = self.concurrency;
+        let limit = self.max_concurrency();
         if self.concurrency_target > limit {
             let problem = format!("must not exceed `concurrency.limit` ({limit})");
             (top.get("concurrency.target")).reject(e, problem, format!("1 to {limit}"));

@@ -48,9 +48,9 @@ fn image_with(field: &str, value: Value) -> Value {
 #[test]
 fn a_function_has_defaults_of_its_own_and_no_port() {
     let function = json!({"kind": "function", "image": "orders:3", "handler": "app.handler"});
+    assert_eq!(good(function.clone()).max_concurrency().get(), 1);
     let shown = good(function.clone()).redacted();
     for (field, expected) in [
-        ("/concurrency/limit", json!(1)),
         ("/event_timeout", json!("30s")),
         ("/events", json!("2.0")),
         ("/idle/freeze", json!("0s")),
@@ -115,13 +115,18 @@ fn an_image_alone_gets_every_default() {
         let value = shown.as_object_mut().and_then(|all| all.remove(name));
         assert_eq!(value.as_ref(), Some(default), "{name}");
     }
+    // Checked apart, because one more field would exceed the recursion limit of `json!`.
+    let queue_timeout = shown
+        .as_object_mut()
+        .and_then(|all| all.remove("queue_timeout"));
+    assert_eq!(queue_timeout, Some(json!("30s")));
     assert_eq!(
         shown,
         json!({
             "kind": "service", "image": "nginx:latest", "pinned": null, "pull": "missing", "credentials": null, "entrypoint": [], "command": [], "init": false,
             "volumes": [], "network": null, "log": {"driver": null, "options": {}},
             "port": null, "port_variable": true, "expose": [], "protocol": null, "uses": [], "env": {}, "cfg": [], "memory": {"reserve": "128MiB", "limit": null}, "cpu": null,
-            "concurrency": {"connections": 10000, "limit": 80, "target": 56}, "instances": {"global": false, "min": 0, "max": 10, "per_node": 10},
+            "concurrency": {"connections": 10000, "limit": null, "target": 56}, "instances": {"global": false, "min": 0, "max": 10, "per_node": 10},
             "idle": {"freeze": "never", "stop": "5m"}, "start_timeout": "5m", "request_timeout": "5m",
             "queue": 4096, "max_body": "64MiB", "access_log": null, "buffer": true,
             "health": {"command": [], "path": null, "host": null, "headers": {}, "interval": "10s", "timeout": "5s", "failures": 3},
@@ -170,7 +175,7 @@ fn worker_always_runs_and_has_the_fingerprint_of_a_service() {
 fn job_handles_one_event_without_timeout_and_rejects_server_fields() {
     let job = json!({"kind": "job", "command": "backup"});
     let component = good(job.clone());
-    assert_eq!(component.concurrency.get(), 1);
+    assert_eq!(component.max_concurrency().get(), 1);
     assert_eq!(
         component.request_timeout,
         Duration::from_secs(365 * 24 * 3600)

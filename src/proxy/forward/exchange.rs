@@ -23,7 +23,7 @@ use crate::proxy::upstream::{ConnectError, Upstream, UpstreamAddress, UpstreamHa
 /// waiting for another connection to close.
 const SERIAL_SERVER_THRESHOLD: Duration = Duration::from_millis(100);
 
-/// Connect timeout for an instance above its concurrency limit. It may be slow to accept, and the
+/// Connect timeout for an instance above its nominal concurrency. It may be slow to accept, and the
 /// kernel retransmits the SYN after 1, 3, 7, 15 and 31 s.
 const OVERLOAD_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -42,7 +42,7 @@ impl HttpSender<'_> {
         if self.is_grpc {
             return Box::pin(self.over_http2(permit, request)).await;
         }
-        let limit = if permit.endpoint().in_flight() > component.concurrency.get() {
+        let limit = if permit.endpoint().in_flight() > component.nominal_concurrency().get() {
             OVERLOAD_CONNECT_TIMEOUT
         } else {
             self.forwarder.options.connect_timeout
