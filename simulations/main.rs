@@ -47,7 +47,7 @@ fn releases_are_atomic_and_blobs_survive_node_loss() {
 /// release back.
 #[test]
 fn a_repeated_release_step_conflicts_with_a_concurrent_rollback() {
-    assert_eq!(projects::simulate(227), Ok(Some(false)));
+    assert_eq!(projects::simulate(729), Ok(Some(false)));
 }
 
 #[test]

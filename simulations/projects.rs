@@ -221,12 +221,12 @@ impl Simulation {
         node.write(&project, Versions::new(), self.tick);
     }
 
-    /// The rollout controller, which may run on any node, rolls back one service of a finished release.
+    /// The rollout controller, which may run on any node, rolls back one service of an open release.
     fn fail_rollout(&mut self, at: usize) {
         let (node, web) = (&mut self.nodes[at], name("web"));
         if let Some(mut project) = node.project()
-            && project.release.stage == Stage::Done
-            && project.release.is_baking(Wall(0))
+            && project.release.stage == Stage::Rolling
+            && project.release.parent.is_some()
             && project.release.put.contains(&web)
         {
             let before = self.contents[&project.release.id].1[&web];

@@ -20,6 +20,7 @@ use maelstrom::node::status::NodeInfo;
 use maelstrom::node::{
     ComponentDefinitions, KnownNodes, Node, NodeParams, NodeResponse, Output, Request,
 };
+use maelstrom::observe::outliers::Outcome;
 use maelstrom::placement::forwarding::Destination;
 
 use crate::net::{Host, LinkConditions, Net, NetEvent};
@@ -228,7 +229,7 @@ impl Simulation {
         for _ in 0..requests {
             let endpoint = self.acquire(0);
             self.run(150);
-            endpoint.meter.tally_success();
+            endpoint.meter.record_outcome(Outcome::Success);
             endpoint.release(self.net.now());
             self.run(150);
         }
@@ -287,8 +288,8 @@ fn a_new_owner_gets_the_counters_although_they_do_not_change() {
     let mut sim = Simulation::new(6, 80);
     let _held = [(); 3].map(|()| sim.acquire(0));
     let counters = |sim: &Simulation, host: Host| {
-        let evidence = sim.nodes[host].view().status().evidence(&api(), "v1");
-        (sim.events(host), evidence.all.good)
+        let bake = sim.nodes[host].view().status().bake(&api(), "v1");
+        (sim.events(host), bake.map_or(0, |bake| bake.new.answered))
     };
     sim.run(200);
     let first = sim.owner();

@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use crate::base::id::{ComponentName, InstanceId};
 use crate::model::Component;
+use crate::model::bake::BakeReport;
 use crate::model::failure::{Failure, Phase};
 use crate::model::node_target::NodeTarget;
 use crate::model::units::round_bytes;
@@ -183,6 +184,11 @@ impl Activation {
         &self.fingerprint
     }
 
+    /// The request counts for the component's owner, which judges the rollout.
+    pub fn bake_report(&self) -> Option<BakeReport> {
+        self.bake.report().filter(|_| !self.removed)
+    }
+
     /// Consecutive start failures of the current definition, excluding those caused by an
     /// unavailable runtime.
     pub fn failures(&self) -> u32 {
@@ -239,7 +245,7 @@ impl Activation {
 
     fn is_leaving(&self, instance: &Instance, now: Mono) -> bool {
         let is_new = matches!(instance.state, State::Draining { since, .. } if now.since(since) < MEMORY_WAIT);
-        instance.state == State::Stopping || (is_new && !self.bake.is_standby(&instance.id))
+        instance.state == State::Stopping || is_new
     }
 
     fn reserved_by(&self, is_match: impl Fn(&Instance) -> bool) -> u64 {
@@ -358,12 +364,6 @@ impl Activation {
             .collect();
         idle.sort();
         idle.truncate(present().count().saturating_sub(kept as usize));
-        // Give the standby instance a last-use time of zero, so that it is evicted first.
-        let standby = self
-            .instances
-            .values()
-            .find(|i| self.bake.is_standby(&i.id));
-        idle.extend(standby.map(|i| (Mono(0), i.id.clone(), i.component.memory_reserve)));
         idle
     }
 
@@ -530,7 +530,8 @@ impl Activation {
         if fingerprint != self.fingerprint {
             self.starts.redefined();
             self.memory.set_used(0);
-            self.begin_bake(&fingerprint, out);
+            self.bake
+                .begin(self.endpoints.meter(&fingerprint), now.mono);
             if !self.instances.is_empty() {
                 out.push(Effect::Log(
                     None,
@@ -644,9 +645,6 @@ impl Activation {
     }
 
     fn evict(&mut self, id: &InstanceId, by: &ComponentName, now: Now, out: &mut Vec<Effect>) {
-        if self.bake.is_standby(id) {
-            return self.bake.release();
-        }
         let Some(instance) = self.instances.get_mut(id) else {
             return;
         };

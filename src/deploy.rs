@@ -3,15 +3,13 @@
 //! Sans-IO. Definitions are opaque documents with a fingerprint, and instances are seen only
 //! through node reports.
 
-mod analysis;
 mod evaluate;
 pub mod release;
 mod revisions;
 mod status;
 mod tracker;
 
-pub use analysis::BakeAnalysis;
-pub use evaluate::{RolloutDecision, StartupObservation, decide};
+pub use evaluate::{RolloutDecision, START_WINDOW, StartupObservation, decide};
 pub use revisions::{ChangeReason, Outcome, REVISION_HISTORY_LIMIT, Revision, Revisions};
 pub use status::{InstanceReport, NodeProgress, StartFailure, State, progress};
 pub use tracker::{CHECK_INTERVAL, RolloutTracker};

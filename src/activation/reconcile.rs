@@ -50,7 +50,7 @@ impl Activation {
             self.reap_idle(now.mono, out);
             self.check(now.mono, out);
         }
-        self.advance_bake(now.mono, out);
+        self.bake.advance(now.mono);
         self.finish_drains(now.mono, out);
         self.update_lease_request(out);
         self.publish();

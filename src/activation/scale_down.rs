@@ -224,9 +224,6 @@ impl Activation {
             let State::Draining { until, .. } = instance.state else {
                 continue;
             };
-            if self.bake.is_standby(&instance.id) {
-                continue;
-            }
             let held = instance.in_flight().saturating_add(instance.connections());
             let endpoint = instance.endpoint.as_ref();
             let is_free = endpoint.is_none_or(|one| {

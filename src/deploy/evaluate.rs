@@ -1,30 +1,40 @@
-//! Decides from startup observations whether a new revision is healthy or must be rolled back.
+//! Decides whether a new revision is healthy or must be rolled back.
+//!
+//! A revision is judged once, while its rollout is in progress: its instances must start, and its
+//! error rate during the bake time must not be clearly above that of its predecessor. A healthy
+//! revision is never rolled back automatically.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::deploy::release::MIN_READY_TIME;
 use crate::deploy::revisions::{ChangeReason, Outcome, Revision, Revisions};
-use crate::model::component::RolloutStrategy;
+use crate::model::Component;
+use crate::model::bake::BakeReport;
+use crate::model::units::format_duration;
 
-/// Time an instance must serve before its revision is healthy. Equals the minimum uptime below
-/// which an exit counts as a failed start.
-const HEALTHY_AFTER: Duration = Duration::from_secs(10);
+/// Time after which the rollout of a component that is scaled to zero is done, unless an instance
+/// has been requested. Commands that wait for a rollout request one at once.
+pub const START_WINDOW: Duration = Duration::from_secs(10);
 
 /// Failed starts after which a revision fails; one or two may be transient. With restart backoff, a
 /// process that exits immediately reaches this in about a second.
 const FAILED_STARTS_MAX: u32 = 3;
 
 /// Hint appended when a failed revision differs from a working one only in its settings.
-pub(super) const SETTINGS_ADVICE: &str =
+const SETTINGS_ADVICE: &str =
     "; this definition worked before, so check for changed settings with `maelctl cfg ls`";
 
 /// Observed startup state of the current revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StartupObservation {
+    /// Time since the revision's first instance or failed start.
+    pub elapsed: Duration,
     /// Time since the revision's first instance or failed start, or since an instance was last
     /// ready.
     pub tried: Duration,
-    /// How long an instance of the revision has been ready; `None` if no instance is ready.
+    /// How long an instance of the revision has been ready since the last old one stopped serving;
+    /// `None` if no instance is ready.
     pub ready: Option<Duration>,
     /// Failed starts across all nodes.
     pub failures: u32,
@@ -42,38 +52,81 @@ pub struct RolloutDecision {
     pub back_to: Option<u32>,
 }
 
-/// Evaluates the current revision, `number`. Returns `None` if there is nothing new to record.
-/// `is_other` tests whether a revision differs from it in more than settings, which a rollback does
-/// not restore.
+/// Evaluates revision `number` of `component`, which has been current for `age`. Returns `None` if
+/// there is nothing new to record. `bake` is `None` while the report of a node is missing. `is_other`
+/// tests whether a revision differs from this one in more than settings, which a rollback does not
+/// restore.
 pub fn decide(
+    component: &Component,
     all: &Revisions,
-    number: u32,
+    (number, age): (u32, Duration),
     observed: &StartupObservation,
-    rollout: RolloutStrategy,
+    bake: Option<&BakeReport>,
     is_other: impl FnOnce(&Revision) -> bool,
 ) -> Option<RolloutDecision> {
-    let (outcome, back_to) =
-        match evaluate_revision(all, number, observed, rollout.deadline, rollout.rollback) {
-            // Nothing to record: startup may still succeed, or the outcome is already known.
-            StartupVerdict::Pending | StartupVerdict::Settled => return None,
-            StartupVerdict::Healthy => (Outcome::Healthy, None),
-            StartupVerdict::Failed {
-                mut problem,
-                back_to,
-            } => {
-                let is_setting = match back_to.and_then(|to| all.get(to)) {
-                    Some(good) => !is_other(good),
-                    // A settings change must be the cause if there is only one revision and
-                    // instances started earlier are still serving.
-                    None => all.iter().count() == 1 && !observed.serving.is_empty(),
-                };
-                if is_setting {
-                    problem.push_str(SETTINGS_ADVICE);
-                }
-                (Outcome::Failed { problem }, back_to.filter(|_| !is_setting))
-            }
-        };
-    Some(RolloutDecision { outcome, back_to })
+    let rollout = component.rollout;
+    let is_in_progress = component.min_instances > 0
+        || !observed.serving.is_empty()
+        || age < START_WINDOW + observed.elapsed;
+    let may_roll_back = is_in_progress && rollout.rollback;
+    let is_baking = is_in_progress && all.get(number)?.is_pending() && component.has_bake_time();
+    let verdict = evaluate_revision(all, number, observed, rollout.deadline, may_roll_back);
+    let (mut problem, back_to, outcome): (_, _, fn(String) -> Outcome) = match verdict {
+        StartupVerdict::Settled => return None,
+        StartupVerdict::Failed { problem, back_to } => {
+            (problem, back_to, |problem| Outcome::Failed { problem })
+        }
+        _ if is_baking && let Some(problem) = bake_problem(bake?, observed, rollout.deadline) => {
+            let good = all.good_before(number, &observed.serving);
+            let back_to = good.filter(|_| may_roll_back).map(|good| good.number);
+            (problem, back_to, |problem| Outcome::Errors { problem })
+        }
+        StartupVerdict::Pending => return None,
+        StartupVerdict::Healthy => {
+            let is_done = !is_baking || has_baked(bake?, observed, rollout.bake_time);
+            return is_done.then_some(RolloutDecision {
+                outcome: Outcome::Healthy,
+                back_to: None,
+            });
+        }
+    };
+    let is_setting = match back_to.and_then(|to| all.get(to)) {
+        Some(good) => !is_other(good),
+        // A settings change must be the cause if there is only one revision and instances started
+        // earlier are still serving.
+        None => all.iter().count() == 1 && !observed.serving.is_empty(),
+    };
+    if is_setting {
+        problem.push_str(SETTINGS_ADVICE);
+    }
+    Some(RolloutDecision {
+        outcome: outcome(problem),
+        back_to: back_to.filter(|_| !is_setting),
+    })
+}
+
+/// The reason why a revision fails its bake, if it does.
+fn bake_problem(
+    bake: &BakeReport,
+    observed: &StartupObservation,
+    deadline: Duration,
+) -> Option<String> {
+    let (new, old) = (bake.new, bake.old);
+    if bake.is_failing() {
+        return Some(format!(
+            "{} of {} requests failed (5xx or no response), compared with {} of {} before the change",
+            new.failed, new.requests, old.failed, old.requests
+        ));
+    }
+    let is_hung = new.requests > 0 && new.answered == 0 && observed.ready >= Some(deadline);
+    is_hung.then(|| format!("answered no request within {}", format_duration(deadline)))
+}
+
+/// Whether a revision that is not failing has been observed for long enough.
+fn has_baked(bake: &BakeReport, observed: &StartupObservation, bake_time: Duration) -> bool {
+    let has_traffic = bake.new.requests > 0 || bake.old.requests > 0;
+    let is_unanswered = bake.new.requests > 0 && bake.new.answered == 0;
+    !has_traffic || (!is_unanswered && observed.ready >= Some(bake_time))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -106,7 +159,7 @@ fn evaluate_revision(
         return StartupVerdict::Settled;
     }
     if let Some(ready) = observed.ready {
-        return if ready >= HEALTHY_AFTER {
+        return if ready >= MIN_READY_TIME {
             StartupVerdict::Healthy
         } else {
             StartupVerdict::Pending
@@ -123,10 +176,7 @@ fn evaluate_revision(
             reason.unwrap_or_else(|| "unknown reason".to_owned())
         )
     } else if observed.tried >= deadline {
-        let late = format!(
-            "not ready within {}",
-            crate::model::units::format_duration(deadline)
-        );
+        let late = format!("not ready within {}", format_duration(deadline));
         reason.map_or_else(|| late.clone(), |reason| format!("{late}: {reason}"))
     } else {
         return StartupVerdict::Pending;
@@ -167,6 +217,7 @@ mod tests {
         let problem = (failures > 0).then(|| "exited with code 1".to_owned());
         let (tried, ready) = (Duration::from_secs(tried), ready.map(Duration::from_secs));
         StartupObservation {
+            elapsed: tried,
             tried,
             ready,
             failures,
@@ -179,6 +230,46 @@ mod tests {
         evaluate_revision(all, number, observed, DEADLINE, true)
     }
 
+    /// The decision about revision 2 of a service, with (requests, answered, failed) so far.
+    fn bake(all: &Revisions, ready: u64, counts: (u64, u64, u64)) -> Option<RolloutDecision> {
+        let doc = json!({"image": "a", "min": 1});
+        let component = Component::parse(&"api".parse().expect("a name"), &doc).expect("valid");
+        let (requests, answered, failed) = counts;
+        let report = BakeReport {
+            new: crate::model::bake::RequestCounts {
+                requests,
+                answered,
+                failed,
+            },
+            ..BakeReport::default()
+        };
+        let (revision, observed) = ((2, Duration::ZERO), observed(ready, Some(ready), 0));
+        decide(&component, all, revision, &observed, Some(&report), |_| {
+            true
+        })
+    }
+
+    #[test]
+    fn a_revision_bakes_only_with_requests_and_must_answer_one() {
+        let outcome = |ready, counts| bake(&two(), ready, counts).map(|one| one.outcome);
+        assert_eq!(outcome(5, (0, 0, 0)), Some(Outcome::Healthy));
+        assert_eq!(outcome(14, (9, 9, 4)), None);
+        assert_eq!(outcome(15, (9, 9, 4)), Some(Outcome::Healthy));
+        assert_eq!(outcome(60, (3, 0, 0)), None);
+        assert!(matches!(
+            outcome(600, (3, 0, 0)),
+            Some(Outcome::Errors { .. })
+        ));
+    }
+
+    #[test]
+    fn errors_roll_back_only_until_the_rollout_is_done() {
+        let mut all = two();
+        assert_eq!(bake(&all, 1, (9, 9, 5)).expect("failed").back_to, Some(1));
+        all.mark(2, Outcome::Healthy);
+        assert_eq!(bake(&all, 16, (900, 900, 900)), None);
+    }
+
     #[test]
     fn revision_is_pending_until_ready_long_enough() {
         assert_eq!(
@@ -186,11 +277,11 @@ mod tests {
             StartupVerdict::Pending
         );
         assert_eq!(
-            verdict(&two(), 2, &observed(15, Some(9), 0)),
+            verdict(&two(), 2, &observed(15, Some(2), 0)),
             StartupVerdict::Pending
         );
         assert_eq!(
-            verdict(&two(), 2, &observed(15, Some(10), 2)),
+            verdict(&two(), 2, &observed(15, Some(3), 2)),
             StartupVerdict::Healthy
         );
         assert_eq!(

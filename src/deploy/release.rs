@@ -24,7 +24,6 @@ use crate::base::id::{ComponentName, NodeId, SourceName};
 use crate::base::time::{Mono, Wall};
 use crate::deploy::Revision;
 use crate::model::Component;
-use crate::model::bake::BAKE_TIME_MAX;
 
 mod snapshots;
 
@@ -97,8 +96,6 @@ pub struct Release {
     pub put: BTreeSet<ComponentName>,
     /// Jobs that completed successfully for this release.
     pub ran: BTreeSet<ComponentName>,
-    /// Fingerprints of the revisions that the release introduced. Set on completion.
-    pub revisions: BTreeMap<ComponentName, String>,
     /// Components that the release's rollback did not revert, with the reason.
     pub kept: BTreeMap<ComponentName, RollbackSkipReason>,
 }
@@ -113,8 +110,6 @@ pub enum RollbackSkipReason {
         to_string = "the new image is kept because it may have upgraded the volume's data format"
     )]
     Data,
-    #[strum(to_string = "the component was changed after the release")]
-    Modified,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -160,6 +155,8 @@ pub struct ReleaseComponent {
 pub enum Health {
     /// Instances are starting, or the job has not finished.
     Pending,
+    /// Instances are ready, so dependents may change, but the revision can still fail its bake.
+    Baking,
     Ready,
     Failed(String),
 }
@@ -206,7 +203,6 @@ impl Release {
             stage: Stage::Rolling,
             put: BTreeSet::new(),
             ran: BTreeSet::new(),
-            revisions: BTreeMap::new(),
             kept: BTreeMap::new(),
         }
     }
@@ -217,36 +213,20 @@ impl Release {
 
     /// Whether a component's current revision comes from this release.
     pub fn introduced(&self, name: &ComponentName, revision: &Revision) -> bool {
-        match self.stage {
-            Stage::Rolling => self.put.contains(name) && revision.at() >= self.began,
-            Stage::Done => self.revisions.get(name) == Some(&revision.fingerprint),
-            Stage::GoingBack(_) | Stage::Failed(_) => false,
-        }
-    }
-
-    /// Whether the release is within its bake time, during which a failed rollout rolls it back
-    /// even after completion. First releases and undos never bake: a rollback would remove the
-    /// project, or redeploy what the operator rejected.
-    pub fn is_baking(&self, now: Wall) -> bool {
-        self.parent.is_some() && self.undo_to.is_none() && now.since(self.began) < BAKE_TIME_MAX
+        self.put.contains(name) && revision.at() >= self.began
     }
 
     /// Returns the reason the rollback must skip a component, if any. `before` is the component's
-    /// previous definition, and `target` its definition in this release.
+    /// previous definition.
     pub fn keeps(
         &self,
         current: &Component,
         before: Option<&Component>,
-        target: Option<&Component>,
     ) -> Option<RollbackSkipReason> {
         let name = &current.name;
         if matches!(&self.stage, Stage::GoingBack(problem) if problem.component.as_ref() == Some(name))
         {
             return None;
-        }
-        let mut known = before.into_iter().chain(target);
-        if !self.revisions.is_empty() && known.all(|known| current.is_new_version_of(known)) {
-            return Some(RollbackSkipReason::Modified);
         }
         current
             .may_have_upgraded_data(before?)
@@ -286,7 +266,10 @@ impl Release {
         }
         if components.keys().all(|name| self.is_done(name, components)) {
             let is_steady = now.since(*ready_since.get_or_insert(now)) >= MIN_READY_TIME;
-            return Vec::from_iter(is_steady.then_some(ReleaseAction::Finish));
+            let is_baking = components
+                .values()
+                .any(|part| part.health == Health::Baking);
+            return Vec::from_iter((is_steady && !is_baking).then_some(ReleaseAction::Finish));
         }
         *ready_since = None;
         let step = |(name, part): (&ComponentName, &ReleaseComponent)| {
@@ -334,7 +317,7 @@ impl Release {
             } else if part.runs {
                 self.ran.contains(name)
             } else {
-                !self.put.contains(name) || part.health == Health::Ready
+                !self.put.contains(name) || matches!(part.health, Health::Baking | Health::Ready)
             }
         })
     }
@@ -342,7 +325,7 @@ impl Release {
     fn problem(&self, name: &ComponentName, part: &ReleaseComponent) -> Option<ReleaseFailure> {
         let text = match &part.health {
             Health::Failed(text) if self.put.contains(name) || part.runs => text.clone(),
-            Health::Pending | Health::Ready | Health::Failed(_) => return None,
+            Health::Pending | Health::Baking | Health::Ready | Health::Failed(_) => return None,
         };
         let component = Some(name.clone());
         Some(ReleaseFailure { component, text })
@@ -361,11 +344,6 @@ impl Project {
                 .rposition(|one| Some(one.number) != release.parent)
         {
             history.remove(oldest);
-        }
-        // Drop the fingerprints of old releases to keep the row small, since it is rewritten at
-        // every release step.
-        for old in &mut history {
-            old.revisions.clear();
         }
         Self {
             release,
@@ -443,7 +421,6 @@ impl Project {
             release.put.extend(other.release.put);
             if other.release.id == release.id {
                 release.is_locked |= other.release.is_locked;
-                release.revisions.extend(other.release.revisions);
                 release.ran.extend(other.release.ran);
                 release.merge_snapshots(other.release.snapshots);
             }
@@ -498,17 +475,6 @@ mod tests {
     }
 
     #[test]
-    fn only_a_recent_release_with_a_predecessor_is_baking() {
-        let first = after(None, Stage::Done);
-        let mut second = after(Some(&first), Stage::Done).release;
-        assert!(!first.release.is_baking(Wall(2)));
-        assert!(second.is_baking(Wall(2)));
-        assert!(!second.is_baking(Wall(2).after(BAKE_TIME_MAX)));
-        second.undo_to = Some(1);
-        assert!(!second.is_baking(Wall(2)));
-    }
-
-    #[test]
     fn a_rollback_keeps_an_upgraded_database_unless_it_is_what_failed() {
         for (failed, image, mount, expected) in [
             ("web", "db:2", "data:/data", Some(RollbackSkipReason::Data)),
@@ -526,7 +492,7 @@ mod tests {
             };
             let release = after(None, Stage::GoingBack(problem)).release;
             assert_eq!(
-                release.keeps(&new, Some(&old), Some(&new)),
+                release.keeps(&new, Some(&old)),
                 expected,
                 "{failed} {image} {mount}"
             );

@@ -5,13 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::base::time::Wall;
-use crate::model::bake::BAKE_TIME_MAX;
 
 /// History limit, including the current revision; the same number as in Kubernetes. At about 1 KiB
 /// per revision, the row stays small enough to replicate on every change.
@@ -57,10 +55,8 @@ impl fmt::Display for ChangeReason {
 pub enum Outcome {
     /// The revision's instances did not become ready.
     Failed { problem: String },
-    /// An instance of the revision has served long enough to count as healthy.
+    /// The rollout is done: the revision has started and passed its bake time.
     Healthy,
-    /// The revision passed its bake time: its error rate is no worse than the previous revision's.
-    Proven,
     /// The revision returned too many errors during its bake time.
     Errors { problem: String },
 }
@@ -70,7 +66,7 @@ impl Outcome {
     pub fn problem(&self) -> Option<&String> {
         match self {
             Self::Failed { problem } | Self::Errors { problem } => Some(problem),
-            Self::Healthy | Self::Proven => None,
+            Self::Healthy => None,
         }
     }
 }
@@ -101,7 +97,12 @@ impl Revision {
 
     /// Whether the revision has served and has not failed its bake.
     pub fn is_healthy(&self) -> bool {
-        matches!(self.outcome, Some(Outcome::Healthy | Outcome::Proven))
+        self.outcome == Some(Outcome::Healthy)
+    }
+
+    /// Whether the revision may still be rolled back: it is a change whose outcome is unknown.
+    pub fn is_pending(&self) -> bool {
+        self.outcome.is_none() && self.why == ChangeReason::Put && self.number > 1
     }
 
     /// Whether the revision's instances failed to start.
@@ -259,12 +260,7 @@ impl Revisions {
     pub fn conclude(&mut self, fingerprint: &str, why: &ChangeReason, serves: bool) {
         if let ChangeReason::Rollback { of, problem, .. } = why {
             let problem = problem.clone();
-            let outcome = if self.get(*of).is_some_and(Revision::is_healthy) {
-                Outcome::Errors { problem }
-            } else {
-                Outcome::Failed { problem }
-            };
-            self.mark(*of, outcome);
+            self.mark(*of, Outcome::Failed { problem });
         }
         let open = self
             .newest_of(fingerprint)
@@ -287,15 +283,6 @@ impl Revisions {
         };
         revision.outcome = Some(outcome);
         true
-    }
-
-    /// Whether a revision that has been current for `age` is still baking. A first revision never
-    /// bakes, as it has no baseline.
-    pub fn is_baking(&self, number: u32, age: Duration) -> bool {
-        let is_open = |one: &Revision| matches!(one.outcome, None | Some(Outcome::Healthy));
-        age < BAKE_TIME_MAX
-            && self.get(number).is_some_and(is_open)
-            && self.iter().any(|one| one.number < number)
     }
 
     /// Iterates over the revisions, oldest first.
@@ -339,16 +326,9 @@ impl Revisions {
     /// that is healthy or in `serving`.
     pub fn good_before(&self, number: u32, serving: &BTreeSet<String>) -> Option<&Revision> {
         self.others_before(number).find(|revision| {
-            let serves = serving.contains(&revision.fingerprint) && !revision.has_errors();
+            let serves = serving.contains(&revision.fingerprint) && revision.outcome.is_none();
             revision.is_healthy() || serves
         })
-    }
-
-    /// Returns the newest revision before `number` that has a different definition, is in
-    /// `fingerprints` and did not fail its bake.
-    pub fn newest_before(&self, number: u32, fingerprints: &BTreeSet<String>) -> Option<&Revision> {
-        self.others_before(number)
-            .find(|one| fingerprints.contains(&one.fingerprint) && !one.has_errors())
     }
 
     fn others_before(&self, number: u32) -> impl Iterator<Item = &Revision> {

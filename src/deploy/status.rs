@@ -58,9 +58,9 @@ pub struct NodeProgress {
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = RolloutState))]
 pub enum State {
-    /// All instances have the current definition.
+    /// All instances have the current definition, which is no longer rolled back automatically.
     Done,
-    /// New instances are starting, old ones are being stopped.
+    /// New instances are starting, old ones are being stopped, or the bake time is not over.
     Rolling,
     /// New instances fail to start; more attempts follow.
     Failing,
@@ -117,7 +117,10 @@ fn state(revision: &Revision, min: u32, nodes: &BTreeMap<NodeId, NodeProgress>) 
         State::RolledBack
     } else if has_problem && ready < min.max(1) {
         State::Failing
-    } else if old > 0 || ready < min || (ready == 0 && nodes.values().any(|node| node.starting > 0))
+    } else if old > 0
+        || ready < min
+        || (ready == 0 && nodes.values().any(|node| node.starting > 0))
+        || (ready > 0 && revision.is_pending())
     {
         State::Rolling
     } else {
@@ -189,6 +192,8 @@ mod tests {
             &[instance(1, "new", Ready), instance(2, "old", Ready)],
             &[],
         );
+        check(State::Rolling, new, 1, &[instance(1, "new", Ready)], &[]);
+        let new = &self::new(ChangeReason::Put, Some(Outcome::Healthy));
         // Draining instances do not block the rollout, because draining can take long, e.g. for an
         // hour-long upload.
         check(

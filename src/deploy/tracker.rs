@@ -26,12 +26,14 @@ pub struct RolloutTracker {
 #[derive(Debug)]
 struct PendingRollout {
     fingerprint: String,
+    /// Time of the first check.
+    began: Mono,
     /// Time since an instance was last ready. Excludes image pulls, because a large image on a slow
     /// link is not a failure. Stalled pulls have their own timeout.
     tried: Duration,
     /// Time of the last check.
     at: Mono,
-    /// A ready instance and the time it was first seen ready.
+    /// A ready instance and the time since which it has been, with no old one serving.
     ready: Option<(String, Mono)>,
 }
 
@@ -86,6 +88,7 @@ impl RolloutTracker {
         let rollout = self.open.entry(name.clone()).or_insert_with(|| {
             known.unwrap_or_else(|| PendingRollout {
                 fingerprint: fingerprint.to_owned(),
+                began: now,
                 tried: Duration::ZERO,
                 at: now,
                 ready: None,
@@ -95,7 +98,7 @@ impl RolloutTracker {
         let known = rollout
             .ready
             .take()
-            .filter(|(id, _)| ready.contains(&id.as_str()));
+            .filter(|(id, _)| ready.contains(&id.as_str()) && observation.serving.is_empty());
         rollout.ready = known.or_else(|| Some(((*ready.first()?).to_owned(), now)));
         let elapsed = now.since(std::mem::replace(&mut rollout.at, now));
         if rollout.ready.is_some() {
@@ -105,6 +108,7 @@ impl RolloutTracker {
         } else if !is_pulling {
             rollout.tried += elapsed;
         }
+        observation.elapsed = now.since(rollout.began);
         observation.tried = rollout.tried;
         observation.ready = rollout.ready.as_ref().map(|(_, since)| now.since(*since));
         Some(observation)

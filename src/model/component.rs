@@ -184,6 +184,12 @@ impl Component {
         self.kind == Kind::Service && self.concurrency.is_none()
     }
 
+    /// Whether the responses of a new revision decide about its rollout. A job's runs are too rare and
+    /// too long for that.
+    pub fn has_bake_time(&self) -> bool {
+        matches!(self.kind, Kind::Service | Kind::Function) && !self.rollout.bake_time.is_zero()
+    }
+
     /// The concurrency per instance that scaling assumes: the limit, or the default of the kind.
     pub fn nominal_concurrency(&self) -> NonZeroU32 {
         fields::nominal_concurrency(self.concurrency, self.kind)
@@ -488,8 +494,7 @@ pub struct RolloutStrategy {
     /// Time from the first start of a new definition until one of its instances must be ready.
     /// After that, the definition has failed.
     pub deadline: Duration,
-    /// Minimum bake time, during which a new revision's responses are evaluated and an old instance
-    /// stays on standby. Zero disables both.
+    /// Time for which the responses of a new revision are evaluated. Zero disables that.
     pub bake_time: Duration,
 }
 

@@ -19,8 +19,7 @@ pub enum EventKind {
     Draining,
     /// An instance stopped because it was rescheduled, or started as failover for a lost node.
     Moved,
-    /// An instance without requests was kept running, because it uses CPU or is the standby during
-    /// a bake.
+    /// An instance without requests was kept running, because it uses CPU.
     Kept,
     /// An instance was stopped.
     Stopped,

@@ -13,12 +13,12 @@ use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, InstanceId, NodeId, SourceName};
 use crate::base::time::Mono;
 use crate::crdt::{Key, Kind, Row};
-use crate::deploy::{self, BakeAnalysis, InstanceReport};
+use crate::deploy::{self, InstanceReport};
 use crate::gossip::{Member, State};
 use crate::model::Component;
 use crate::model::alert::{LocalProblem, ProblemKind};
-use crate::model::bake::{BakeReport, BakeStage};
-use crate::model::component::{Kind as ComponentKind, Workload};
+use crate::model::bake::BakeReport;
+use crate::model::component::Workload;
 use crate::model::constraint::{NODE_ID_LABEL, NODE_LABEL};
 use crate::model::failure::Phase;
 use crate::model::image::ImageRef;
@@ -154,13 +154,9 @@ pub struct ComponentLoad {
     pub waits_for: Option<String>,
     /// The last failed start, unless one has succeeded since.
     pub failure: Option<StartFailure>,
-    /// Whether the current revision has served responses, so that the node sends the owner a
-    /// [`BakeReport`].
+    /// Whether the node sends the owner a [`BakeReport`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_baking: bool,
-    /// The current revision fails requests here and may be rolled back: see [`BakeAnalysis::awaits_verdict`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub awaits_verdict: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -181,7 +177,7 @@ pub struct StartFailure {
 pub struct ComponentCounters {
     /// Events in flight and waiting.
     pub events: u32,
-    /// The current revision's bake report, available after its first response.
+    /// The current revision's request counts, unless it and its predecessor had no request.
     pub bake: Option<BakeReport>,
 }
 
@@ -199,14 +195,7 @@ impl LoadSample {
     pub(super) fn of(activation: &Activation, now: Mono) -> Option<Self> {
         let (waiting, waits_for) = (activation.waiting(), activation.waits_for(now));
         let bake_report = activation.bake_report();
-        // A failed job instance is removed immediately, so report a job's bake failures even when
-        // it has no instances.
-        let is_job = activation.component().kind == ComponentKind::Job;
-        let has_failures = is_job
-            && bake_report.as_ref().is_some_and(|bake_report| {
-                bake_report.tally.failed > 0 && bake_report.stage != BakeStage::Over
-            });
-        let is_quiet = activation.problem().is_none() && waits_for.is_none() && !has_failures;
+        let is_quiet = activation.problem().is_none() && waits_for.is_none();
         if activation.instance_count() == 0 && waiting == 0 && is_quiet {
             return None;
         }
@@ -216,9 +205,6 @@ impl LoadSample {
             measured_concurrency: activation.measured_concurrency().and_then(NonZeroU32::new),
             waits_for,
             is_baking: bake_report.is_some(),
-            awaits_verdict: activation
-                .bake_age(now)
-                .is_some_and(|age| BakeAnalysis::of(bake_report.iter()).awaits_verdict(age)),
             ..ComponentLoad::default()
         };
         for instance in activation.instances() {
@@ -270,7 +256,6 @@ impl ComponentLoad {
             || self.waits_for.is_some() != now.waits_for.is_some()
             || self.failure != now.failure
             || self.is_baking != now.is_baking
-            || self.awaits_verdict != now.awaits_verdict
             || self.used_memory.abs_diff(now.used_memory) > self.used_memory / 8
     }
 
@@ -293,7 +278,6 @@ impl ComponentLoad {
             used_memory: self.used_memory,
             current: u32::try_from(current).unwrap_or(u32::MAX),
             is_blocked: self.waits_for.is_some(),
-            is_failing: self.awaits_verdict && current > 0,
         }
     }
 }
@@ -722,22 +706,15 @@ impl StatusView {
         })
     }
 
-    /// Aggregates all nodes' bake reports for this fingerprint. Empty until all have arrived, so
+    /// The sum of all nodes' bake reports for this fingerprint. `None` until all have arrived, so
     /// that a new owner does not evaluate partial data.
-    pub fn evidence(&self, name: &ComponentName, fingerprint: &str) -> BakeAnalysis {
+    pub fn bake(&self, name: &ComponentName, fingerprint: &str) -> Option<BakeReport> {
         let loads = self.loads.get(name).into_iter().flatten();
         let baking = loads.filter(|(_, load)| load.is_baking);
-        let bake_reports: Option<Vec<_>> = baking
+        let reports: Option<Vec<_>> = baking
             .map(|(node, _)| self.bake_report(name, *node))
             .collect();
-        let bake_reports = bake_reports.into_iter().flatten();
-        BakeAnalysis::of(bake_reports.filter(|bake_report| bake_report.version == fingerprint))
-    }
-
-    /// Whether any node reports [`ComponentLoad::awaits_verdict`].
-    pub fn awaits_verdict(&self, name: &ComponentName) -> bool {
-        let mut loads = self.loads.get(name).into_iter().flatten();
-        loads.any(|(_, load)| load.awaits_verdict)
+        Some(BakeReport::sum(fingerprint, reports?))
     }
 
     /// Whether any instance with this fingerprint is serving.
@@ -889,12 +866,8 @@ mod tests {
             status.set_load(&name, node, Some(load));
         }
         let is_decisive = nodes.map(|node| {
-            let passed = BakeReport {
-                stage: BakeStage::Over,
-                ..BakeReport::default()
-            };
-            status.set_counters(&name, node, 0, Some(passed));
-            status.evidence(&name, "").is_decisive()
+            status.set_counters(&name, node, 0, Some(BakeReport::default()));
+            status.bake(&name, "").is_some()
         });
         assert_eq!(is_decisive, [false, true]);
     }

@@ -13,7 +13,7 @@ mod spikes;
 use serde::{Deserialize, Serialize};
 
 pub use histogram::Histogram;
-pub use meter::{Meter, RequestOrigin, SlowRequests, StandbyAttempt, StatusClass};
+pub use meter::{Meter, StatusClass};
 pub use recorder::{MetricsWindow, Recorder};
 pub use spikes::Spike;
 

@@ -180,8 +180,6 @@ pub struct InstanceCounts {
     pub connected: u32,
     /// The observed memory usage of an instance, in bytes.
     pub used_memory: u64,
-    /// Instances of the current definition fail requests, which pauses the rollout on all nodes.
-    pub is_failing: bool,
     /// The node cannot reach its target for now, for example for lack of memory.
     pub is_blocked: bool,
 }
@@ -662,9 +660,7 @@ impl Scheduler {
                 .unwrap_or(0),
             full_elsewhere: elsewhere >= max && max > 0,
             keep_old: here.has_old()
-                && (entry.observed.running.values().any(|node| node.is_failing)
-                    || definition
-                        .is_some_and(|definition| self.must_wait(entry, definition, targets))),
+                && definition.is_some_and(|definition| self.must_wait(entry, definition, targets)),
             fingerprint_hash: definition
                 .filter(|_| count.max(last) > 0 || here != InstanceCounts::default())
                 .map_or(0, |definition| {

@@ -227,20 +227,6 @@ impl Permit {
         Some(Self::new(admission, endpoints, endpoint, is_connection))
     }
 
-    /// Tries to acquire a permit from the standby, to retry a request that a baking revision
-    /// failed.
-    pub fn try_standby(
-        admission: &Arc<dyn Admission>,
-        endpoints: &Arc<EndpointSet>,
-    ) -> Option<Self> {
-        Some(Self::new(
-            admission,
-            endpoints,
-            endpoints.try_standby()?,
-            false,
-        ))
-    }
-
     /// Tries to acquire a slot for a WebSocket or event stream, by least connections. `limit` is
     /// per instance, separate from requests.
     pub fn try_connect(

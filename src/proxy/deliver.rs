@@ -258,10 +258,6 @@ impl<'a> Delivery<'a> {
         outstanding
     }
 
-    pub(super) fn try_standby(&self) -> Option<Permit> {
-        Permit::try_standby(self.admission, self.endpoints).filter(|permit| self.is_allowed(permit))
-    }
-
     fn is_allowed(&self, permit: &Permit) -> bool {
         self.revisions
             .contains(&permit.endpoint().meter.fingerprint)

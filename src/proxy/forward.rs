@@ -9,7 +9,6 @@ mod orphan;
 mod response;
 mod sender;
 mod serve;
-mod standby;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -22,7 +22,7 @@ use crate::proxy::components::LiveComponent;
 use crate::proxy::headers;
 
 /// A client that disconnects sooner has canceled its request, and has not timed out.
-const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(200);
+pub(super) const ABANDONED_MIN: Duration = Duration::from_millis(500);
 
 /// Size in bytes above which an upload may take long because of the client.
 const LARGE_UPLOAD: u64 = 1 << 20;
@@ -135,7 +135,7 @@ impl<'a> RequestOutcome<'a> {
 
 impl Drop for RequestOutcome<'_> {
     fn drop(&mut self) {
-        if self.end_wait() && self.admission.now().since(self.began) >= CLIENT_TIMEOUT_MIN {
+        if self.end_wait() && self.admission.now().since(self.began) >= ABANDONED_MIN {
             self.endpoints.outcomes.record_abandoned(self.expectation);
             self.record_path(true);
             if self.url.is_some() {

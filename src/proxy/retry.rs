@@ -66,11 +66,6 @@ impl RetryBudget {
         self.is_sent
     }
 
-    /// The saved head of a safe, bodyless request, unless already replayed.
-    pub(crate) fn head(&self) -> Option<&request::Parts> {
-        self.head.as_ref()
-    }
-
     /// Whether the request can be retried even though it was already sent.
     pub(crate) fn is_replayable(&self) -> bool {
         self.head.is_some() && self.left > 0

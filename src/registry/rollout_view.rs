@@ -12,8 +12,9 @@ use crate::admin::api::{
 };
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
-use crate::deploy::{BakeAnalysis, ChangeReason, NodeProgress, Outcome, Revision, State, progress};
+use crate::deploy::{ChangeReason, NodeProgress, Outcome, Revision, START_WINDOW, State, progress};
 use crate::model::Component;
+use crate::model::bake::BakeReport;
 use crate::node::ClusterView;
 use crate::node::status::ComponentCounters;
 
@@ -29,7 +30,6 @@ pub(crate) fn status(
     let component = Arc::clone(&definitions.component(name)?.value);
     let min = component.remaining_min();
     let age = Clock::wall().since(revision.at());
-    let is_baking = definitions.revisions(name)?.is_baking(revision.number, age);
     let restore_commands = match revision.why {
         ChangeReason::Rollback { to, .. } | ChangeReason::Undo { to } => {
             definitions.restore_commands_since(name, to)
@@ -39,13 +39,7 @@ pub(crate) fn status(
     drop(definitions);
     let view = cluster.status();
     let bake_reports = counters.values().filter_map(|one| one.bake.as_ref());
-    let analysis =
-        BakeAnalysis::of(bake_reports.filter(|report| report.version == revision.fingerprint));
-    // Detect missing bake reports, so that an unresponsive node cannot make a failed revision look
-    // recovered.
-    let is_partial = counters.iter().any(|(node, one)| {
-        one.bake.is_none() && view.load(name, *node).is_some_and(|load| load.is_baking)
-    });
+    let bake = BakeReport::sum(&revision.fingerprint, bake_reports);
     let (mut state, nodes) = progress(
         &revision,
         (!component.overrides.is_stopped).then_some(min),
@@ -81,14 +75,15 @@ pub(crate) fn status(
         sum(|node| node.old),
     );
     let problem = problem(&revision, &shown);
-    if revision.has_errors() && (analysis.is_bad() || is_partial) && state != State::Stopped {
+    if revision.has_errors() && state != State::Stopped {
         state = State::Failed;
+    } else if state == State::Done && revision.is_pending() && age < START_WINDOW {
+        state = State::Rolling;
     }
     Some(RolloutView {
-        bake: (is_baking && !component.rollout.bake_time.is_zero()).then(|| BakeView {
-            answers: analysis.all.responses(),
-            failed: analysis.all.failed,
-            in_doubt: analysis.is_in_doubt(),
+        bake: (revision.is_pending() && component.has_bake_time()).then_some(BakeView {
+            answers: bake.new.requests,
+            failed: bake.new.failed,
         }),
         name: name.to_string(),
         state,

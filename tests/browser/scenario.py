@@ -160,7 +160,6 @@ class Play:
     async def deploy(self):
         """a deploy with a changed environment variable"""
         old = await self.cluster.ready(self.application.name)
-        # By default an old instance stays for two minutes, as the standby during the bake time.
         await self.put(2, '--bake-time', '5s', '--wait', '--timeout', '90s')
 
         async def replaced():

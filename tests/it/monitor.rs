@@ -4,12 +4,13 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::support::background_clients::under_load;
 use crate::support::cluster::{self, Cluster};
-use crate::support::daemon::{Daemon, TEST_TIMEOUT, exchange, free_port, request};
+use crate::support::daemon::{Daemon, TEST_TIMEOUT, consistently, exchange, free_port, request};
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::queue::{self, Kind, REGION, Server};
 use crate::support::reference;
@@ -58,55 +59,27 @@ fn problems(node: &Daemon) -> Value {
 }
 
 #[test]
-fn release_returning_500_is_rolled_back_while_the_standby_serves() {
+fn release_returning_500_is_rolled_back_and_leaves_no_open_problem() {
     let cluster = start("bake-bad", 3, json!({}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
     let ingresses: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
-    let responses = under_load(&ingresses, "/release", || {
+    under_load(&ingresses, "/release", || {
         put(node, 500, json!({}));
         cluster.until("it is rolled back", || {
             rollout(node)["state"] == "rolled-back"
         });
     });
-    let failed = responses
-        .iter()
-        .filter(|(status, _)| *status != 200)
-        .count();
-    // Allow a few failures: requests in flight while the standby is added or removed cannot fall
-    // back to it.
-    assert!(
-        failed <= 2 * ingresses.len(),
-        "{failed} of {}\n{}",
-        responses.len(),
-        cluster.logs()
-    );
     let problem = rollout(node)["problem"].to_string();
-    assert!(
-        problem.contains("failed (5xx")
-            && problem.contains("retries on the previous revision succeeded"),
-        "{problem}"
-    );
-    cluster.until("another node knows the problem", || {
-        problems(&cluster.nodes[2])["rollback/api"]["before"]["kind"] == "put"
+    assert!(problem.contains("failed (5xx"), "{problem}");
+    // The key of a resolved problem ends with its start time.
+    cluster.until("another node lists the rollback as resolved", || {
+        let problems = problems(&cluster.nodes[2]).to_string();
+        problems.contains("rollback/api@")
     });
+    assert!(problems(&cluster.nodes[2])["rollback/api"].is_null());
     let history = node.get_json("/v1/components/api/revisions");
     assert_eq!(history["items"][1]["outcome"], "failed", "{history}");
-}
-
-#[test]
-fn single_instance_with_past_errors_is_rolled_back_after_a_few_rescued_requests() {
-    let cluster = start("bake-single", 1, json!({"max": 1}));
-    let node = &cluster.nodes[0];
-    until_replaced(node, 1);
-    (0..60).for_each(|_| assert_eq!(send_request(node, "GET", "/status/500", 1), 500));
-    (0..30).for_each(|_| assert_eq!(send_request(node, "GET", "/release", 1), 200));
-    put(node, 500, json!({"max": 1}));
-    until_replaced(node, 2);
-    (0..6).for_each(|_| assert_eq!(send_request(node, "GET", "/release", 1), 200));
-    node.until("it is rolled back", || {
-        rollout(node)["state"] == "rolled-back"
-    });
 }
 
 #[test]
@@ -114,9 +87,14 @@ fn every_node_shows_the_counters_that_only_the_owner_is_sent() {
     let cluster = start("bake-shown", 3, json!({"max": 1}));
     let first = &cluster.nodes[0];
     until_replaced(first, 1);
-    put(first, 500, json!({"max": 1}));
-    until_replaced(first, 2);
-    assert_eq!(send_request(first, "POST", "/release", 1), 500);
+    put(
+        first,
+        500,
+        json!({"max": 1, "rollout": {"bake_time": "5m"}}),
+    );
+    first.until("the new revision fails a request", || {
+        send_request(first, "POST", "/release", 1) == 500
+    });
     let mut open = TcpStream::connect(first.http).expect("connected");
     let head = b"GET /sleep?ms=600000 HTTP/1.1\r\nHost: api.localhost\r\n\r\n";
     std::io::Write::write_all(&mut open, head).expect("sent");
@@ -133,20 +111,19 @@ fn every_node_shows_the_counters_that_only_the_owner_is_sent() {
 }
 
 #[test]
-fn release_without_standby_is_rolled_back_when_several_clients_get_errors() {
-    let cluster = start("bake-alone", 1, json!({"max": 1}));
+fn release_that_fails_only_the_posts_of_one_client_is_rolled_back() {
+    let cluster = start("bake-posts", 1, json!({"max": 1}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
     put(node, 500, json!({"max": 1}));
-    until_replaced(node, 2);
-    assert_eq!(send_request(node, "POST", "/release", 1), 500);
-    node.until("it is in doubt", || {
-        rollout(node)["bake"]["in_doubt"] == true
-    });
     std::thread::scope(|scope| {
         let waiting =
             scope.spawn(|| maelctl(node, &["comp", "rollout", "status", "api", "--wait"]));
-        (2..12).for_each(|client| _ = send_request(node, "POST", "/release", client));
+        while !waiting.is_finished() {
+            send_request(node, "GET", "/status/200", 1);
+            send_request(node, "POST", "/release", 1);
+            std::thread::sleep(Duration::from_millis(50));
+        }
         let (code, text) = waiting.join().expect("it ends");
         assert!(
             code == 1 && text.contains("rolled back to revision 1"),
@@ -159,97 +136,25 @@ fn release_without_standby_is_rolled_back_when_several_clients_get_errors() {
 }
 
 #[test]
-fn deploy_fails_without_a_rollback_while_one_client_gets_errors() {
-    let cluster = start("bake-one-client", 1, json!({"max": 1}));
-    let node = &cluster.nodes[0];
-    assert_eq!(send_request(node, "GET", "/release", 1), 200);
-    put(node, 500, json!({"max": 1}));
-    until_replaced(node, 2);
-    std::thread::scope(|scope| {
-        let waiting =
-            scope.spawn(|| maelctl(node, &["comp", "rollout", "status", "api", "--wait"]));
-        while !waiting.is_finished() {
-            send_request(node, "GET", "/status/200", 1);
-            send_request(node, "POST", "/release", 1);
-            std::thread::sleep(std::time::Duration::from_millis(50));
-        }
-        let (code, text) = waiting.join().expect("it ends");
-        assert!(code == 10 && text.contains("rollout undo api"), "{text}");
-    });
-    assert_eq!(rollout(node)["revision"], 2);
-}
-
-#[test]
 fn consecutive_bad_releases_roll_back_to_the_good_one() {
     let cluster = start("bake-twice", 1, json!({}));
     let node = &cluster.nodes[0];
-    let until_back = || {
+    until_replaced(node, 1);
+    for (status, rollback) in [(500, 3), (503, 5)] {
+        put(node, status, json!({}));
         node.until("it is rolled back", || {
             send_request(node, "GET", "/release", 1);
-            rollout(node)["state"] == "rolled-back"
-        })
-    };
-    assert_eq!(send_request(node, "GET", "/release", 1), 200);
-    put(node, 500, json!({}));
-    until_replaced(node, 2);
-    assert_eq!(send_request(node, "POST", "/release", 1), 500);
-    put(node, 503, json!({}));
-    until_replaced(node, 3);
-    until_back();
-    node.until("the first one serves", || {
-        send_request(node, "POST", "/release", 1) == 200
-    });
-    node.until("the others are gone", || node.states() == ["ready"]);
-    put(node, 503, json!({}));
-    until_replaced(node, 5);
-    assert_eq!(
-        send_request(node, "GET", "/release", 1),
-        200,
-        "the standby answers"
-    );
-    until_back();
+            let rollout = rollout(node);
+            rollout["state"] == "rolled-back" && rollout["revision"] == rollback
+        });
+        node.until("only the first definition serves", || {
+            send_request(node, "GET", "/release", 1) == 200 && node.states() == ["ready"]
+        });
+    }
 }
 
 #[test]
-fn a_rollout_pauses_while_its_first_instance_fails_requests() {
-    let cluster = start("rollout-pause", 1, json!({"min": 2}));
-    let node = &cluster.nodes[0];
-    until_replaced(node, 1);
-    assert_eq!(send_request(node, "POST", "/release", 1), 200);
-    let (dir, app) = (node.dir.display(), testapp());
-    // The script lets only the first instance start. All others block until the file `go` exists.
-    let script = format!(
-        "mkdir {dir}/first || until test -e {dir}/go; do sleep 0.05; done; exec {}",
-        app.display()
-    );
-    put(
-        node,
-        500,
-        json!({"min": 2, "command": ["sh", "-c", script]}),
-    );
-    node.until("the first instance fails a request", || {
-        send_request(node, "POST", "/release", 1) == 500
-    });
-    node.until("the rollout is paused", || {
-        node.api("GET", "/v1/components/api/plan", "")
-            .1
-            .contains("this node's turn in the rollout")
-    });
-
-    std::fs::write(node.dir.join("go"), "").expect("written");
-    node.until("the second instance is ready", || {
-        rollout(node)["ready"] == 2
-    });
-    assert_eq!(rollout(node)["old"], 1);
-
-    node.until("successful requests resume the rollout", || {
-        send_request(node, "POST", "/status/200", 1);
-        rollout(node)["old"] == 0
-    });
-}
-
-#[test]
-fn job_with_failing_runs_is_rolled_back() {
+fn job_with_failing_runs_is_reported_but_not_rolled_back() {
     let node = Daemon::start("process");
     let put = |command| {
         node.put(
@@ -265,8 +170,11 @@ fn job_with_failing_runs_is_rolled_back() {
         node.get_json("/v1/overview")["schedules"]["often"]["last_ok"].is_u64()
     });
     put("false");
-    node.until("it is rolled back", || {
-        rollout(&node)["state"] == "rolled-back"
+    node.until("the failed run is a problem", || {
+        problems(&node)["failed-run/often"].is_object()
+    });
+    consistently(Duration::from_secs(8), "the revision stays", || {
+        rollout(&node)["revision"] == 2
     });
 }
 
@@ -274,26 +182,12 @@ fn job_with_failing_runs_is_rolled_back() {
 fn preexisting_errors_cause_no_rollback() {
     let cluster = start("bake-outage", 1, json!({}));
     let node = &cluster.nodes[0];
-    assert_eq!(send_request(node, "GET", "/release", 1), 200);
-    put(node, 201, json!({}));
-    until_replaced(node, 2);
-    for client in 0..40 {
-        assert_eq!(send_request(node, "GET", "/status/503", client), 503);
-    }
-    node.until("the error spike is a problem", || {
-        problems(node)["errors/api"].is_object()
+    until_replaced(node, 1);
+    under_load(&[node.http], "/status/500", || {
+        put(node, 201, json!({}));
+        until_replaced(node, 2);
     });
-    node.until("the revision is healthy", || {
-        rollout(node)["healthy"] == true
-    });
-    let rollout = rollout(node);
-    assert_eq!(
-        (&rollout["revision"], &rollout["bake"]["in_doubt"]),
-        (&json!(2), &json!(false)),
-        "{rollout}"
-    );
-    put(node, 201, json!({"rollout": {"bake_time": "0s"}}));
-    node.until("the standby is gone", || node.states() == ["ready"]);
+    assert_eq!(send_request(node, "GET", "/release", 1), 201);
 }
 
 #[test]

@@ -7,7 +7,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::background_clients::under_load;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::full_disk::ClusterDisks;
@@ -359,65 +358,43 @@ fn write_site(laptop: &Workstation, status: u16, workers: &[&str]) {
 }
 
 #[test]
-fn a_service_that_fails_after_apply_has_returned_rolls_back_the_whole_release() {
-    let (cluster, laptop) = (Cluster::start("late-rollback", 2), Workstation::new());
-    let node = &cluster.nodes[0];
-    write_site(&laptop, 200, &["worker", "patched", "pruned"]);
-    laptop.expect(0, node, "apply");
-    assert_eq!(node.ask("api.localhost", "/release").0, 200);
-    write_site(&laptop, 500, &["worker", "patched", "added"]);
-    laptop.expect(0, node, "apply --prune");
-    laptop.expect(0, node, "comp set shop-patched --env VERSION=hotfix");
+fn errors_after_a_release_is_done_roll_nothing_back_and_the_problem_names_the_release() {
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    for status in [200, 500] {
+        write_site(&laptop, status, &[]);
+        laptop.expect(0, node, "apply");
+    }
 
-    under_load(&[node.http], "/release", || {
-        cluster.until("the release is rolled back", || {
-            node.get_json("/v1/projects/shop")["state"] == "failed"
-        });
+    node.until("the errors are a problem", || {
+        assert_eq!(node.ask("api.localhost", "/release").0, 500);
+        node.get_json("/v1/overview")["problems"]["errors/shop-web"].is_object()
     });
 
-    let versions =
-        ["shop-web", "shop-worker", "shop-pruned", "shop-patched"].map(|name| version(node, name));
-    assert_eq!(versions, ["200", "200", "200", "hotfix"]);
-    laptop.expect(5, node, "comp show shop-added");
+    let status = laptop.expect(10, node, "status");
     assert_has(
-        &laptop.expect(1, node, "project show shop --wait"),
-        &[
-            "failed (5xx",
-            "not rolled back: shop-migrate",
-            "not rolled back: shop-patched",
-        ],
+        &Vec::from_iter(status.split_whitespace()).join(" "),
+        &["release 2 of project shop", "`maelctl rollback shop`"],
     );
-    assert_has(
-        &laptop.expect(0, node, "project show shop"),
-        &["shop-pruned"],
-    );
-    laptop.expect(5, node, "comp rollout undo shop-worker");
-    cluster.until("the rollback is a problem that alerts report", || {
-        let overview = cluster.nodes[1].get_json("/v1/overview");
-        overview["problems"]["rollback/shop-web"].is_object()
-    });
+    assert_eq!(version(node, "shop-web"), "500");
 }
 
 #[test]
 fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
     let (node, laptop) = (&Daemon::start("process"), Workstation::new());
-    write_site(&laptop, 200, &["worker"]);
+    write_site(&laptop, 200, &["worker", "pruned"]);
     laptop.expect(0, node, "apply");
-    write_site(&laptop, 500, &["worker"]);
+    write_site(&laptop, 500, &["worker", "added"]);
     std::thread::scope(|scope| {
-        let apply = scope.spawn(|| laptop.expect(1, node, "apply"));
-        // Send requests slowly. Without a standby or a baseline, a rollback needs 100 failures from
-        // one client, which takes longer than a release without traffic would wait.
+        let apply = scope.spawn(|| laptop.expect(1, node, "apply --prune"));
         while !apply.is_finished() {
             node.ask("api.localhost", "/release");
             std::thread::sleep(maelstrom::deploy::release::MIN_READY_TIME / 30);
         }
         assert_has(&apply.join().expect("it fails"), &["failed (5xx"]);
     });
-    assert_eq!(
-        [version(node, "shop-web"), version(node, "shop-worker")],
-        ["200", "200"]
-    );
+    let versions = ["shop-web", "shop-worker", "shop-pruned"].map(|name| version(node, name));
+    assert_eq!(versions, ["200"; 3]);
+    laptop.expect(5, node, "comp show shop-added");
 }
 
 #[test]

@@ -129,10 +129,12 @@ fn a_failing_definition_is_rolled_back_while_the_previous_one_serves_every_reque
 fn short_lived_revision_is_a_valid_rollback_target() {
     let cluster = start("soon-replaced");
     // The new version serves at first, so no old instance is left by the time it fails.
-    let serves_for_a_while = r#""$0" & sleep 3; kill $!; exit 3"#;
+    let serves_for_a_while = r#""$0" & sleep 2; kill $!; exit 3"#;
     let command = json!(["sh", "-c", serves_for_a_while, testapp()]);
     put(&cluster.nodes[0], json!({"command": command}));
     cluster.until("the first definition serves again", || {
+        // Requests keep the rollout in progress for its bake time.
+        cluster.nodes[0].get("api.localhost");
         let view = rollout(&cluster.nodes[1]);
         view["state"] == "rolled-back" && view["ready"] == 1
     });
@@ -369,7 +371,7 @@ fn a_definition_that_fails_at_its_first_event_is_rolled_back_even_if_no_old_inst
             state(&daemon).as_str(),
             rollout(&daemon)["revision"].clone()
         ),
-        ("done", json!(2))
+        ("rolling", json!(2))
     );
     daemon.until("it is answered again", || {
         daemon.get("api.localhost") == 200

@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::exit::Failure;
 
 pub(super) use put::change;
-pub(super) use rollout::{check_error_rate, wait};
+pub(super) use rollout::wait;
 
 mod flags;
 mod ls;

@@ -625,19 +625,6 @@ async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Fai
     if view.state == ReleaseState::Done {
         warn_about_queues(view, context).await;
         await_certificates(view, context).await;
-        for component in view.components.keys() {
-            // The API's RFC 3339 timestamps sort lexicographically.
-            if let Ok(rollout) = context.client.rollout(component).await
-                && rollout.updated_at >= view.began_at
-            {
-                super::comp::check_error_rate(
-                    &rollout,
-                    &format!("maelctl rollback {name}"),
-                    context,
-                )
-                .await?;
-            }
-        }
         return context.show(
             view,
             name,

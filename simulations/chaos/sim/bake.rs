@@ -1,14 +1,12 @@
-//! Simulates bake time for a revision that returns errors. Counts responses and falls back to the
-//! standby like `src/proxy/forward/sender.rs`, feeding `rollout::Evidence`. Checks the guarantees
-//! in `docs/guides/deploy-and-roll-back.md`.
+//! Simulates the bake time of a revision that returns errors. Counts responses like
+//! `src/proxy/forward/attempt.rs`, and checks the guarantees in `docs/guides/deploy-and-roll-back.md`.
 
 use std::time::Duration;
 
-use maelstrom::deploy::{ChangeReason, Outcome, Revision, RolloutDecision};
-use maelstrom::observe::metrics::RequestOrigin;
+use maelstrom::deploy::{Outcome, Revision, RolloutDecision};
+use maelstrom::observe::outliers;
 
 use super::faults::component;
-use super::request::RequestKind;
 use super::rollout::revisions;
 use super::script::ScriptAction;
 use super::simulation::Simulation;
@@ -20,34 +18,16 @@ pub const BAKE_TIME: Duration = Duration::from_secs(4);
 impl Simulation {
     /// Records a response. Returns whether the client gets an error due to the bad revision.
     pub fn record_response(&mut self, host: Host, flight: u64) -> bool {
-        let machine = &self.machines[host];
-        let (Some(flight), Some(process)) = (machine.flights.get(&flight), &machine.process) else {
+        let Some(flight) = self.machines[host].flights.get(&flight) else {
             return false;
         };
         let (request, meter) = (&flight.request, &flight.permit.endpoint.meter);
         if self.watched().map(component).as_ref() != Some(&request.component) {
             return false;
         }
-        meter.record_client_traffic();
-        if self.erring.as_ref() != Some(&meter.fingerprint) {
-            meter.tally_success();
-            return false;
-        }
-        meter.tally_failure(RequestOrigin::Client(request.id));
-        let is_get = matches!(request.kind, RequestKind::Client { once: false });
-        let endpoints = process.endpoint_sets.get(&request.component);
-        let Some(standby) = is_get.then(|| endpoints.try_standby()).flatten() else {
-            return true;
-        };
-        let has_responded = machine
-            .instances
-            .get(&standby.instance)
-            .is_some_and(|one| !one.is_frozen);
-        meter.retry_on_standby().end(has_responded);
-        standby.release(self.net.now());
-        self.coverage
-            .count("the standby answered", u64::from(has_responded));
-        !has_responded
+        let is_erring = self.erring.as_ref() == Some(&meter.fingerprint);
+        meter.record_outcome(outliers::Outcome::of(if is_erring { 500 } else { 200 }));
+        is_erring
     }
 
     /// Checks the rollout controller's bake time decision against whether the simulated revision
@@ -61,13 +41,8 @@ impl Simulation {
         let is_erring = self.erring.as_ref() == Some(&current.fingerprint);
         let property = match decision.outcome {
             Outcome::Errors { .. } if !is_erring => "a revision that answers well passes its bake",
-            Outcome::Proven if is_erring => {
-                "a revision that fails every request does not pass its bake"
-            }
-            Outcome::Errors { .. }
-            | Outcome::Proven
-            | Outcome::Failed { .. }
-            | Outcome::Healthy => return,
+            _ if current.is_healthy() => "a rollout that is done stays done",
+            Outcome::Errors { .. } | Outcome::Failed { .. } | Outcome::Healthy => return,
         };
         self.fail(
             property,
@@ -82,10 +57,9 @@ impl Simulation {
     /// applies.
     fn erring_revision(&self) -> Option<(usize, bool)> {
         let index = self.watched()?;
-        let (all, current) = revisions(self.machines[0].process.as_ref()?, &component(index))?;
-        let is_baking =
-            all.is_baking(current.number, Duration::ZERO) && current.why == ChangeReason::Put;
-        (self.erring.as_ref() == Some(&current.fingerprint)).then_some((index, is_baking))
+        let (_, current) = revisions(self.machines[0].process.as_ref()?, &component(index))?;
+        (self.erring.as_ref() == Some(&current.fingerprint))
+            .then_some((index, current.is_pending()))
     }
 
     /// Sends traffic to an erroring revision, or replaces it manually if automatic rollback does

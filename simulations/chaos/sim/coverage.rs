@@ -80,7 +80,6 @@ pub const COVERAGE_POINTS: &[&str] = &[
     "rolled back",
     "rolled back at the deadline",
     "rolled back for its answers",
-    "the standby answered",
     "no revision to go back to",
 ];
 

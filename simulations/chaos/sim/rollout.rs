@@ -9,7 +9,8 @@ use maelstrom::base::id::{ComponentName, InstanceId};
 use maelstrom::crdt::row::ROW_MAX;
 use maelstrom::crdt::{Key, Kind, Register, Row};
 use maelstrom::deploy::{
-    CHECK_INTERVAL, ChangeReason, Outcome, Revision, Revisions, RolloutDecision, decide,
+    CHECK_INTERVAL, ChangeReason, Outcome, Revision, Revisions, RolloutDecision, START_WINDOW,
+    decide,
 };
 use maelstrom::model::failure::Phase;
 use maelstrom::node::ComponentDefinitions as _;
@@ -163,7 +164,7 @@ impl Simulation {
             }
             (outcome, _) => {
                 let coverage_point = match outcome {
-                    Outcome::Healthy | Outcome::Proven => "revision found healthy",
+                    Outcome::Healthy => "revision found healthy",
                     Outcome::Failed { .. } | Outcome::Errors { .. } => "no revision to go back to",
                 };
                 all.mark(current.number, outcome);
@@ -210,15 +211,21 @@ impl Simulation {
             failures,
             now.mono,
         );
-        let rollout = process.components.component(name)?.0.rollout;
-        let (evidence, age) = (
-            status.evidence(name, &current.fingerprint),
+        let component = process.components.component(name)?.0;
+        let (bake, age) = (
+            status.bake(name, &current.fingerprint),
             now.wall.since(current.at()),
         );
-        // Pass predicates that accept every revision, because settings are not simulated.
-        let decision = evidence
-            .decide(&all, (current.number, age), rollout, |_| true)
-            .or_else(|| decide(&all, current.number, &observed?, rollout, |_| true))?;
+        // Pass a predicate that accepts every revision, because settings are not simulated.
+        let revision = (current.number, age);
+        let decision = decide(
+            &component,
+            &all,
+            revision,
+            &observed?,
+            bake.as_ref(),
+            |_| true,
+        )?;
         Some((all, current, decision))
     }
 
@@ -237,7 +244,7 @@ impl Simulation {
         let has_served = |revision: &Revision| {
             let process = self.machines[host].process.as_ref();
             revision.is_healthy()
-                || !revision.has_errors()
+                || revision.outcome.is_none()
                     && process.is_some_and(|one| {
                         one.node.view().status().serves(name, &revision.fingerprint)
                     })
@@ -252,7 +259,7 @@ impl Simulation {
             &decision.outcome,
             decision.back_to.and_then(|to| all.get(to)),
         ) {
-            (Outcome::Proven | Outcome::Errors { .. }, _) => return,
+            (Outcome::Errors { .. }, _) => return,
             (Outcome::Healthy, _) if works(current) => return,
             (Outcome::Healthy, _) => "a revision that never starts is not healthy",
             (Outcome::Failed { .. }, Some(back)) if !works(back) => {
@@ -273,7 +280,10 @@ impl Simulation {
                 let mut earlier = all
                     .iter()
                     .filter(|one| one.number < current.number && one.doc.is_some());
-                if !earlier.any(has_served) {
+                // The rollout of a component that is scaled to zero is done if nothing starts it.
+                let is_done = now.since(self.put_at[version]) >= START_WINDOW / 2
+                    && (self.watched()).is_some_and(|at| self.script.mix.components[at].min == 0);
+                if is_done || !earlier.any(has_served) {
                     return;
                 }
                 "a revision that fails is rolled back"

@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
 use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
@@ -40,14 +40,10 @@ const RETIRING: u32 = 1 << 30;
 
 const LIMIT_MAX: u32 = RETIRING - 1;
 
-/// Concurrency limit of the standby instance. Kept low because retrying every failed request would
-/// double the load during an outage.
-const STANDBY_CONCURRENCY_LIMIT: u32 = 5;
-
 /// The permits of one live instance.
 ///
 /// Invariant: at most `limit` permits are held at any moment, and none is given while the instance
-/// is closed, except by [`EndpointSet::try_standby`].
+/// is closed.
 ///
 /// # Examples
 /// ```
@@ -404,9 +400,6 @@ pub struct EndpointSet {
     pub component: ComponentName,
     live: ArcSwap<Vec<Arc<Endpoint>>>,
     waiting: AtomicU32,
-    /// A closed instance of the previous revision. Serves requests that the new revision fails
-    /// during its bake time.
-    standby: ArcSwapOption<Endpoint>,
     meters: Mutex<Vec<Arc<Meter>>>,
     /// Outcomes of the client requests that entered the cluster on this node.
     pub outcomes: OutcomeTracker,
@@ -424,7 +417,6 @@ impl EndpointSet {
             component,
             live: ArcSwap::from_pointee(Vec::new()),
             waiting: AtomicU32::new(0),
-            standby: ArcSwapOption::empty(),
             meters: Mutex::default(),
             outcomes: OutcomeTracker::default(),
             paths: PathMeter::default(),
@@ -453,22 +445,6 @@ impl EndpointSet {
             each(&meter.fingerprint, meter.take());
             is_held
         });
-    }
-
-    pub fn set_standby(&self, standby: Option<&Arc<Endpoint>>) {
-        if self.standby.load().as_ref().map(Arc::as_ptr) != standby.map(Arc::as_ptr) {
-            self.standby.store(standby.cloned());
-        }
-    }
-
-    /// Acquires a permit on the standby, if one exists and has capacity. The standby may stop at
-    /// any time.
-    pub fn try_standby(&self) -> Option<Arc<Endpoint>> {
-        let standby = self.standby.load_full()?;
-        let limit = standby.limit().min(STANDBY_CONCURRENCY_LIMIT);
-        let acquire = |state: u32| (state & LIMIT_MAX < limit).then_some(state + 1);
-        let acquired = (standby.state).fetch_update(Ordering::AcqRel, Ordering::Relaxed, acquire);
-        acquired.is_ok().then_some(standby)
     }
 
     /// Replaces the list of live instances. Only the owning activation may call this.

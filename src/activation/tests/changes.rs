@@ -240,85 +240,22 @@ fn exclusive_instance_never_starts_while_another_is_stopping() {
 }
 
 #[test]
-fn an_old_instance_becomes_the_standby_unless_it_is_frozen() {
-    for is_frozen in [false, true] {
-        let (mut harness, old) = Harness::warm(|_| {});
-        harness
-            .activation
-            .endpoints()
-            .meter("v1")
-            .record_client_traffic();
-        if is_frozen {
-            harness.pass(Duration::from_secs(31));
-            assert!(harness.freezes());
-        }
-        harness.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
-        harness.wait(1);
-        let new = harness.starts().pop().expect("a start");
-        harness.up(&new);
-        assert_eq!(
-            harness.activation.bake.is_standby(&old),
-            !is_frozen,
-            "{:?}",
-            harness.notes
-        );
+fn a_new_revision_is_compared_with_the_last_minute_of_the_old_one() {
+    use crate::observe::outliers::Outcome;
+    let (mut harness, _) = Harness::warm(|c| c.freeze_after = None);
+    let old = harness.activation.endpoints().meter("v1");
+    (0..500).for_each(|_| old.record_outcome(Outcome::Failure));
+    for _ in 0..7 {
+        harness.pass(Duration::from_secs(10));
+        harness.handle_input(ActivationInput::Tick);
     }
-}
-
-#[test]
-fn a_single_instance_that_has_recovered_is_the_standby_while_it_is_needed() {
-    let single = |c: &mut Component| c.max_instances = std::num::NonZeroU32::MIN;
-    let client = crate::observe::metrics::RequestOrigin::Client(1);
-    for fails in [false, true] {
-        let (mut harness, old) = Harness::warm(single);
-        let meter = harness.activation.endpoints().meter("v1");
-        meter.record_client_traffic();
-        (0..500).for_each(|_| meter.tally_failure(client));
-        (0..30).for_each(|_| meter.tally_success());
-        harness.handle_input(ActivationInput::Define(component(single), "v2".into()));
-        harness.wait(1);
-        let new = harness.starts().pop().expect("a start");
-        harness.up(&new);
-        assert!(harness.activation.bake.is_standby(&old));
-        if fails {
-            harness
-                .activation
-                .endpoints()
-                .meter("v2")
-                .tally_failure(client);
-        }
-        // The permit keeps the new instance from being frozen.
-        let _held = harness.activation.endpoints().try_acquire(0);
-        harness.pass(Duration::from_secs(31));
-        assert_eq!(harness.activation.bake.is_standby(&old), fails);
-    }
-}
-
-#[test]
-fn unanswered_requests_fail_the_bake_unless_the_baseline_was_slow_too() {
-    for (baseline_seconds, expected) in [(0, 200), (20, 1)] {
-        let (mut harness, _) = Harness::warm(|_| {});
-        let old = harness.activation.endpoints().meter("v1");
-        old.tally_success();
-        (0..baseline_seconds).for_each(|second| old.record_slow_second(second == 0));
-        harness.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
-        let new = harness.activation.endpoints().meter("v2");
-        (0..200).for_each(|_| new.record_slow_second(true));
-        let mut failed_after = |seconds| {
-            harness.pass(Duration::from_secs(seconds));
-            harness.handle_input(ActivationInput::Tick);
-            harness
-                .activation
-                .bake_report()
-                .expect("a report")
-                .tally
-                .failed
-        };
-        assert_eq!(failed_after(0), 1, "the deploy waits");
-        assert_eq!(failed_after(40), expected);
-        new.tally_success();
-        assert_eq!(failed_after(0), 0, "the revision was only slow");
-    }
+    (0..30).for_each(|_| old.record_outcome(Outcome::Success));
+    harness.handle_input(ActivationInput::Define(component(|_| {}), "v2".into()));
+    let new = harness.activation.endpoints().meter("v2");
+    (0..5).for_each(|_| new.record_outcome(Outcome::Failure));
+    let report = harness.activation.bake_report().expect("a report");
+    assert_eq!((report.old.requests, report.old.failed), (30, 0));
+    assert!(report.is_failing());
 }
 
 #[test]

@@ -26,7 +26,7 @@ pub struct RolloutView {
     pub coming: u32,
     /// Instances of other revisions that are still serving.
     pub old: u32,
-    /// Whether an instance of this revision has been ready for ten seconds.
+    /// Whether the revision has started and passed its bake time.
     pub healthy: bool,
     /// The minimum instance count.
     pub min: u32,
@@ -48,11 +48,10 @@ pub struct RolloutView {
 /// Response statistics of a revision during its bake time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BakeView {
+    /// Number of requests that the revision has received.
     pub answers: u64,
-    /// Number of responses that were 5xx, aborted or timed out.
+    /// Number of requests that got a server error, timed out or were abandoned.
     pub failed: u64,
-    /// Whether the failure rate is far above that of the previous revision.
-    pub in_doubt: bool,
 }
 
 /// Rollout progress on one node.

@@ -239,9 +239,7 @@ impl ReleaseProgress {
                     if !self.terminate_jobs(context, observed, &target).await {
                         return Ok(());
                     }
-                    return context
-                        .restore(observed, &before, &target, names, problem)
-                        .await;
+                    return context.restore(observed, &before, names, problem).await;
                 }
             };
             if let Some(text) = permanent_failure(done)? {
@@ -522,7 +520,6 @@ impl ReleaseController {
         &self,
         observed: &ObservedRelease,
         before: &ProjectSnapshot,
-        target: &ProjectSnapshot,
         names: BTreeSet<ComponentName>,
         mut problem: ReleaseFailure,
     ) -> Result<(), EditError> {
@@ -530,18 +527,10 @@ impl ReleaseController {
         let names = self.catalog.read().removal_order(&names);
         for name in names {
             let current = self.catalog.read().component(&name).cloned();
-            let [old, new] = [before, target].map(|content| {
-                self.catalog
-                    .read()
-                    .wanted(&name, content.components.get(&name)?)
-                    .ok()
-            });
+            let old = before.components.get(&name);
+            let old = old.and_then(|old| self.catalog.read().wanted(&name, old).ok());
             if let Some(current) = &current
-                && let Some(reason) =
-                    observed
-                        .project
-                        .release
-                        .keeps(&current.value, old.as_ref(), new.as_ref())
+                && let Some(reason) = observed.project.release.keeps(&current.value, old.as_ref())
             {
                 let keep = observed.with(None, move |_, project| {
                     _ = project.release.kept.insert(name, reason)

@@ -8,34 +8,27 @@ use std::sync::Arc;
 
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
-use crate::base::time::Now;
 use crate::crdt::Version;
 use crate::daemon::agent::Services;
 use crate::daemon::controllers::{BoxError, Controller};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::deploy::{CHECK_INTERVAL, Revision, RolloutDecision, RolloutTracker, decide};
-use crate::model::bake::BAKE_TIME_MAX;
 use crate::node::ClusterView;
 use crate::placement::controller::Scope;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::Edit;
 use crate::registry::rows::{components, revisions};
 
-/// Cached state of a component whose current revision has started.
-struct SettledRevision {
-    /// Cache key: the definition version, the revision history version and the settings hash.
-    versions: (Version, Option<Version>, Option<String>),
-    /// The revision's fingerprint during its bake time, while error responses can still trigger a
-    /// rollback.
-    baking_fingerprint: Option<String>,
-}
+/// The definition version, the revision history version and the settings hash of a component.
+type Versions = (Version, Option<Version>, Option<String>);
 
 pub(super) struct RolloutController {
     view: Arc<ClusterView>,
     catalog: Arc<Catalog>,
     writer: AuditedWriter,
     clock: Clock,
-    settled: BTreeMap<ComponentName, SettledRevision>,
+    /// The components whose rollout has its final outcome.
+    settled: BTreeMap<ComponentName, Versions>,
     tracker: RolloutTracker,
 }
 
@@ -53,37 +46,23 @@ impl RolloutController {
 
     /// Whether a rollout needs evaluation; `None` for an unknown component. Every node caches this, so
     /// that a settled component costs neither an election nor parsing its revisions.
-    fn is_open(&mut self, name: &ComponentName, now: Now) -> Option<bool> {
+    fn is_open(&mut self, name: &ComponentName) -> Option<bool> {
         let definitions = self.catalog.read();
         let (version, revisions) = definitions.versions(name)?;
         let component = &definitions.component(name)?.value;
         let versions = (version, revisions, definitions.settings.mark(component));
-        drop(definitions);
-        let is_decisive =
-            |fingerprint: &String| self.view.status().evidence(name, fingerprint).is_decisive();
-        if self.settled.get(name).is_some_and(|settled| {
-            settled.versions == versions
-                && !settled.baking_fingerprint.as_ref().is_some_and(is_decisive)
-        }) {
+        if self.settled.get(name) == Some(&versions) {
             return Some(false);
         }
-        let definitions = self.catalog.read();
         let revision = revisions::current_revision(&definitions, name)?;
-        self.settled.remove(name);
-        if revision.is_healthy() || revision.has_errors() {
+        let is_settled = revision.is_healthy() || revision.has_errors();
+        if is_settled {
             self.tracker.retain(|open| open != name);
-            let age = now.wall.since(revision.at());
-            let is_baking = definitions.revisions(name)?.is_baking(revision.number, age);
-            let baking_fingerprint = is_baking.then_some(revision.fingerprint);
-            self.settled.insert(
-                name.clone(),
-                SettledRevision {
-                    versions,
-                    baking_fingerprint,
-                },
-            );
+            self.settled.insert(name.clone(), versions);
+        } else {
+            self.settled.remove(name);
         }
-        Some(true)
+        Some(!is_settled)
     }
 
     /// The edit that records the outcome of a rollout, once there is one.
@@ -101,19 +80,20 @@ impl RolloutController {
         let (instances, failures) = (status.instance_reports(name), status.start_failures(name));
         let observed = self
             .tracker
-            .observe(name, fingerprint, instances, failures, now.mono);
-        let evidence = status.evidence(name, fingerprint);
+            .observe(name, fingerprint, instances, failures, now.mono)?;
+        let bake = status.bake(name, fingerprint);
         drop(status);
         let is_other = |good: &Revision| {
             revisions::has_different_definition(&self.catalog.read(), name, good, fingerprint)
         };
-        // Disable automatic rollback after the bake time: a start failure then indicates an outage,
-        // which an older definition would not fix.
-        let mut rollout = component.rollout;
-        rollout.rollback &= age < BAKE_TIME_MAX;
-        let RolloutDecision { outcome, back_to } = evidence
-            .decide(&all, (number, age), rollout, is_other)
-            .or_else(|| decide(&all, number, &observed?, rollout, is_other))?;
+        let RolloutDecision { outcome, back_to } = decide(
+            &component,
+            &all,
+            (number, age),
+            &observed,
+            bake.as_ref(),
+            is_other,
+        )?;
         if let Some(problem) = outcome.problem() {
             tracing::warn!(component = %name, revision = number, back_to, problem, "a rollout failed");
         }
@@ -139,7 +119,7 @@ impl Controller for RolloutController {
         let mut names = BTreeSet::from_iter(self.view.status().loads.keys().cloned());
         self.settled.retain(|name, _| names.contains(name));
         self.tracker.retain(|name| names.contains(name));
-        names.retain(|name| self.is_open(name, now) == Some(true));
+        names.retain(|name| self.is_open(name) == Some(true));
         names
     }
 

@@ -413,13 +413,11 @@ fields! { RolloutStrategy {
     // Kubernetes' `progressDeadlineSeconds`: enough to pull a large image and to start a slow
     // program several times.
     deadline: live "rollout.deadline" duration(TIMEOUT_RANGE) = Duration::from_secs(600),
-    /// How long Maelstrom monitors a new revision's error rate while keeping an old instance on
-    /// standby for a fast rollback (the bake time). Use 0s to skip this monitoring period [default:
-    /// 2m]
+    /// How long a rollout compares the error rate of a new revision that receives requests with that
+    /// of the old one (the bake time). Use 0s to ignore errors [default: 15s]
     #[flag(Rollouts, 6, "DURATION", long = "bake-time")]
-    // The default bake time is long enough to evaluate a revision that gets one request every ten
-    // seconds, and short enough to retire old code quickly.
-    bake_time: live "rollout.bake_time" duration(Duration::ZERO..=Duration::from_secs(3600)) = Duration::from_secs(120),
+    // Deploy commands wait for it, and any outage during it is taken for a bad release.
+    bake_time: live "rollout.bake_time" duration(Duration::ZERO..=Duration::from_secs(3600)) = Duration::from_secs(15),
 }}
 
 impl NamedEnum for Kind {}

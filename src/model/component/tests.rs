@@ -131,7 +131,7 @@ fn an_image_alone_gets_every_default() {
             "queue": 4096, "max_body": "64MiB", "access_log": null, "buffer": true,
             "health": {"command": [], "path": null, "host": null, "headers": {}, "interval": "10s", "timeout": "5s", "failures": 3},
             "affinity": null, "singleton": null, "before": null, "update_order": "start-first",
-            "rollout": {"order": "series-first", "rollback": true, "deadline": "10m", "bake_time": "2m"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
+            "rollout": {"order": "series-first", "rollback": true, "deadline": "10m", "bake_time": "15s"}, "constraints": [], "labels": {}, "stop": {"signal": "SIGTERM", "grace": "10s"},
         })
     );
 }
@@ -1118,7 +1118,7 @@ fn by_default_a_rollout_starts_with_one_node_and_rolls_back() {
             order: RolloutOrder::SeriesFirst,
             rollback: true,
             deadline,
-            bake_time: Duration::from_secs(120),
+            bake_time: Duration::from_secs(15),
         }
     );
     assert_eq!(

@@ -90,7 +90,6 @@ impl Cluster {
                             starting: 0,
                             used_memory: 0,
                             connected: 0,
-                            is_failing: false,
                             is_blocked: false,
                         },
                     )

@@ -1,14 +1,36 @@
-//! Reports the outcome of an attempt to the load balancer and the concurrency limiter.
+//! Reports the outcome of an attempt to the load balancer, the concurrency limiter and the rollout.
 
 use std::time::Duration;
+
+use http::HeaderMap;
 
 use crate::activation::endpoints::Endpoint;
 use crate::base::time::Mono;
 use crate::observe::outliers::{Outcome, Sample};
 use crate::proxy::admission::{Admission, OutstandingRequest};
+use crate::proxy::headers::EVENT;
+use crate::proxy::outcome::ABANDONED_MIN;
 
-/// A request that is canceled sooner than this says nothing about its backend.
-const ABANDONED_MIN: Duration = Duration::from_millis(500);
+/// The origin of a request, which decides how it counts when a new revision is judged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    Client,
+    /// A scheduled run or a queue message. It counts only once it has ended, because it may
+    /// legitimately outlast a rollout.
+    Event,
+    /// A manual or SDK invocation. It does not count, because the caller may be provoking errors.
+    Call,
+}
+
+impl Origin {
+    pub(super) fn of(headers: &HeaderMap) -> Self {
+        match headers.get(EVENT) {
+            None => Self::Client,
+            Some(event) if event == "call" => Self::Call,
+            Some(_) => Self::Event,
+        }
+    }
+}
 
 /// The state of a local instance when a request was sent to it.
 #[derive(Clone, Copy)]
@@ -23,6 +45,7 @@ enum Backend<'a> {
         endpoint: &'a Endpoint,
         /// [`Endpoint::served`] at the start of the attempt.
         served: u64,
+        origin: Origin,
     },
     Peer(OutstandingRequest),
 }
@@ -43,12 +66,20 @@ impl<'a> Attempt<'a> {
     pub(super) fn local(
         admission: &'a dyn Admission,
         endpoint: &'a Endpoint,
+        origin: Origin,
         is_balanced: bool,
     ) -> Self {
+        if origin == Origin::Client {
+            endpoint.meter.begin_pending();
+        }
         let served = endpoint.served();
         Self {
             admission,
-            backend: Backend::Instance { endpoint, served },
+            backend: Backend::Instance {
+                endpoint,
+                served,
+                origin,
+            },
             is_balanced,
             started: admission.now(),
             concurrency: endpoint.next_position(),
@@ -102,7 +133,19 @@ impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         let latency = self.admission.now().since(self.started);
         let counts = |outcome: &Outcome| *outcome != Outcome::Abandoned || latency >= ABANDONED_MIN;
-        let Some(outcome) = self.outcome.filter(counts) else {
+        let outcome = self.outcome.filter(counts);
+        if let Backend::Instance {
+            endpoint, origin, ..
+        } = self.backend
+        {
+            if let Some(outcome) = outcome.filter(|_| origin != Origin::Call) {
+                endpoint.meter.record_outcome(outcome);
+            }
+            if origin == Origin::Client {
+                endpoint.meter.end_pending();
+            }
+        }
+        let Some(outcome) = outcome else {
             return;
         };
         let sample = Sample {
@@ -112,7 +155,9 @@ impl Drop for Attempt<'_> {
             outcome,
         };
         let health = match &self.backend {
-            Backend::Instance { endpoint, served } => {
+            Backend::Instance {
+                endpoint, served, ..
+            } => {
                 if endpoint.record_latency(&sample, *served) {
                     self.admission.freed(&endpoint.instance.component());
                 }

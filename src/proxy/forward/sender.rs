@@ -9,9 +9,9 @@ use std::time::Duration;
 use http::{HeaderValue, Method, Request, StatusCode, Version};
 use tokio::time::error::Elapsed;
 
-use super::attempt::{Attempt, AttemptStart};
+use super::attempt::{Attempt, AttemptStart, Origin};
 use super::response::{LocalResponse, UpstreamResponse};
-use super::{Forwarder, Timing, standby};
+use super::{Forwarder, Timing};
 use crate::activation::endpoints::{Endpoint, EndpointSet};
 use crate::base::connections::ClientKey;
 use crate::base::id::{InstanceId, NodeId};
@@ -35,7 +35,7 @@ use crate::proxy::upstream_tls;
 /// KiB) and the parsed head.
 const REQUEST_MEMORY: u64 = 12 * 1024;
 
-/// Interval at which a slow request reports its wait and checks whether its instance was abandoned.
+/// Interval at which a slow request checks whether its instance was abandoned.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Per-request HTTP state shared across attempts, including the retry budget.
@@ -119,7 +119,10 @@ impl HttpSender<'_> {
     ) -> Option<Outcome> {
         match result {
             Ok(Ok((response, _))) => Some(Outcome::of(response.status().as_u16())),
-            Ok(Err(AttemptError::Lost(_))) if self.is_uploaded() => Some(Outcome::Failure),
+            // Any client can send gRPC to a server that speaks only HTTP/1.
+            Ok(Err(AttemptError::Lost(_))) if self.is_uploaded() && !self.is_grpc => {
+                Some(Outcome::Failure)
+            }
             Ok(Err(_)) => None,
             Err(_) => Some(Outcome::Abandoned),
         }
@@ -172,20 +175,17 @@ impl ProtocolSender for HttpSender<'_> {
         }
         let limit = remaining.saturating_add(component.kind.end_grace());
         let is_replayable = self.retries.is_replayable();
-        let is_event = request.headers().contains_key(headers::EVENT);
-        let is_client_request = component.kind == Kind::Service && !is_event;
-        let sender = standby::sender(request.headers(), is_event, || {
-            self.forwarder.admission.random()
-        });
+        let origin = Origin::of(request.headers());
         let attempt = Attempt::local(
             &*self.forwarder.admission,
             permit.endpoint(),
+            origin,
             delivery.is_balanced,
         );
         self.orphan_start = (attempt.start()).filter(|_| component.has_adaptive_concurrency());
         let result = {
             let exchange = pin!(self.exchange(component, &permit, request));
-            await_response(permit.endpoint(), exchange, limit, is_replayable, is_event).await
+            await_response(permit.endpoint(), exchange, limit, is_replayable).await
         };
         attempt.end(self.outcome(&result));
         let is_good = matches!(&result, Ok(Ok((answer, _))) if answer.status().is_success());
@@ -193,49 +193,17 @@ impl ProtocolSender for HttpSender<'_> {
         // requests to a service are exempt: the service keeps running briefly, and they may be
         // retried on another instance.
         let is_cut_off = match component.kind {
-            Kind::Service => !is_client_request && matches!(result, Ok(Err(AttemptError::Lost(_)))),
+            Kind::Service => {
+                origin != Origin::Client && matches!(result, Ok(Err(AttemptError::Lost(_))))
+            }
             Kind::Job | Kind::Function | Kind::Worker => !is_good,
         };
         if is_cut_off && permit.endpoint().is_ended() {
             return Err(Failure::Ended(component.name.clone()));
         }
-        let meter = &permit.endpoint().meter;
-        if is_client_request {
-            meter.record_client_traffic();
-        }
-        let has_failed = match &result {
-            Ok(Ok((response, _))) => {
-                meter.count(
-                    StatusClass::of(response.status().as_u16()),
-                    self.took(delivery),
-                );
-                Some(response.status().is_server_error())
-            }
-            // An incomplete request body is not an instance failure.
-            _ if !self.is_uploaded() => None,
-            Ok(Err(AttemptError::Lost(_))) | Err(_) => Some(true),
-            Ok(Err(
-                AttemptError::Unsent(..) | AttemptError::BacklogFull(_) | AttemptError::Unhealthy,
-            )) => None,
-        };
-        match sender.zip(has_failed) {
-            Some((_, false)) => meter.tally_success(),
-            Some((sender, true)) => {
-                meter.tally_failure(sender);
-                // Box the standby retry, so that it does not enlarge the future of every request.
-                if is_client_request
-                    && let Some(standby_response) =
-                        Box::pin(self.retry_on_standby(delivery, meter)).await
-                {
-                    if !matches!(result, Ok(Ok(_))) {
-                        meter.count(StatusClass::Unanswered, self.took(delivery));
-                    }
-                    return Ok(AttemptOutcome::Responded(UpstreamResponse::Local(
-                        standby_response,
-                    )));
-                }
-            }
-            None => {}
+        if let Ok(Ok((response, _))) = &result {
+            let class = StatusClass::of(response.status().as_u16());
+            permit.endpoint().meter.count(class, self.took(delivery));
         }
         let (response, link) = match result {
             // The job responded only because it was terminated at its deadline.
@@ -303,7 +271,9 @@ impl ProtocolSender for HttpSender<'_> {
                     attempt.peer_responded(head.load, head.timing.wait);
                     Some(Outcome::of(head.status.as_u16()))
                 }
-                HopOutcome::Failed(Failure::Upstream { sent: true, .. }) if self.is_uploaded() => {
+                HopOutcome::Failed(Failure::Upstream { sent: true, .. })
+                    if self.is_uploaded() && !self.is_grpc =>
+                {
                     Some(Outcome::Failure)
                 }
                 HopOutcome::Failed(Failure::Deadline {
@@ -346,7 +316,6 @@ async fn await_response<T>(
     mut exchange: Pin<&mut impl Future<Output = Result<T, AttemptError>>>,
     limit: Duration,
     is_replayable: bool,
-    is_event: bool,
 ) -> Result<Result<T, AttemptError>, Elapsed> {
     let mut left = limit;
     while left > SLOW_POLL_INTERVAL {
@@ -355,8 +324,7 @@ async fn await_response<T>(
             Err(_) if is_replayable && endpoint.is_given_up() => {
                 return Ok(Err(AttemptError::Unhealthy));
             }
-            Err(_) if is_event => {}
-            Err(_) => endpoint.meter.record_slow_second(left == limit),
+            Err(_) => {}
         }
         left -= SLOW_POLL_INTERVAL;
     }

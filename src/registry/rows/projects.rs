@@ -12,13 +12,12 @@ use super::{
     Definitions, ReleaseRows, Rows, SettingRows, components, json_row, revisions, sources, values,
 };
 use crate::base::id::{ComponentName, NameError, ProjectName};
-use crate::base::time::Wall;
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Kind, Register, Write, WritePrecondition};
-use crate::deploy::Revision;
 use crate::deploy::release::{
     Project, ProjectResources, Release, ReleaseFailure, RollbackSkipReason, Stage,
 };
+use crate::deploy::{Outcome, Revision};
 use crate::model::blob::Artifact;
 use crate::model::cfg::CfgKey;
 use crate::model::component;
@@ -412,18 +411,21 @@ impl ObservedRelease {
         if let (Stage::Failed(problem), [entry]) = (&stage, &mut edit_outcome.audit[..]) {
             entry.component.clone_from(&problem.component);
         }
-        let note = Edit::new(|_, _| Ok(edit_outcome));
+        let done = (stage == Stage::Done).then(|| Arc::clone(&self.project));
+        let note = Edit::new(move |definitions, _| {
+            // Conclude the rollouts that no instance has tried, so that none rolls back afterwards.
+            for name in done.iter().flat_map(|project| &project.release.put) {
+                let revision = revisions::current_revision(definitions, name);
+                if let Some(Revision { number, .. }) = revision.filter(Revision::is_pending) {
+                    let marked = revisions::marked(definitions, name, number, Outcome::Healthy)?;
+                    edit_outcome.writes.extend(marked);
+                }
+            }
+            Ok(edit_outcome)
+        });
         self.with(Some(note), |definitions, project| {
             let release = &mut project.release;
-            if stage == Stage::Done {
-                let introduced = release.put.iter().filter_map(|name| {
-                    let revision = revisions::current_revision(definitions, name)?;
-                    release
-                        .introduced(name, &revision)
-                        .then(|| (name.clone(), revision.fingerprint))
-                });
-                release.revisions = introduced.collect();
-            } else {
+            if stage != Stage::Done {
                 release.kept.extend(
                     release
                         .ran
@@ -447,40 +449,6 @@ impl ObservedRelease {
             }
         })
     }
-}
-
-/// The write that starts rolling back the release of a failed revision. It is committed with the outcome
-/// of the rollout, so a crash cannot leave a release half rolled back.
-pub(super) fn roll_back(
-    definitions: &Definitions,
-    component: &ComponentName,
-    revision: &Revision,
-    problem: &str,
-    now: Wall,
-) -> Result<Option<Write>, EditError> {
-    let found = definitions.projects.iter().find(|(_, project)| {
-        project.release.is_baking(now) && project.release.introduced(component, revision)
-    });
-    let Some((name, project)) = found else {
-        return Ok(None);
-    };
-    let mut project = Project::clone(project);
-    project.release.stage = Stage::GoingBack(ReleaseFailure {
-        component: Some(component.clone()),
-        text: problem.to_owned(),
-    });
-    // Restore the project membership of resources that the release pruned.
-    if let Some(before) = definitions
-        .releases
-        .get(name, project.release.id, SnapshotKind::Before)
-    {
-        project.members.extend(before.members());
-    }
-    ProjectRows::write(
-        &ReleaseOwner::Project(name.clone()),
-        Some(json_row(&project)),
-    )
-    .map(Some)
 }
 
 /// The edits that remove a project and its members, in order. Some members may not exist.

@@ -1,10 +1,7 @@
 //! `maelctl comp rollout`: follows a deploy, lists earlier revisions, rolls back.
 
-use std::time::Duration;
-
 use clap::Subcommand;
 use maelstrom::admin::api::{RevisionView, RolloutState, RolloutView, UndoQuery, restore_advice};
-use maelstrom::model::bake::MIN_FAILURES;
 
 use crate::cli;
 use crate::context::Context;
@@ -120,12 +117,6 @@ async fn undo(args: &UndoArgs, context: &Context) -> Result<(), Failure> {
 /// exit on first use of a missing dependency.
 const STABLE_POLLS: u32 = 15;
 
-/// Maximum extra polls (one minute) to await the verdict on a revision that is failing requests.
-const INCONCLUSIVE_POLLS_MAX: u32 = 300;
-
-/// Time for which a revision with recent errors is observed after its rollout.
-const RECHECK_DELAY: Duration = Duration::from_secs(5);
-
 /// Waits until a rollout is done or has failed, and prints the result. If no instance runs, this
 /// starts one to test the definition.
 pub(in crate::commands) async fn wait(
@@ -134,16 +125,16 @@ pub(in crate::commands) async fn wait(
     context: &Context,
 ) -> Result<(), Failure> {
     let (mut printed, mut stable_polls, mut is_start_requested) = (String::new(), 0, false);
-    let (mut was_ready, mut inconclusive_polls) = (false, 0);
+    let mut was_ready = false;
     let problem = format!("component {name} is not ready yet");
     let hint = format!(
         "the rollout continues in the background; check its progress with `maelctl comp rollout status {name}`"
     );
     let view = time.until(&problem, &hint, async || {
         let view = context.client.rollout(name).await?;
-        if view.state == RolloutState::Done
+        if matches!(view.state, RolloutState::Done | RolloutState::Rolling)
             && !view.healthy
-            && view.ready == 0
+            && view.min + view.ready + view.coming + view.old == 0
             && !std::mem::replace(&mut is_start_requested, true)
         {
             context.client.start(name).await?;
@@ -156,17 +147,8 @@ pub(in crate::commands) async fn wait(
         } else {
             0
         };
-        let is_inconclusive = view.bake.is_some_and(|bake| bake.in_doubt);
-        if is_inconclusive && inconclusive_polls == 0 {
-            context.print_status(&format!(
-                "revision {} is returning errors; monitoring its error rate to decide whether to roll back",
-                view.revision
-            ));
-        }
-        inconclusive_polls += u32::from(is_inconclusive);
-        let is_done = view.state == RolloutState::Done
-            && (view.healthy || stable_polls >= STABLE_POLLS)
-            && (!is_inconclusive || inconclusive_polls > INCONCLUSIVE_POLLS_MAX);
+        let is_done =
+            view.state == RolloutState::Done && (view.healthy || stable_polls >= STABLE_POLLS);
         let is_over = is_done
             || matches!(
                 view.state,
@@ -180,45 +162,7 @@ pub(in crate::commands) async fn wait(
     });
     let view = interrupt::detach_on_interrupt(view, &hint).await?;
     show(&view, context)?;
-    check_outcome(&view)?;
-    check_error_rate(&view, &format!("maelctl comp rollout undo {name}"), context).await
-}
-
-/// Returns an error if a revision is still failing requests, but was not rolled back. One client must
-/// not be able to force a rollback, so the decision is left to the user.
-pub(in crate::commands) async fn check_error_rate(
-    view: &RolloutView,
-    undo_command: &str,
-    context: &Context,
-) -> Result<(), Failure> {
-    let RolloutView { name, revision, .. } = view;
-    if view.bake.is_none_or(|bake| bake.answers == 0) {
-        return Ok(());
-    }
-    // Errors that have stopped, as after a database restart, still count in the bake.
-    let rates = context.client.overview().await?.rates;
-    if !rates.get(name).is_some_and(|recent| recent.errors > 0.0) {
-        return Ok(());
-    }
-    // The wait may have ended only because the failures of the warm-up were just discarded.
-    tokio::time::sleep(RECHECK_DELAY).await;
-    let latest = context.client.rollout(name).await?;
-    if latest.revision != *revision {
-        return check_outcome(&latest);
-    }
-    let Some(bake) = latest
-        .bake
-        .filter(|bake| bake.in_doubt && bake.failed as f64 >= MIN_FAILURES)
-    else {
-        return Ok(());
-    };
-    let text = format!(
-        "component {name}: revision {revision} is deployed, but {} of {} requests failed; too few clients or requests are affected so far to trigger an automatic rollback",
-        bake.failed, bake.answers
-    );
-    Err(Failure::new(Exit::Unhealthy, text).hint(format!(
-        "check `maelctl logs {name}`; to roll back, run `{undo_command}`"
-    )))
+    check_outcome(&view)
 }
 
 /// Returns an error if the rollout failed or was rolled back.

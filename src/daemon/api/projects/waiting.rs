@@ -75,11 +75,6 @@ fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Opt
         )
     } else if let Some(problem) = nodes.values().find_map(|node| node.problem.as_ref()) {
         format!("failing to start: {problem}")
-    } else if status.awaits_verdict(name) {
-        format!(
-            "requests to revision {} are failing; the revision may be rolled back",
-            revision.number
-        )
     } else if has(InstanceState::Pulling) {
         "the image is being pulled".to_owned()
     } else if has(InstanceState::Starting) {

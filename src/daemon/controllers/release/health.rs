@@ -57,17 +57,13 @@ impl HealthTracker {
         if let (true, ChangeReason::Rollback { problem, .. }) = (differs, &revision.why) {
             return Health::Failed(problem.clone());
         }
-        // Skip the bake time for a first revision, which has no baseline error rate to compare
-        // against.
-        let is_baking =
-            revision.number > 1 && release.undo_to.is_none() && release.introduced(name, &revision);
-        if is_baking && let Some(Outcome::Errors { problem }) = &revision.outcome {
+        let is_judged = release.undo_to.is_none() && release.introduced(name, &revision);
+        if is_judged && let Some(Outcome::Errors { problem }) = &revision.outcome {
             return Health::Failed(problem.clone());
         }
         match component.kind {
             _ if component.overrides.is_stopped => Health::Ready,
             Kind::Job => Health::Ready,
-            _ if is_baking && context.view.status().awaits_verdict(name) => Health::Pending,
             Kind::Service | Kind::Function | Kind::Worker => {
                 self.instances(context, &component, &revision)
             }
@@ -112,7 +108,12 @@ impl HealthTracker {
         };
         if has_enough && nodes.values().all(|node| node.old == 0) {
             self.pending.remove(name);
-            return Health::Ready;
+            let is_baking = ready > 0 && revision.is_pending() && component.has_bake_time();
+            return if is_baking {
+                Health::Baking
+            } else {
+                Health::Ready
+            };
         }
         let node = component.home.as_ref().map(|binding| binding.node);
         if component.min_instances == 0

@@ -104,21 +104,13 @@ pub(crate) fn record_outcome(
     rollback_to: Option<u32>,
 ) -> Edit {
     Edit::new(move |definitions, now| {
-        let Some(revision) =
-            revisions::current_revision(definitions, &name).filter(|one| one.number == number)
-        else {
-            // The revision is no longer current, for example because another node already rolled it
-            // back.
+        let current = revisions::current_revision(definitions, &name);
+        if current.is_none_or(|one| one.number != number || one.is_healthy()) {
+            // Another node has rolled the revision back, or its release is done.
             return Ok(EditOutcome::default());
-        };
-        let release = match outcome.problem() {
-            Some(problem) if definitions.require_component(&name)?.rollout.rollback => {
-                projects::roll_back(definitions, &name, &revision, problem, now)?
-            }
-            Some(_) | None => None,
-        };
-        let event = outcome_event(number, &outcome, rollback_to);
-        let mut edit_outcome = match outcome {
+        }
+        let (kind, text) = outcome_event(number, &outcome, rollback_to);
+        let edit_outcome = match outcome {
             Outcome::Failed { problem } | Outcome::Errors { problem } if rollback_to.is_some() => {
                 let of = number;
                 let reason = |to| ChangeReason::Rollback {
@@ -140,33 +132,20 @@ pub(crate) fn record_outcome(
                 }
                 EditOutcome::of(writes)
             }
-            Outcome::Failed { .. }
-            | Outcome::Errors { .. }
-            | Outcome::Healthy
-            | Outcome::Proven => {
+            Outcome::Failed { .. } | Outcome::Errors { .. } | Outcome::Healthy => {
                 EditOutcome::of(revisions::marked(definitions, &name, number, outcome)?)
             }
         };
-        edit_outcome.writes.extend(release);
-        Ok(match event {
-            Some((kind, text)) => edit_outcome.logged(AuditEntry::component(kind, &name, text)),
-            None => edit_outcome,
-        })
+        Ok(edit_outcome.logged(AuditEntry::component(kind, &name, text)))
     })
 }
 
-/// Returns the event log entry for an outcome. `Proven` is not logged.
-fn outcome_event(
-    number: u32,
-    outcome: &Outcome,
-    rollback_to: Option<u32>,
-) -> Option<(EventKind, String)> {
-    Some(match (outcome.problem(), rollback_to) {
-        (None, _) if *outcome == Outcome::Proven => return None,
+/// Returns the event log entry for an outcome.
+fn outcome_event(number: u32, outcome: &Outcome, rollback_to: Option<u32>) -> (EventKind, String) {
+    match (outcome.problem(), rollback_to) {
         (None, _) => (
             EventKind::RolledOut,
-            // The revision may still fail its bake, so claim no more than a successful start.
-            format!("revision {number} has started"),
+            format!("revision {number} is rolled out"),
         ),
         (Some(problem), Some(to)) => (
             EventKind::RolledBack,
@@ -176,7 +155,7 @@ fn outcome_event(
             EventKind::RolloutFailed,
             format!("revision {number} failed: {problem}"),
         ),
-    })
+    }
 }
 
 /// Reclassifies a service that never listened on a port as a worker, unless there is evidence that
