@@ -4,7 +4,7 @@ groups:
   - name: maelstrom
     rules:
       - alert: MaelstromProblem
-        expr: max by (kind) (maelstrom_problems{kind!="slow"}) > 0
+        expr: max by (kind) (maelstrom_problems) > 0
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -34,18 +34,16 @@ pub enum ProblemKind {
     FailedRun,
     /// A scheduled run did not happen.
     MissingRun,
-    /// Most requests to a component fail or hang, or its error rate is far above its baseline.
+    /// A quarter or more of the requests to a component keep failing.
     Errors,
     /// A component has fewer instances than its minimum, or cannot start on any node.
     Unavailable,
-    /// A component sheds requests because it cannot scale further.
+    /// As `errors`, but most of the failed requests were rejected for lack of capacity.
     Overloaded,
     /// Instances of a component repeatedly fail their health checks.
     Unhealthy,
-    /// An instance is ejected from load balancing, because it fails or is slow relative to its peers.
+    /// An instance is ejected from load balancing, because it fails more often than its peers.
     Outlier,
-    /// A component's latency is far above its baseline.
-    Slow,
     /// A queue has a growing backlog, or cannot be polled.
     Queue,
     /// Messages went to a dead-letter queue.
@@ -133,7 +131,7 @@ impl Alert {
         let kinds = ProblemKind::VARIANTS.iter().copied();
         Self {
             format,
-            on: kinds.filter(|kind| *kind != ProblemKind::Slow).collect(),
+            on: kinds.collect(),
             wait: Duration::from_secs(10),
             quiet: Duration::from_secs(300),
         }

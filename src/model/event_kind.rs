@@ -50,10 +50,8 @@ pub enum EventKind {
     RolloutFailed,
     /// A rollout failed and the previous definition was restored.
     RolledBack,
-    /// A component's error rate is far above its baseline.
+    /// A component's requests keep failing.
     Errors,
-    /// A component's latency is far above its baseline.
-    Slow,
     /// A node has started, or is back.
     Up,
     /// A node is dead.

@@ -63,7 +63,7 @@ impl Node {
             backends.iter().for_each(|health| health.reset());
         }
         let mut confirmed = Vec::new();
-        for (index, reason) in outliers::detect(&backends, now) {
+        for index in outliers::detect(&backends, now) {
             let (node, instances) = match local.get(index) {
                 Some(endpoint) => (self.me, vec![endpoint.instance.clone()]),
                 None => {
@@ -75,11 +75,11 @@ impl Node {
                     (node, ready.filter_map(|one| one.id.parse().ok()).collect())
                 }
             };
-            confirmed.extend(instances.into_iter().map(|instance| Outlier {
-                instance,
-                node,
-                reason,
-            }));
+            confirmed.extend(
+                instances
+                    .into_iter()
+                    .map(|instance| Outlier { instance, node }),
+            );
         }
         endpoints.set_outliers(confirmed);
     }

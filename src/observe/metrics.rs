@@ -8,14 +8,12 @@ mod histogram;
 mod meter;
 pub mod paths;
 mod recorder;
-mod spikes;
 
 use serde::{Deserialize, Serialize};
 
 pub use histogram::Histogram;
 pub use meter::{Meter, StatusClass};
 pub use recorder::{MetricsWindow, Recorder};
-pub use spikes::Spike;
 
 /// Metrics accumulated over an interval. Field order is the storage format, so a new field needs a
 /// new [`blocks::FORMAT`].
@@ -23,10 +21,6 @@ pub use spikes::Spike;
 pub struct MetricCounters {
     /// Requests by their [`StatusClass`].
     pub classes: [u64; 5],
-    /// The unanswered requests that were shed, abandoned or sent to a stopped component. Not
-    /// stored: it only excludes them from spike detection.
-    #[serde(skip)]
-    pub dropped: u64,
     /// Latency to the response headers, including queueing for an instance.
     pub times: Histogram,
     /// Total latency in microseconds.
@@ -69,7 +63,6 @@ impl MetricCounters {
         let add = |(sum, more): (&mut u64, &u64)| *sum = sum.saturating_add(*more);
         self.classes.iter_mut().zip(&other.classes).for_each(add);
         (self.cold_micros.iter_mut().zip(&other.cold_micros)).for_each(add);
-        add((&mut self.dropped, &other.dropped));
         add((&mut self.micros, &other.micros));
         add((&mut self.cold_starts, &other.cold_starts));
         add((&mut self.processor_micros, &other.processor_micros));

@@ -3,7 +3,8 @@
 //! A *backend* is a local instance, or a peer to which this node forwards a component's requests.
 //! Each node compares the backends by the responses that it has seen itself, so detection needs no
 //! messages. A backend is ejected only while others handle the same traffic significantly better.
-//! An outage that affects all backends therefore ejects none.
+//! An outage that affects all backends therefore ejects none. A backend that is merely slow is not
+//! ejected either: the load balancer avoids it by its [`LatencyEstimate`].
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -32,9 +33,8 @@ const REFERENCE_SPAN: Duration = Duration::from_secs(10);
 /// Threshold of the two-proportion z-test. High, because the test runs several times a second.
 const Z_SCORE: u64 = 5;
 
-/// A response is slow above `SLOW_FACTOR` times the median latency plus `SLOW_MARGIN`.
-const SLOW_FACTOR: u32 = 3;
-const SLOW_MARGIN: Duration = Duration::from_millis(200);
+/// Latency above which a backend is compared with the others.
+const SLOW_LATENCY: Duration = Duration::from_millis(200);
 
 /// Bounds of the exponential backoff between probes of an ejected backend.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(3);
@@ -57,9 +57,10 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// The outcome of a response with this HTTP status.
+    /// The outcome of a response with this HTTP status. Any client can provoke 501 and 505 with a
+    /// method or a protocol version that the server does not support.
     pub fn of(status: u16) -> Self {
-        if status >= 500 {
+        if status >= 500 && !matches!(status, 501 | 505) {
             Self::Failure
         } else {
             Self::Success
@@ -83,21 +84,9 @@ impl Sample {
         self.started.after(self.latency)
     }
 
-    /// Whether the request failed, or was too slow to be explained by the requests ahead of it.
-    fn is_bad(&self, threshold: Duration) -> bool {
-        self.outcome == Outcome::Failure || self.latency / self.concurrency.max(1) > threshold
+    fn is_good(&self) -> bool {
+        self.outcome == Outcome::Success
     }
-
-    fn is_good(&self, threshold: Duration) -> bool {
-        self.outcome == Outcome::Success && self.latency <= threshold
-    }
-}
-
-/// Why a backend is ejected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EjectionReason {
-    Errors,
-    Latency,
 }
 
 /// An instance whose ejection was confirmed by failed probes.
@@ -105,7 +94,6 @@ pub enum EjectionReason {
 pub struct Outlier {
     pub instance: InstanceId,
     pub node: NodeId,
-    pub reason: EjectionReason,
 }
 
 /// A backend's peak EWMA latency, as in Finagle and tower. Zero if there is no sample.
@@ -139,7 +127,6 @@ struct History {
 struct Ejection {
     since: Mono,
     last_probe: Mono,
-    reason: EjectionReason,
 }
 
 impl PassiveHealth {
@@ -232,20 +219,16 @@ impl History {
 
     fn is_suspect(&self) -> bool {
         self.count(WINDOW, |one| one.outcome == Outcome::Failure) >= STREAK
-            || self.count(STREAK, |one| one.latency > SLOW_MARGIN) == STREAK
+            || self.count(STREAK, |one| one.latency > SLOW_LATENCY) == STREAK
     }
 
     /// Tests whether the last `last` responses are significantly worse than those that the other
     /// backends gave in the same period.
-    fn judge(&self, last: usize, others: &[Sample], threshold: Duration) -> Option<EjectionReason> {
+    fn is_outlier(&self, last: usize, others: &[Sample]) -> bool {
         let all = last.min(self.samples.len());
-        let bad = self.count(last, |one| one.is_bad(threshold));
-        let since = self
-            .samples
-            .iter()
-            .take(last)
-            .map(|one| one.started)
-            .min()?;
+        let bad = self.count(last, |one| !one.is_good());
+        let starts = self.samples.iter().take(last).map(|one| one.started);
+        let since = starts.min().unwrap_or_default();
         // A backend that fails fast fills its window before the others have responded at all.
         let span = if all == WINDOW {
             REFERENCE_SPAN
@@ -254,18 +237,12 @@ impl History {
         };
         let others = || others.iter().filter(|one| one.started.after(span) >= since);
         let others_all = others().count();
-        let others_bad = others().filter(|one| !one.is_good(threshold)).count();
-        let is_outlier = bad >= STREAK
+        let others_bad = others().filter(|one| !one.is_good()).count();
+        bad >= STREAK
             && others_all >= REFERENCE_MIN
             && others_bad * 4 <= others_all
             && ((others_bad == 0 && bad * 4 >= all)
-                || is_significant([bad, all, others_bad, others_all]));
-        let failures = self.count(last, |one| one.outcome == Outcome::Failure);
-        is_outlier.then_some(if failures * 2 >= bad {
-            EjectionReason::Errors
-        } else {
-            EjectionReason::Latency
-        })
+                || is_significant([bad, all, others_bad, others_all]))
     }
 }
 
@@ -277,17 +254,11 @@ fn is_significant(counts: [usize; 4]) -> bool {
     excess.pow(2) * total > Z_SCORE.pow(2) * all * others_all * total_bad * (total - total_bad)
 }
 
-fn lower_median(values: impl Iterator<Item = Duration>) -> Option<Duration> {
-    let mut values: Vec<Duration> = values.collect();
-    let middle = values.len().checked_sub(1)? / 2;
-    Some(*values.select_nth_unstable(middle).1)
-}
-
 /// Ejects, probes and restores the backends of one component. Call several times a second. Returns
 /// the indices of the backends whose ejection is confirmed.
 ///
 /// Invariant: afterwards, at least one backend is not ejected.
-pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<(usize, EjectionReason)> {
+pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<usize> {
     let histories: Vec<History> = backends.iter().map(|one| one.snapshot(now)).collect();
     let mut confirmed = Vec::new();
     for (index, (backend, history)) in backends.iter().zip(&histories).enumerate() {
@@ -299,38 +270,34 @@ pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<(usize, EjectionRea
             .filter(|other| *other != index && !backends[*other].is_ejected())
             .flat_map(|other| histories[other].samples.iter().copied())
             .collect();
-        let median = lower_median(others.iter().map(|one| one.latency));
-        let threshold = median.unwrap_or_default() * SLOW_FACTOR + SLOW_MARGIN;
         let Some(ejection) = history.ejection else {
             let mut windows = [STREAK, 2 * STREAK, WINDOW].into_iter();
-            if let Some(reason) = windows.find_map(|last| history.judge(last, &others, threshold)) {
+            if windows.any(|last| history.is_outlier(last, &others)) {
                 let ejection = Ejection {
                     since: now,
                     last_probe: now,
-                    reason,
                 };
                 backend.eject(ejection, false, now);
             }
             continue;
         };
-        let others_good = others.iter().filter(|one| one.is_good(threshold)).count();
-        let has_recovered = history.count(STREAK, |one| !one.is_good(threshold)) == 0;
+        let others_good = others.iter().filter(|one| one.is_good()).count();
+        let has_recovered = history.count(STREAK, |one| !one.is_good()) == 0;
         if has_recovered || others_good * 2 <= others.len() {
             backend.reset();
             continue;
         }
-        let has_passed =
-            |one: &Sample| one.started >= ejection.last_probe && one.is_good(threshold);
+        let has_passed = |one: &Sample| one.started >= ejection.last_probe && one.is_good();
         backend.eject(ejection, history.count(1, has_passed) == 1, now);
         let first_probe = ejection.since.after(PROBE_INTERVAL_MIN);
-        let has_failed = |one: &Sample| one.started >= first_probe && !one.is_good(threshold);
+        let has_failed = |one: &Sample| one.started >= first_probe && !one.is_good();
         let failed_probes = history.count(WINDOW, has_failed);
         // If the other backends have bad responses too, a few probes can fail by chance.
         let are_others_flawless = others_good * 100 >= others.len() * 95;
         if (are_others_flawless && failed_probes >= CONFIRMING_PROBES)
             || history.count(STREAK, has_failed) == STREAK
         {
-            confirmed.push((index, ejection.reason));
+            confirmed.push(index);
         }
     }
     confirmed
@@ -350,7 +317,7 @@ mod tests {
     struct Backends {
         health: [PassiveHealth; 3],
         now: Mono,
-        confirmed: Vec<(usize, EjectionReason)>,
+        confirmed: Vec<usize>,
     }
 
     impl Backends {
@@ -385,8 +352,7 @@ mod tests {
 
     #[test]
     fn an_outlier_gets_only_probes_until_it_recovers() {
-        use EjectionReason::{Errors, Latency};
-        for (bad, reason) in [(FAILED, Errors), (SLOW, Latency), (HUNG, Latency)] {
+        for bad in [FAILED, HUNG] {
             let mut backends = Backends::default();
             let respond = |index| if index == 1 { bad } else { GOOD };
             backends.run(10, |_| GOOD);
@@ -394,10 +360,17 @@ mod tests {
             assert!(backends.health[1].is_ejected() && backends.confirmed.is_empty());
             let received = backends.run(120, respond);
             assert!((2..10).contains(&received[1]), "{received:?}");
-            assert_eq!(backends.confirmed, [(1, reason)]);
+            assert_eq!(backends.confirmed, [1]);
             backends.run(25, |_| GOOD);
             assert_eq!(backends.run(1, |_| GOOD), [4; 3]);
         }
+    }
+
+    #[test]
+    fn a_slow_backend_is_not_ejected() {
+        let mut backends = Backends::default();
+        let received = backends.run(60, |index| if index == 1 { SLOW } else { GOOD });
+        assert_eq!(received, [240; 3]);
     }
 
     #[test]
@@ -443,7 +416,7 @@ mod tests {
             for _ in 0..600 {
                 let counts = backends.run(1, |_| if rng.below(100) < percent { bad } else { GOOD });
                 received += counts.iter().sum::<u32>();
-                assert_eq!(backends.confirmed, [], "{bad:?} {percent}");
+                assert!(backends.confirmed.is_empty(), "{bad:?} {percent}");
             }
             assert!(
                 received > 600 * 12 * 95 / 100,

@@ -25,7 +25,6 @@ use crate::proxy::admission::Permit;
 use crate::proxy::headers;
 use crate::proxy::hop::body::PeerBody;
 use crate::proxy::long_lived::LongLivedGuard;
-use crate::proxy::outcome::BodyOutcome;
 use crate::proxy::upstream::UpstreamHandle;
 
 /// An error that ended a body early.
@@ -405,7 +404,6 @@ pub struct Body {
     /// Counts the request as active until the body is dropped.
     guard: Option<ActiveRequest>,
     count: Option<Box<dyn ByteCounter>>,
-    outcome: Option<BodyOutcome>,
 }
 
 /// Counts the bytes of a [`Body`], and is dropped together with it.
@@ -446,11 +444,6 @@ impl Body {
     pub fn keep(mut self, guard: ActiveRequest) -> Self {
         self.guard = Some(guard);
         self
-    }
-
-    /// Reports the progress and the end of the body to `outcome`.
-    pub(super) fn track(&mut self, outcome: BodyOutcome) {
-        self.outcome = Some(outcome);
     }
 
     pub fn count_bytes(&mut self, count: Box<dyn ByteCounter>) {
@@ -515,9 +508,6 @@ impl Body {
 
     /// After the last byte, returns the connection to the pool and releases the permit.
     fn finish(&mut self) {
-        if let Some(outcome) = self.outcome.take() {
-            outcome.completed();
-        }
         if let Some((connection, permit)) = self.hold.take() {
             connection.end();
             drop(permit);
@@ -540,9 +530,6 @@ impl HttpBody for Body {
                 .map(|frame| frame.map(|frame| frame.map_err(BodyError::Broken))),
             (source, _) => source.poll(cx),
         };
-        if let Some(outcome) = &mut this.outcome {
-            outcome.polled(polled.is_ready());
-        }
         if let Some(watch) = &mut this.watch {
             if polled.is_ready() {
                 watch.registered.note();
@@ -567,9 +554,6 @@ impl HttpBody for Body {
             }
             Some(Err(error)) => {
                 this.hold = None;
-                if let Some(outcome) = this.outcome.take() {
-                    outcome.broke();
-                }
                 Poll::Ready(Some(Err(error)))
             }
             None => {

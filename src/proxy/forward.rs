@@ -318,9 +318,9 @@ impl Forwarder {
         let is_client_request =
             component.kind == Kind::Service && !is_grpc && !origin.is_internal();
         let tracked = (!origin.is_internal())
-            .then(|| RequestOutcome::begin(&*self.admission, live, Some(&request)));
+            .then(|| RequestOutcome::begin(&*self.admission, &live.1, Some(&request)));
         let outcome = delivery.run(&mut sender, dispatch, request).await;
-        let mut result = match outcome {
+        let result = match outcome {
             Ok(DeliveryOutcome::Responded(UpstreamResponse::Local(local))) => {
                 self.local_response(local, upgrade, request_id)
             }
@@ -339,10 +339,8 @@ impl Forwarder {
                 _ => failure,
             }),
         };
-        match (tracked, &mut result) {
-            (Some(tracked), Ok((response, timing))) => {
-                tracked.responded(response, timing.first_byte)
-            }
+        match (tracked, &result) {
+            (Some(tracked), Ok((response, _))) => tracked.responded(response.status()),
             (Some(tracked), Err(failure)) => tracked.failed(failure),
             (None, _) => {}
         }

@@ -212,7 +212,7 @@ fn shed_and_abandoned_requests_count_for_their_paths() {
         code == 11 && text.contains("of requests to api failed")
     });
     // An earlier disconnect would be a cancellation.
-    std::thread::sleep(std::time::Duration::from_millis(200));
+    std::thread::sleep(Duration::from_millis(600));
     drop(hung);
     node.until("both paths have an error", || {
         let failing = node.get_json("/v1/components/api/paths")["failing"].to_string();
@@ -258,9 +258,6 @@ fn history_counts_requests_once_reports_dead_nodes_and_survives_restart() {
             .collect::<Vec<_>>()
             .join(" ")
             .contains(" 0 19 7 ")
-    });
-    cluster.until("the wave is a problem", || {
-        problems(&cluster.nodes[0])["errors/api"].is_object()
     });
 
     let mut live = TcpStream::connect(cluster.nodes[0].api).expect("connected");

@@ -82,12 +82,12 @@ fn application_and_scheduling_outages_are_reported() {
         Row::new("errors-two-in-three", Later("flaky")),
         Row::new("errors-low-traffic", Later("error")).interval_ms(5000),
         Row::new("hang-impatient", Later("hang")).timeout_secs(2),
-        Row::new("hang-patient", Later("hang")).timeout_secs(600),
+        Row::new("hang-patient", Later("hang"))
+            .with(json!({"request_timeout": "10s"}))
+            .timeout_secs(600),
         Row::new("hang-from-start", FromStart("hang")),
         Row::new("closed-connections", Later("close")),
         Row::new("invalid-http", Later("garbage")),
-        Row::new("truncated-body", Later("truncate")),
-        Row::new("stalled-body", Later("stall")),
         Row::new("sigstop", Sigstop).with(json!({"max": 1})),
         Row::new("crash-on-request", Later("exit")),
         Row::new("failing-health-check", Later("error"))
@@ -313,9 +313,9 @@ impl Testbed {
         let problems = self.cluster.nodes.iter().map(|node| {
             let overview = node.get_json("/v1/overview");
             let problems = overview["problems"].as_object().expect("problems").values();
-            // High latency does not report an outage, and is real on a busy machine.
+            // A failed rollout does not report a lasting outage.
             problems
-                .filter(|problem| problem["kind"] != "slow")
+                .filter(|problem| problem["kind"] != "rollback")
                 .cloned()
                 .collect()
         });

@@ -69,7 +69,7 @@ pub(crate) struct PutArgs {
     /// Receiver URL (`https://...`, `http://...` or `mailto:ADDRESS`), or `-` to read the URL from
     /// stdin
     url: String,
-    /// Comma-separated alert conditions that trigger a notification [default: all except slow]
+    /// Comma-separated alert conditions that trigger a notification [default: all]
     #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = one_of::<ProblemKind>())]
     on: Vec<ProblemKind>,
     /// Notification format [default: detected from the URL, otherwise webhook]
@@ -205,7 +205,7 @@ fn kinds(view: &AlertView) -> String {
         .iter()
         .eq(&alert::Alert::with_defaults(view.format).on)
     {
-        "all conditions except `slow` (high latency)".to_owned()
+        "all conditions".to_owned()
     } else {
         Vec::from_iter(view.on.iter().map(ToString::to_string)).join(",")
     }

@@ -79,7 +79,7 @@ function checks() {
   const failed = schedules.filter((schedule) => schedule.problem).length;
   const queues = Object.values(overview.queues);
   const members = `${counted(nodes.length, 'node')} up`;
-  const symptom = has('errors') ? 'recent errors' : has('slow') ? 'high latency' : 'no errors';
+  const symptom = has('errors') ? 'recent errors' : 'no errors';
   const failures = total.errors ? `${percent(errorShare(total))} errors` : symptom;
   const idle = has('errors') ? 'No responses' : 'No traffic';
   const runs = has('missing-run') ? 'run overdue' : `${failed || 'none'} failing`;
@@ -90,7 +90,7 @@ function checks() {
     'ul.checks',
     check(has('node', 'clock', 'fenced'), '#/nodes', isIncomplete ? `${answering} of ${members}` : members, isIncomplete),
     check(
-      has('errors', 'slow', 'overloaded'),
+      has('errors', 'overloaded'),
       '#/',
       total.requests ? `${rate(total.requests)} req/s, ${failures}` : idle,
     ),

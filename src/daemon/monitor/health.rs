@@ -92,25 +92,6 @@ impl Monitor {
         state.fault()
     }
 
-    /// Whether requests are queued for a first instance, whose start has its own timeout.
-    pub(super) fn is_cold_starting(&self, name: &ComponentName) -> bool {
-        let status = self.view.status();
-        let loads = || {
-            status
-                .loads
-                .get(name)
-                .into_iter()
-                .flat_map(BTreeMap::values)
-        };
-        let mut states = loads()
-            .flat_map(|load| &load.instances)
-            .map(|one| one.state)
-            .peekable();
-        loads().all(|load| load.failure.is_none())
-            && states.peek().is_some()
-            && states.all(|state| matches!(state, InstanceState::Pulling | InstanceState::Starting))
-    }
-
     fn actual_state(&self, name: &ComponentName) -> ComponentState {
         let (status, mut state) = (self.view.status(), ComponentState::default());
         for load in status

@@ -1,4 +1,4 @@
-//! Detects node-local problems: outages, error spikes, queue backlogs, low disk space and clock
+//! Detects node-local problems: outages, queue backlogs, low disk space and clock
 //! skew. They are published in the node status.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +20,6 @@ use crate::model::event_kind::EventKind;
 use crate::node::status::NodeInfo;
 use crate::observe::events::{Subject, TEXT_MAX};
 use crate::observe::health::OutageDetector;
-use crate::observe::metrics::Spike;
-use crate::observe::outcomes::Unanswered;
-use crate::observe::outliers::EjectionReason;
 
 /// Maximum number of problems in a node's status.
 const PROBLEMS_MAX: usize = 64;
@@ -164,10 +161,7 @@ impl Monitor {
             .for_each(|endpoints| all.push(Arc::clone(endpoints)));
         for endpoints in all {
             endpoints.paths.tick(now.mono);
-            let (name, mut outcomes) = (&endpoints.component, endpoints.outcomes.advance());
-            if outcomes.overdue != Unanswered::default() && self.is_cold_starting(name) {
-                outcomes.overdue = Unanswered::default();
-            }
+            let (name, outcomes) = (&endpoints.component, endpoints.outcomes.take());
             let exists = self.catalog.read().versions(name).is_some();
             let outages = &mut self.local.lock().outages;
             let mut detector = outages.remove(name).unwrap_or_default();
@@ -180,21 +174,14 @@ impl Monitor {
 
     /// Publishes this node's problems if they have changed.
     pub(super) fn report_local_problems(&self) {
-        let spike = |(name, spike): (&ComponentName, &Spike)| LocalProblem {
-            kind: spike.kind,
-            subject: name.to_string(),
-            since: spike.since,
-            text: spike.text.clone(),
-        };
-        let spikes: Vec<LocalProblem> = self.recorder.lock().spikes().map(spike).collect();
         let (queues, disks) = (self.own_queues(), self.disks());
         let outliers = self.outlier_problems();
         let fencing = self.fencing_problems();
         let mut local = self.local.lock();
         let mut found = local.find(self.name.as_str(), queues, disks, self.clock.now());
         for (name, detector) in &local.outages {
-            let problems = detector.problems(self.name.as_str()).into_iter();
-            found.extend(problems.map(|(kind, since, text)| LocalProblem {
+            let problem = detector.problem(self.name.as_str());
+            found.extend(problem.map(|(kind, since, text)| LocalProblem {
                 kind,
                 subject: name.to_string(),
                 since,
@@ -214,9 +201,8 @@ impl Monitor {
                     text: format!("Node {}: {reason}.", self.name),
                 }),
         );
-        found.extend(spikes);
         found.extend(outliers);
-        // An outage replaces the error spike with which it began.
+        // A source has one problem of a kind, however many of its queues have it.
         let mut keys = BTreeSet::new();
         found.retain(|one| keys.insert((one.kind, one.subject.clone())));
         let now = self.clock.mono();
@@ -246,7 +232,7 @@ impl Monitor {
         // If the node task is too busy, the next call tries again.
         if self.messages.try_send(Message::UpdateInfo(change)).is_ok() {
             (local.reported, local.reported_at) = (found, now);
-            opened.iter().for_each(|problem| self.log_spike(problem));
+            opened.iter().for_each(|problem| self.log_outage(problem));
             opened.iter().for_each(|problem| self.log_fencing(problem));
         }
     }
@@ -257,12 +243,8 @@ impl Monitor {
         let mut texts = BTreeMap::<ComponentName, Vec<String>>::new();
         for one in outliers {
             let node = self.cluster.name(one.node);
-            let symptom = match one.reason {
-                EjectionReason::Errors => "has a much higher error rate",
-                EjectionReason::Latency => "is much slower",
-            };
             let text = format!(
-                "Instance {} on node {node} {symptom} than the other instances.",
+                "Instance {} on node {node} has a much higher error rate than the other instances.",
                 one.instance
             );
             texts
@@ -279,18 +261,14 @@ impl Monitor {
         texts.into_iter().map(problem).collect()
     }
 
-    fn log_spike(&self, problem: &LocalProblem) {
-        let kinds = [
-            (ProblemKind::Errors, EventKind::Errors),
-            (ProblemKind::Slow, EventKind::Slow),
-        ];
-        if let Some((_, kind)) = kinds.into_iter().find(|(of, _)| *of == problem.kind) {
+    fn log_outage(&self, problem: &LocalProblem) {
+        if problem.kind == ProblemKind::Errors {
             let (subject, component) = (
                 Subject::Component(problem.subject.clone()),
                 problem.subject.parse().ok(),
             );
             self.event_log.note(
-                kind,
+                EventKind::Errors,
                 subject,
                 component.as_ref(),
                 problem.text.trim_end_matches('.'),

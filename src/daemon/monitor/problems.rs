@@ -466,7 +466,6 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
             "An instance of {} was ejected from load balancing",
             &[LOGS, INSTANCES],
         ),
-        ProblemKind::Slow => ("component", "{} has high latency", &[LOGS, HISTORY]),
         ProblemKind::FailedRun => ("source", "The last run of {} failed", &[RUNS, RUN]),
         ProblemKind::MissingRun => ("source", "A scheduled run of {} is overdue", &[RUNS, RUN]),
         ProblemKind::Queue => (

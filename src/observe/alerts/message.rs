@@ -220,13 +220,8 @@ fn alert(entry: &NotificationEntry) -> Value {
         first.to_uppercase() + rest
     };
     let is_mild = kind == "test"
-        || [
-            ProblemKind::Slow,
-            ProblemKind::Outlier,
-            ProblemKind::Disk,
-            ProblemKind::Clock,
-        ]
-        .contains(&entry.problem.kind);
+        || [ProblemKind::Outlier, ProblemKind::Disk, ProblemKind::Clock]
+            .contains(&entry.problem.kind);
     let mut alert = json!({
         "labels": {
             "alertname": format!("Maelstrom{}", kind.split('-').map(capital).collect::<String>()),

@@ -64,12 +64,6 @@ impl Histogram {
         }
         Duration::ZERO
     }
-
-    /// Halves all counts, for exponential decay.
-    pub(super) fn halve(&mut self) {
-        self.0.iter_mut().for_each(|(_, count)| *count /= 2);
-        self.0.retain(|(_, count)| *count > 0);
-    }
 }
 
 /// Returns a bucket's upper bound. Clamps the index, which may come from a file or a peer.

@@ -80,9 +80,9 @@ impl Meter {
         self.micros.fetch_add(micros, Relaxed);
     }
 
-    /// Records a request as [`MetricCounters::dropped`]. It has no latency.
+    /// Records a request that was shed, abandoned or sent to a stopped component. It has no latency.
     pub fn count_dropped(&self) {
-        self.slow_path.lock().dropped += 1;
+        self.classes[StatusClass::Unanswered as usize].fetch_add(1, Relaxed);
     }
 
     /// Records a cold start with its pull, start and readiness durations.
@@ -107,14 +107,12 @@ impl Meter {
             _ => u64::from(counter.swap(0, Relaxed)),
         };
         let buckets = (0..).zip(self.buckets.iter().map(take));
-        let mut counters = MetricCounters {
+        MetricCounters {
             classes: self.classes.each_ref().map(take),
             times: Histogram(buckets.filter(|(_, count)| *count > 0).collect()),
             micros: self.micros.swap(0, Relaxed),
             ..std::mem::take(&mut *self.slow_path.lock())
-        };
-        counters.classes[StatusClass::Unanswered as usize] += counters.dropped;
-        counters
+        }
     }
 
     /// Records that a client request waits for its response, until [`Self::end_pending`].

@@ -7,7 +7,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::blocks::{MINUTE_MS, MetricsBlock, RevisionMetrics};
-use super::spikes::{Spike, SpikeDetector};
 use super::{Gauges, MetricCounters};
 use crate::base::id::ComponentName;
 use crate::base::time::{Mono, Now, Wall};
@@ -42,7 +41,6 @@ struct Series {
     slots: [VecDeque<(Mono, MetricCounters)>; 2],
     total: MetricCounters,
     gauges: Gauges,
-    spike_detector: SpikeDetector,
 }
 
 /// The metrics of all components on one node.
@@ -124,20 +122,12 @@ impl Recorder {
         let components = self.components.iter();
         components.map(|(name, series)| (name, &series.total, series.gauges))
     }
-
-    /// Returns the ongoing error and latency spikes.
-    pub fn spikes(&self) -> impl Iterator<Item = (&ComponentName, &Spike)> {
-        let components = self.components.iter();
-        components
-            .flat_map(|(name, series)| series.spike_detector.open().map(move |spike| (name, spike)))
-    }
 }
 
 impl Series {
     fn record(&mut self, sums: &MetricCounters, now: Now) {
         self.gauges = sums.peak;
         self.total.append(sums);
-        self.spike_detector.observe(sums, now);
         for (span, slots) in WINDOWS.into_iter().zip(&mut self.slots) {
             slots.retain(|(from, _)| now.mono.since(*from) < span.length());
             match slots.back_mut() {

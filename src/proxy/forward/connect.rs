@@ -73,7 +73,7 @@ impl Forwarder {
         instance: Option<InstanceId>,
     ) -> Result<UpstreamConnection<'_>, Failure> {
         let component = &live.0;
-        let tracked = RequestOutcome::begin(&*self.admission, live, None);
+        let tracked = RequestOutcome::begin(&*self.admission, &live.1, None);
         let dispatch = match instance {
             Some(_) => DispatchState::new(DispatchScope::Instance, instance),
             None => DispatchState::call(component),

@@ -155,41 +155,28 @@ async fn get_fails_over_from_an_abandoned_instance_and_post_waits() {
 }
 
 #[tokio::test]
-async fn a_hung_head_or_body_is_overdue_and_then_abandoned_on_the_entry_node() {
-    for sent in ["", "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhello"] {
-        let instance = scripted(move |_, mut client: Client| async move {
-            client.until("\r\n\r\n").await;
-            client.send(sent).await;
-            client.rest().await;
-        })
-        .await;
-        let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
-        let entry = harness.entry.as_ref();
-        let outcomes = &entry
-            .map_or(&harness.endpoints, |entry| &entry.endpoints)
-            .outcomes;
-        let mut client = harness.connect().await;
-        client.send(GET).await;
-        if !sent.is_empty() {
-            client.until("hello").await;
-        }
-        eventually("the request is overdue", || {
-            let overdue = outcomes.advance().overdue;
-            overdue.unexpected + overdue.ambiguous == 1
-        })
-        .await;
+async fn a_request_fails_only_once_its_client_abandons_it_before_the_response_head() {
+    let instance = scripted(|_, mut client: Client| async move {
+        client.until("\r\n\r\n").await;
+        client.rest().await;
+    })
+    .await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let entry = harness.entry.as_ref();
+    let outcomes = &entry
+        .map_or(&harness.endpoints, |entry| &entry.endpoints)
+        .outcomes;
+    let mut client = harness.connect().await;
+    client.send(GET).await;
+    eventually("the instance has the request", || harness.in_flight() == 1).await;
 
-        // An earlier disconnect would be a cancellation.
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        drop(client);
+    // An earlier disconnect would be a cancellation.
+    tokio::time::sleep(Duration::from_millis(700)).await;
+    assert_eq!(outcomes.take(), Default::default(), "slow is no failure");
+    drop(client);
 
-        eventually("the request is abandoned", || {
-            let abandoned = outcomes.advance().abandoned;
-            abandoned.unexpected + abandoned.ambiguous == 1
-        })
-        .await;
-        harness.all_released().await;
-        assert_eq!(outcomes.advance(), Default::default());
-        assert_eq!(harness.endpoints.outcomes.advance(), Default::default());
-    }
+    eventually("the request is abandoned", || outcomes.take().failed == 1).await;
+    harness.all_released().await;
+    assert_eq!(outcomes.take(), Default::default());
+    assert_eq!(harness.endpoints.outcomes.take(), Default::default());
 }
