@@ -42,7 +42,7 @@ pub use operation::{OperationState, OperationView};
 pub use overview::{
     ByteUsage, ComponentSummary, EventSummary, HealthView, HistoryPoint, HistoryQuery,
     InstanceSummary, MetricsHistory, NodeSummary, Overview, ProblemView, QueueSummary, RecentRates,
-    RequestRates, RunSummary, ScheduleSummary, Verdict,
+    ReleaseSummary, RequestRates, RunSummary, ScheduleSummary, Verdict,
 };
 pub use paths::{PathMetrics, TopPaths};
 pub use project::{

@@ -73,6 +73,8 @@ pub(crate) struct Monitor {
     summaries: Mutex<SummaryCache>,
     local: Mutex<LocalProblems>,
     faults: Mutex<health::Faults>,
+    /// The problems that a dead node explains, by key, with the node and when that last held.
+    symptoms: Mutex<BTreeMap<String, (String, Wall)>>,
     pub(crate) disks: watch::Receiver<Disks>,
     files: Arc<MetricsStore>,
     minutes: mpsc::Sender<MetricsBlock>,
@@ -118,6 +120,7 @@ impl Monitor {
             summaries: Mutex::default(),
             local: Mutex::default(),
             faults: Mutex::default(),
+            symptoms: Mutex::default(),
             disks: Disks::watch(&config.data_dir, services.runtime.storage_dirs()),
             files: Arc::new(MetricsStore::new(config.data_dir.join(files::DIRECTORY))),
             minutes,

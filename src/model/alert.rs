@@ -28,7 +28,7 @@ pub struct LocalProblem {
 pub enum ProblemKind {
     /// Instances of a component crash, or do not start.
     Crash,
-    /// A new revision failed, whether or not it was rolled back.
+    /// A new revision failed, whether or not it was rolled back. Notified once, and never open.
     Rollback,
     /// The last run of a schedule failed.
     FailedRun,

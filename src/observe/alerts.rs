@@ -154,6 +154,11 @@ impl Notifier {
         }
     }
 
+    /// Whether the alert reports problems of this kind.
+    pub fn covers(&self, kind: ProblemKind) -> bool {
+        self.alert.on.contains(&kind)
+    }
+
     /// Updates the open problems and the stored log. Call about once a second, and before each
     /// poll.
     pub fn handle_tick(
@@ -173,7 +178,7 @@ impl Notifier {
         self.owner_since = is_owner.then(|| self.owner_since.unwrap_or(now.mono));
         self.merge_stored(stored);
         open.retain(|problem| self.alert.on.contains(&problem.kind));
-        self.has_no_problems = open.is_empty();
+        self.has_no_problems = open.iter().all(Problem::is_event);
         if self.alert.format == AlertFormat::Heartbeat {
             open.clear();
         }
@@ -357,7 +362,7 @@ impl Notifier {
     /// so that neither the quiet period nor flap suppression hides it. Also updates the text of entries
     /// that await their first delivery, because the root cause often becomes known after the symptom.
     fn refresh(&mut self, now: Now) {
-        use ProblemKind::{Errors, Node, Overloaded, Rollback, Unavailable};
+        use ProblemKind::{Errors, Node, Overloaded, Unavailable};
         if !self.acts(now.mono) || self.sending.is_some() {
             return;
         }
@@ -388,9 +393,9 @@ impl Notifier {
             let is_lasting_outage =
                 matches!(problem.kind, Errors | Node | Overloaded | Unavailable)
                     && now.wall.since(problem.since) >= LASTING_OUTAGE;
-            // All nodes take the time of a failed rollout from the same events. Those of a
-            // component and of its project are moments apart, and share a notification.
-            let is_new_rollout = problem.kind == Rollback
+            // Nodes may take the time of a failed rollout from the event of the component or from
+            // that of its project, which are moments apart.
+            let is_new_rollout = problem.is_event()
                 && problem.since > entry.problem.since
                 && (problem.since.since(entry.problem.since) >= self.alert.wait
                     || Some(problem.since) > self.log.delivered);
@@ -439,7 +444,7 @@ impl Notifier {
                 .any(|(_, _, overdue)| *overdue >= alert.wait)
         {
             for (entry, until, _) in resolving {
-                (entry.until, entry.is_told) = (Some(until), false);
+                (entry.until, entry.is_told) = (Some(until), entry.problem.is_event());
             }
         }
     }

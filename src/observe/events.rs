@@ -18,9 +18,6 @@ pub use ring::{BLOCKS_PER_NODE, ENTRIES_PER_NODE, EventBlock, EventRing};
 /// and an instance's last output line.
 pub const TEXT_MAX: usize = 400;
 
-/// Text of a put that changed no field, because the component had already been rolled back.
-pub const REDUNDANT_ROLLBACK: &str = "rolled back";
-
 /// The resource that an event is about. Prefer existing variants: older nodes drop the whole block
 /// if it contains an unknown one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,25 +1,16 @@
 //! Sans-IO health evaluation: compares a component's desired and actual state, and attributes a
-//! failure to a dependency or to a change.
+//! failure to a dependency.
 
 mod outage;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use jiff::Timestamp;
 
 use crate::base::id::ComponentName;
 use crate::base::time::Wall;
-use crate::model::event_kind::EventKind;
-use crate::observe::events::{Entry, REDUNDANT_ROLLBACK, Subject};
 
 pub use outage::OutageDetector;
-
-/// A change is suspected only if the failure began within this time after it took effect.
-const BLAME_WINDOW: Duration = Duration::from_secs(60);
-
-/// Tolerance for comparing the timestamps of different nodes.
-const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// The reason why a component does not work as desired.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,8 +140,7 @@ pub fn scaling_limit(instances: &[u32], max: u32, max_per_node: u32) -> String {
 /// Returns the direct or indirect dependency whose fault best explains the failure of `component`:
 /// the one with the highest rank and, among those, the most distant one.
 ///
-/// The services of a project often all use each other. Within such a cycle, a dependency is blamed
-/// only if its fault ranks higher than the component's own.
+/// Within a cycle, a dependency is blamed only if its fault ranks higher than the component's own.
 pub fn root_cause(
     component: &ComponentName,
     uses: impl Fn(&ComponentName) -> Vec<ComponentName>,
@@ -181,44 +171,6 @@ fn dependencies(
         next += 1;
     }
     found.split_off(1)
-}
-
-/// Returns the index of the change that probably caused a failure of `component` at `since`.
-/// `events` are sorted by time, and `settings` names the shared settings that the component uses.
-///
-/// A change takes effect when the first instance after it starts, which can be much later for a
-/// component that is scaled to zero. `is_proven` means that rollout analysis rejected the revision.
-pub fn suspected_change(
-    events: &[&Entry],
-    component: &str,
-    settings: &[String],
-    since: Wall,
-    is_proven: bool,
-) -> Option<usize> {
-    let events =
-        &events[..events.partition_point(|event| event.at <= since.after(CLOCK_TOLERANCE))];
-    let is_own = |event: &Entry| event.component.as_deref() == Some(component);
-    let next = |index: usize, kind| {
-        events[index..]
-            .iter()
-            .find(|event| is_own(event) && event.what == kind)
-    };
-    let (index, change) = events.iter().enumerate().rfind(|(_, event)| {
-        let is_used = || {
-            event.component.is_none()
-                && matches!(&event.subject, Subject::Setting(name) if settings.contains(name))
-        };
-        let is_source = matches!(event.subject, Subject::Source(_));
-        event.what == EventKind::Put
-            && event.text != REDUNDANT_ROLLBACK
-            && !is_source
-            && (is_own(event) || is_used())
-    })?;
-    let is_first_revision =
-        matches!(change.subject, Subject::Component(_)) && change.text.starts_with("created");
-    let effective = next(index, EventKind::Ready).or_else(|| next(index, EventKind::Starting));
-    let is_close = since.since(effective.unwrap_or(change).at) <= BLAME_WINDOW;
-    (is_proven || (is_close && !is_first_revision)).then_some(index)
 }
 
 #[cfg(test)]
@@ -303,45 +255,5 @@ mod tests {
         );
         assert_eq!(cause("web", &cycle, Fault::Failing), None);
         assert_eq!(cause("db", &cycle, node_down()), None);
-    }
-
-    #[test]
-    fn a_change_is_blamed_only_for_a_failure_soon_after_it_took_effect() {
-        let own = |second: u64, kind, text| {
-            Entry::new(
-                Wall(second * 1000),
-                kind,
-                Subject::Component("web".into()),
-                Some("web"),
-                text,
-            )
-        };
-        let events = [
-            own(0, EventKind::Put, "created"),
-            own(100, EventKind::Put, "changed image"),
-            own(500, EventKind::Ready, ""),
-            own(505, EventKind::Put, "rolled back"),
-            Entry::new(
-                Wall(890_000),
-                EventKind::Put,
-                Subject::Setting("UNUSED".into()),
-                None,
-                "changed",
-            ),
-        ];
-        let blamed = |second: u64, is_proven| {
-            suspected_change(
-                &events.each_ref(),
-                "web",
-                &[],
-                Wall(second * 1000),
-                is_proven,
-            )
-        };
-        assert_eq!(
-            [10, 510, 900].map(|second| blamed(second, false)),
-            [None, Some(1), None]
-        );
-        assert_eq!(blamed(900, true), Some(1));
     }
 }

@@ -169,7 +169,7 @@ class Play:
         going_back = self.see('its rollback', '[data-component=checkout][data-revision="3"]',
                               'components/checkout/rollout', lambda rollout: rollout['revision'] == 3)
         await asyncio.gather(failing, going_back, self.put('checkout', 2, 40, '--env', 'BROKEN=1'))
-        await self.shows('[data-problem="rollback/checkout"]')
+        await self.shows('.entry .name:text("Rollout of checkout failed")')
         await self.picture('problem', 'dark', height=870)
         await self.page.click('[data-component=checkout] .name')
         await self.shows('.difference:text("env.BROKEN added")')

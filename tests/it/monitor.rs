@@ -294,7 +294,7 @@ fn history_counts_requests_once_reports_dead_nodes_and_survives_restart() {
 }
 
 #[test]
-fn a_stopped_node_is_the_root_cause_of_a_hang_until_it_is_removed() {
+fn a_stopped_node_is_one_problem_that_lists_what_it_takes_down() {
     let mut cluster = start(
         "root-cause",
         2,
@@ -308,31 +308,25 @@ fn a_stopped_node_is_the_root_cause_of_a_hang_until_it_is_removed() {
 
     cluster.nodes.remove(1).stop();
     let node = &cluster.nodes[0];
-    let hanging = [(); 3].map(|()| {
-        let mut client = TcpStream::connect(node.http).expect("connected");
-        let head = b"GET /sleep?ms=600000 HTTP/1.1\r\nHost: api.localhost\r\n\r\n";
-        client.write_all(head).expect("sent");
-        client
+    node.until("the node's problem lists both components", || {
+        assert_eq!(send_request(node, "GET", "/status/500", 1), 500);
+        let text = problems(node)["node/n1"]["text"].to_string();
+        text.contains("It takes down api, db.")
     });
-
-    node.until("all three problems are open", || {
-        let problems = problems(node);
-        ["errors/api", "unavailable/db", "node/n1"]
-            .iter()
-            .all(|key| problems[*key].is_object())
-    });
+    let all = problems(node);
+    assert!(
+        all["errors/api"].is_null() && all["unavailable/db"].is_null(),
+        "{all}"
+    );
     let (code, text) = maelctl(node, &["status"]);
     assert_eq!(code, 10, "{text}");
     assert!(
-        text.contains("The component depends on db, whose node n1 has been down since")
-            && text.contains("maelctl help runbook node")
-            && !text.contains("rollout history"),
+        text.contains("It takes down api, db.") && text.contains("maelctl help runbook node"),
         "{text}"
     );
     let (code, text) = maelctl(node, &["help", "runbook", "node"]);
     assert!(code == 0 && text.starts_with("A node is down"), "{text}");
 
-    drop(hanging);
     let node = Daemon::start_in(cluster.nodes.remove(0).stop(), "process", &["--name", "n0"]);
     assert_eq!(
         node.get_json("/v1/overview")["nodes"]["n1"]["state"],

@@ -1,6 +1,7 @@
 //! Checks monitoring against an independent client and a webhook receiver, with default settings.
 //!
-//! If most requests to a component keep failing, a problem and an alert must name the component.
+//! If most requests to a component keep failing, a problem and an alert must name the component,
+//! or the dead node that takes it down.
 //! The rows of a table run concurrently, as separate components of one cluster.
 
 use std::time::{Duration, Instant};
@@ -335,17 +336,22 @@ struct Observation {
 
 impl Observation {
     fn has_open_problem(&self, component: &str) -> bool {
-        let matches =
-            |problem: &Value| problem["component"] == component && problem["until"].is_null();
+        let matches = |problem: &Value| {
+            (problem["component"] == component || takes_down(problem, component))
+                && problem["until"].is_null()
+        };
         self.problems
             .iter()
             .all(|problems| problems.iter().any(matches))
     }
 
     fn has_alert(&self, component: &str) -> bool {
-        self.alerts
-            .iter()
-            .any(|alert| alert["labels"]["component"] == component && alert["status"] == "firing")
+        let is_node_down = (self.problems.iter().flatten()).any(|one| takes_down(one, component));
+        self.alerts.iter().any(|alert| {
+            let labels = &alert["labels"];
+            let is_own = labels["component"] == component && labels["kind"] != "rollback";
+            (is_own || (is_node_down && labels["kind"] == "node")) && alert["status"] == "firing"
+        })
     }
 
     fn assert_never_named(&self, component: &str) {
@@ -354,6 +360,14 @@ impl Observation {
         }
         assert!(!self.has_alert(component), "{:#?}", self.alerts);
     }
+}
+
+/// Whether this is the problem of a dead node, and lists the component.
+fn takes_down(problem: &Value, component: &str) -> bool {
+    let text = problem["text"].as_str().unwrap_or_default();
+    text.strip_prefix("It takes down ")
+        .and_then(|rest| rest.split_once('.'))
+        .is_some_and(|(names, _)| names.split(", ").any(|name| name == component))
 }
 
 /// The number of failed probes, and of all probes.

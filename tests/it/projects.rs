@@ -226,8 +226,9 @@ fn one_failing_component_rolls_back_all_and_prints_its_log_tail() {
     );
     laptop.expect(5, node, "comp show shop-late");
     assert_eq!(node.get("shop.example"), 200);
-    node.until("the rollback is a problem that alerts report", || {
-        node.get_json("/v1/overview")["problems"]["rollback/shop-late"].is_object()
+    node.until("the rollback is a resolved problem", || {
+        let problems = node.get_json("/v1/overview")["problems"].to_string();
+        problems.contains("rollback/shop-late@")
     });
 }
 

@@ -298,11 +298,26 @@ pub struct ProblemView {
     /// Time of resolution; absent while the problem is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
-    /// The change that probably caused the problem.
+    /// The dead node that causes the problem. Such a problem is listed only for callers who cannot
+    /// see the node's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub before: Option<EventSummary>,
+    pub down_node: Option<String>,
+    /// The component's last release. It need not be the cause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<ReleaseSummary>,
     /// Suggested commands, each with a description.
     pub commands: Vec<[String; 2]>,
+}
+
+/// The release that a component runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ReleaseSummary {
+    /// Such as `release 8 of project shop`.
+    pub name: String,
+    /// Time of the deployment.
+    pub at: u64,
+    /// The command that rolls the release back.
+    pub rollback: String,
 }
 
 /// An entry of the event log, with the fields of `EventView`.

@@ -86,6 +86,8 @@ function receive(overview, patch) {
   cluster.overview = merge(overview, patch);
   cluster.isSilent = false;
   cluster.problems = allProblems().filter((problem) => !problem.until);
+  // Causes come first: dead nodes, then the oldest.
+  cluster.problems.sort((a, b) => (b.kind === 'node') - (a.kind === 'node') || a.since - b.since);
   expectNews();
   redraw();
   return cluster.overview;

@@ -80,7 +80,8 @@ function components() {
   const { components, instances } = cluster.overview;
   const idsOf = Map.groupBy(Object.keys(instances), (id) => instances[id].component);
   const ill = new Set(cluster.problems.map((problem) => problem.component));
-  const withInstances = (name) => ({ name, isIll: ill.has(name), ids: idsOf.get(name) ?? [] });
+  const isIll = (name) => ill.has(name) || Boolean(components[name].unavailable);
+  const withInstances = (name) => ({ name, isIll: isIll(name), ids: idsOf.get(name) ?? [] });
   return Object.keys(components).sort().map(withInstances);
 }
 

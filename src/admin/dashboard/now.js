@@ -168,7 +168,7 @@ function nextRuns() {
 
 function pastProblems() {
   const recent = allProblems().filter((problem) => problem.until > now() - 2 * DAY);
-  const items = recent.slice(0, 3).map((problem) => pastProblem({ ...problem, text: '', before: null }));
+  const items = recent.slice(0, 3).map((problem) => pastProblem({ ...problem, text: '' }));
   return items.length > 0 && section('Resolved problems', '#/events', h('ul.stacked', items));
 }
 

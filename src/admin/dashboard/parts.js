@@ -47,9 +47,10 @@ export function command(text) {
   return h('span.command', h('code', text), navigator.clipboard && button);
 }
 
-/** An open problem: what, since when, what changed just before, and what to do. */
+/** An open problem: what, since when, the last release, and what to do. */
 export function problemCard(problem, heading) {
-  const { before, commands, component, what } = problem;
+  const { release, component, what } = problem;
+  const commands = release ? [...problem.commands, [release.rollback, `roll back ${release.name}`]] : problem.commands;
   const view = what === 'volume' ? ['volumes'] : component ? ['c', component] : ['nodes'];
   return h(
     'div.problem',
@@ -58,7 +59,7 @@ export function problemCard(problem, heading) {
       'div',
       h(heading, icon('bad', 'Problem:'), h('a', { href: link(view) }, problem.title)),
       h('p', 'Since ', h('b', when(problem.since)), ` (${ago(problem.since)}). ${problem.text}`),
-      before && h('p', `Possible cause (${when(before.at, exactClock)}): `, h('b', eventSentence(before))),
+      release && h('p', 'Last deployed: ', h('b', release.name), `, ${when(release.at)}.`),
     ),
     commands.length > 0 && advice(commands),
   );
@@ -71,15 +72,15 @@ export function advice(commands) {
 
 /** A problem that is over, with a link to its time. */
 export function pastProblem(problem) {
-  const { since, until, before } = problem;
+  const { since, until } = problem;
+  const endDay = day(until) === day(since) ? '' : `${day(until)} `;
   return h(
     'li.entry',
-    h('span.soft', `${when(since)} to ${day(until) === day(since) ? '' : `${day(until)} `}${clock(until)}`),
+    h('span.soft', until === since ? when(since) : `${when(since)} to ${endDay}${clock(until)}`),
     h(
       'div',
       h('a.name', { href: problemLink(problem) }, problem.title),
       h('span.soft', problem.text && `. ${problem.text}`),
-      before && h('div.soft', `Possible cause (${clock(before.at)}): ${eventSentence(before)}`),
     ),
   );
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -23,7 +24,7 @@ use crate::crdt::{Row, Version};
 use crate::daemon::agent::Services;
 use crate::daemon::controllers::{BoxError, Controller};
 use crate::daemon::monitor::audit::AuditedWriter;
-use crate::model::alert::Alert;
+use crate::model::alert::{Alert, ProblemKind};
 use crate::node::ClusterView;
 use crate::observe::alerts::{NotificationError, Notifier, Problem};
 use crate::placement::controller::Scope;
@@ -40,6 +41,10 @@ use receiver::Receiver;
 /// Reconciliation interval. Also bounds how long a delivery goes unrecorded, during which a crash
 /// causes a duplicate notification.
 const INTERVAL: Duration = Duration::from_millis(250);
+
+/// Time for which the notifiers are shown a failed rollout, which is over as soon as it is known.
+/// Covers the replication of its event.
+const EVENT_DURATION: Duration = Duration::from_secs(60);
 
 /// The node that sends an alert.
 pub(crate) fn leader(view: &ClusterView, name: &AlertName, now: Now) -> Option<NodeId> {
@@ -184,12 +189,20 @@ impl Controller for AlertController {
             None => Ok(()),
         };
         let all = Arc::clone(&self.problems.borrow());
-        let open = all.iter().filter(|view| view.until.is_none()).map(problem);
+        let covers_nodes = state.notifier.covers(ProblemKind::Node);
+        // Oldest first, so that a component's latest failed rollout wins.
+        let open = all.iter().rev().filter(|view| {
+            if view.kind == ProblemKind::Rollback {
+                now.wall.since(Wall(view.since)) < EVENT_DURATION
+            } else {
+                view.until.is_none() && !(covers_nodes && view.down_node.is_some())
+            }
+        });
         let stored = self.catalog.read().notification_logs.of(name);
         let is_leader = leader(&self.view, name, now) == Some(self.view.me());
         state
             .notifier
-            .handle_tick(open.collect(), stored, is_leader, now);
+            .handle_tick(open.map(problem).collect(), stored, is_leader, now);
         if let Some(save) = state.notifier.poll_save(now.mono) {
             let (writer, edit) = (
                 self.writer.clone(),
@@ -213,18 +226,20 @@ impl Controller for AlertController {
 }
 
 fn problem(view: &ProblemView) -> Problem {
-    let before = view.before.iter().map(|event| {
-        format!(
-            "Possible cause: change to {} {}: {}",
-            event.what, event.subject, event.text
-        )
+    let release = view.release.iter().map(|release| {
+        let (name, rollback) = (&release.name, &release.rollback);
+        let at = Timestamp::from(Wall(release.at)).strftime("%b %-d %H:%M UTC");
+        format!("Last deployed: {name}, {at}. To roll back, run `{rollback}`.")
     });
     let command = view
         .commands
         .iter()
         .take(1)
         .map(|[command, _]| format!("To investigate, run `{command}`."));
-    let lines = [view.text.clone()].into_iter().chain(before).chain(command);
+    let lines = [view.text.clone()]
+        .into_iter()
+        .chain(release)
+        .chain(command);
     Problem {
         key: view.key.clone(),
         kind: view.kind,

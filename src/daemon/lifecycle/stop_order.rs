@@ -1,7 +1,7 @@
 //! Stops a node's instances in reverse dependency order, so that a client can use its services
 //! during its grace period.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -56,13 +56,6 @@ pub(crate) async fn stop(services: &Services, scope: StopScope) {
 }
 
 fn clients_in(definitions: &Definitions, running: &[ComponentName]) -> Vec<Vec<usize>> {
-    let projects = definitions.projects.keys();
-    let projects = projects.filter_map(|name| definitions.current_content(name));
-    let members = BTreeMap::from_iter(projects.flat_map(|project| &project.components));
-    let depends_on = |name: &ComponentName| {
-        let member = members.get(name).into_iter();
-        member.flat_map(|one| one.after.iter().cloned()).collect()
-    };
     let uses = |name: &ComponentName| {
         let uses = definitions
             .component(name)
@@ -73,7 +66,7 @@ fn clients_in(definitions: &Definitions, running: &[ComponentName]) -> Vec<Vec<u
             .map(|used| used.value.name.clone())
             .collect()
     };
-    clients(running, depends_on, uses)
+    clients(running, |name| definitions.depends_on(name), uses)
 }
 
 /// For each of `running`, the indices of those that must stop before it. Within a cycle of `uses`,

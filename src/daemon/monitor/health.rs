@@ -92,7 +92,7 @@ impl Monitor {
         state.fault()
     }
 
-    fn actual_state(&self, name: &ComponentName) -> ComponentState {
+    pub(super) fn actual_state(&self, name: &ComponentName) -> ComponentState {
         let (status, mut state) = (self.view.status(), ComponentState::default());
         for load in status
             .loads
@@ -122,17 +122,18 @@ impl Monitor {
         if placement.fits_anywhere(&needs) || placement.candidates().next().is_none() {
             return None;
         }
-        let node_down = component.home.as_ref().and_then(|binding| {
-            if self.catalog.removed.borrow().contains(&binding.node) {
+        let node = match &component.home {
+            Some(binding) if self.catalog.removed.borrow().contains(&binding.node) => {
                 return Some(Fault::NodeRemoved(binding.name.clone()));
             }
-            let since = self.down_since(binding.node)?;
-            Some(Fault::NodeDown {
-                node: binding.name.clone(),
-                since,
-            })
-        });
-        node_down.or_else(|| Some(Fault::Unschedulable(placement.explain_no_fit(&needs))))
+            Some(binding) => Some(self.cluster.name_or_id(binding.node)),
+            None => component.named_node().map(str::to_owned),
+        };
+        let down = node.and_then(|node| self.down_nodes().remove_entry(&node));
+        Some(match down {
+            Some((node, (_, since))) => Fault::NodeDown { node, since },
+            None => Fault::Unschedulable(placement.explain_no_fit(&needs)),
+        })
     }
 
     /// Names the limit to raise for an overloaded component.
@@ -152,34 +153,40 @@ impl Monitor {
         ))
     }
 
-    /// The time since which a node has been down or stopped, or `None` if it is live.
-    pub(super) fn down_since(&self, node: NodeId) -> Option<Wall> {
+    /// The nodes that are down or stopped, by name, each with the time since when.
+    pub(super) fn down_nodes(&self) -> BTreeMap<String, (NodeId, Wall)> {
         let members = self.cluster.members.load();
-        match members.all.iter().find(|member| member.peer.node == node) {
-            Some(member) if member.state.is_live() => None,
-            Some(member) => Some(self.wall_of(member.since, self.clock.now().wall)),
-            None => (node != self.cluster.me).then_some(self.started),
-        }
+        let nodes = members.known.others.iter().chain(members.stopped.keys());
+        let down = nodes.filter_map(|node| {
+            let since = match members.all.iter().find(|member| member.peer.node == *node) {
+                Some(member) if member.state.is_live() => return None,
+                Some(member) => self.wall_of(member.since, self.clock.now().wall),
+                None => self.started,
+            };
+            Some((self.cluster.name_or_id(*node), (*node, since)))
+        });
+        down.collect()
     }
 
-    /// Describes the cause of a component's problem, if it is a dependency or the component's own
-    /// node. `open` holds all open problems by key.
+    /// The cause of a component's problem, if it is the component's own node or the fault of a
+    /// declared dependency. `open` holds all open problems by key.
     pub(super) fn root_cause(
         &self,
-        problem: &LocalProblem,
+        component: &ComponentName,
         open: &BTreeMap<String, LocalProblem>,
-    ) -> Option<String> {
-        if problem.kind == ProblemKind::Snapshot {
-            return None;
-        }
-        let component = self.component_of(problem)?.parse().ok()?;
-        if let Some(own @ (Fault::NodeDown { .. } | Fault::NodeRemoved(_))) = self.fault(&component)
+    ) -> Option<(ComponentName, Fault)> {
+        if let Some(own @ (Fault::NodeDown { .. } | Fault::NodeRemoved(_))) = self.fault(component)
         {
-            return Some(own.sentence());
+            return Some((component.clone(), own));
         }
-        let uses = |name: &ComponentName| {
-            let definition = self.definition(name);
-            let uses = definition.iter().flat_map(|component| &component.uses);
+        // The `uses` of a project's services are inferred from their networks, and prove nothing.
+        let declared = |name: &ComponentName| {
+            let definitions = self.catalog.read();
+            if definitions.projects.containing(name).is_some() {
+                return definitions.depends_on(name);
+            }
+            let entry = definitions.component(name).into_iter();
+            let uses = entry.flat_map(|entry| &entry.value.uses);
             uses.map(|used| used.component.clone()).collect()
         };
         let fault = |name: &ComponentName| {
@@ -192,7 +199,6 @@ impl Monitor {
                         .then_some(Fault::Failing)
                 })
         };
-        let (dependency, fault) = health::root_cause(&component, uses, fault)?;
-        Some(fault.sentence_as_cause(&dependency))
+        health::root_cause(component, declared, fault)
     }
 }

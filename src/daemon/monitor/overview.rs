@@ -40,7 +40,7 @@ pub(crate) fn recent_rates(
         .collect()
 }
 
-pub(super) fn event_summary(record: &EventRecord) -> EventSummary {
+fn event_summary(record: &EventRecord) -> EventSummary {
     let (what, subject) = record.entry.subject.parts();
     EventSummary {
         at: record.entry.at.0,
@@ -305,10 +305,8 @@ fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
     overview
         .problems
         .retain(|_, one| concerns(one.component.as_deref()));
-    for problem in overview.problems.values_mut() {
-        problem
-            .before
-            .take_if(|event| !concerns(event.component.as_deref()));
+    if concerns(None) {
+        overview.problems.retain(|_, one| one.down_node.is_none());
     }
     overview
         .events

@@ -1,49 +1,48 @@
-//! Detects cluster problems that need operator attention, each with its start time, probable
-//! cause and suggested commands.
+//! Detects cluster problems that need operator attention, each with its start time and
+//! suggested commands.
 //!
 //! Problems are derived from replicated state, so all nodes compute the same list without RPCs. The
 //! dashboard, `maelctl status`, Prometheus and alerts all use it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Monitor;
 use super::health::GRACE_PERIOD;
-use super::overview::event_summary;
 use super::volumes::{self, VolumeStatus};
-use crate::admin::api::{EventSummary, NodeOutage, ProblemView};
+use crate::admin::api::{NodeOutage, ProblemView, ReleaseSummary};
 use crate::base::clock::Clock;
-use crate::base::time::Wall;
+use crate::base::id::ComponentName;
+use crate::base::time::{Wall, millis};
 use crate::daemon::snapshots::{offsite, takeover};
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
-use crate::observe::events::{Filter, Subject};
-use crate::observe::health::suspected_change;
+use crate::observe::events::{EventRecord, Filter, Subject};
+use crate::observe::health::Fault;
+use crate::registry::rows::revisions;
 
-/// Time a problem stays open after a crash or rollback.
-const FAILURE_WINDOW: Duration = Duration::from_secs(300);
+/// Time for which a crash stays a problem. Like every problem, it closes within 30 s of recovery.
+const CRASH_DURATION: Duration = Duration::from_secs(25);
 
-/// Lookback window for a change that may have caused a problem.
-const CHANGE_LOOKBACK: Duration = Duration::from_secs(3600);
+/// How far back the event log is searched for failed rollouts and repeated health check failures.
+const EVENT_LOOKBACK: Duration = Duration::from_secs(300);
+
+/// A component and its project log the same failed rollout within this time of each other.
+const SAME_ROLLOUT: Duration = Duration::from_secs(10);
+
+/// Number of components that a node's problem names. Notifications have a size limit.
+const LISTED_MAX: usize = 8;
 
 /// Maximum number of resolved problems retained. `RESOLVED_RETENTION` limits their age.
 const RESOLVED_MAX: usize = 200;
 const RESOLVED_RETENTION: Duration = Duration::from_secs(31 * 24 * 3600);
 
 /// Time in which an entry node detects failing or hung requests.
-const REDETECTION_TIME: Duration = Duration::from_secs(40);
+const REDETECTION_TIME: Duration = Duration::from_secs(30);
 
 /// Grace period after startup for receiving the peers' status.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
-
-/// Suggested only if a change is the probable cause.
-const HISTORY: [&str; 2] = [
-    "maelctl comp rollout history {}",
-    "find a revision to roll back to",
-];
-
-const RESTORE_PURPOSE: &str = "restore volumes on another node (loses writes since the snapshot)";
 
 fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
     let subject = subject.to_owned();
@@ -59,10 +58,22 @@ impl Monitor {
     /// Recomputes the open problems and marks the rest as resolved.
     pub(super) fn update_problems(&self) {
         let now = Clock::wall();
+        let events = self.event_log.read(&Filter {
+            since: Some(Wall(now.0.saturating_sub(millis(EVENT_LOOKBACK)))),
+            ..Filter::default()
+        });
+        // Future-dated events from a skewed clock would stay recent for too long.
+        let events = Vec::from_iter(
+            events
+                .iter()
+                .map(|record| &**record)
+                .filter(|record| record.entry.at <= now.after(CRASH_DURATION)),
+        );
         let mut found = self.reported_problems();
         found.extend(self.failed_starts());
         found.extend(self.unavailable_components());
-        found.extend(self.recent_failures(now));
+        found.extend(recent_failures(&events, now));
+        found.retain(|one| one.kind != ProblemKind::Crash || !self.is_on_trial(&one.subject));
         found.extend(self.offsite_problem(now));
         found.extend(self.schedule_problems(now));
         found.extend(self.certificate_problems(now));
@@ -76,49 +87,36 @@ impl Monitor {
             open.entry(format!("{}/{}", one.kind, one.subject))
                 .or_insert(one);
         }
+        let views = open.values().map(|one| self.diagnose(one, &open));
+        let mut views = BTreeMap::from_iter(views.map(|view| (view.key.clone(), view)));
+        self.attribute_to_nodes(&mut views, now);
         let needs_force = takeover::is_degraded_pair(&self.services);
-        let mut restores = BTreeMap::new();
-        for (key, one) in &mut open {
+        for (view, one) in views.values_mut().zip(open.values()) {
             let (recovery, command) =
                 volumes::recovery(&self.lost_volumes(one, &volumes), now, needs_force);
-            one.text.push_str(&recovery);
-            restores.extend(command.map(|command| (key.clone(), command)));
-            if one.kind == ProblemKind::Overloaded
-                && let Some(limit) = self.scaling_limit(&one.subject)
-            {
-                one.text = format!("{limit} {}", one.text);
+            view.text.push_str(&recovery);
+            if let Some(command) = command {
+                let purpose = "restore volumes on another node (loses writes since the snapshot)";
+                // The first command stays a read-only one, because alerts recommend it.
+                view.commands.insert(1, [command, purpose.to_owned()]);
             }
         }
-        let causes: BTreeMap<String, String> = open
-            .iter()
-            .filter_map(|(key, one)| Some((key.clone(), self.root_cause(one, &open)?)))
-            .collect();
         let mut all = Vec::clone(&self.problems.borrow());
         for known in all.iter_mut().filter(|known| known.until.is_none()) {
-            match open.remove(&known.key) {
-                Some(still) => known.text = still.text,
+            match views.remove(&known.key) {
+                Some(still) => {
+                    *known = ProblemView {
+                        since: known.since,
+                        ..still
+                    };
+                }
                 None if self.may_be_redetected(known, now) => {}
                 None if is_informed => known.until = Some(now.0.max(known.since)),
                 None => {}
             }
         }
-        all.extend(
-            open.into_iter()
-                .map(|(key, new)| self.problem_view(key, new)),
-        );
-        for one in all.iter_mut().filter(|one| one.until.is_none()) {
-            if let Some(cause) = causes.get(&one.key) {
-                attribute(one, cause);
-            }
-            one.commands
-                .retain(|[_, purpose]| purpose != RESTORE_PURPOSE);
-            if let Some(command) = restores.remove(&one.key) {
-                // The first command stays a read-only one, because alerts recommend it.
-                let index = one.commands.len().min(1);
-                one.commands
-                    .insert(index, [command, RESTORE_PURPOSE.to_owned()]);
-            }
-        }
+        all.extend(views.into_values());
+        self.add_failed_rollouts(&mut all, &events);
         all.sort_by_key(|one| std::cmp::Reverse(one.until.unwrap_or(u64::MAX)));
         let open_count = all.iter().filter(|one| one.until.is_none()).count();
         all.truncate(open_count + RESOLVED_MAX);
@@ -229,47 +227,42 @@ impl Monitor {
         failures.collect()
     }
 
-    /// Recent crashes, repeated health check failures and failed revisions of components that have
-    /// not been changed since.
-    fn recent_failures(&self, now: Wall) -> Vec<LocalProblem> {
-        let mut found: Vec<LocalProblem> = Vec::new();
-        let mut unhealthy: BTreeMap<String, Wall> = BTreeMap::new();
-        for record in self.event_log.read(&since(now, FAILURE_WINDOW)) {
-            let (entry, Some(component)) = (&record.entry, &record.entry.component) else {
+    /// Whether a new revision is being tried while instances still serve. If it crashes, its
+    /// rollout fails, which is reported instead.
+    fn is_on_trial(&self, component: &str) -> bool {
+        component.parse().is_ok_and(|name| {
+            let revision = revisions::current_revision(&self.catalog.read(), &name);
+            revision.is_some_and(|one| one.number > 1 && one.is_pending())
+                && self.actual_state(&name).available > 0
+        })
+    }
+
+    /// Records failed rollouts as problems that are already over. If one leaves a component broken,
+    /// that is another problem.
+    fn add_failed_rollouts(&self, all: &mut Vec<ProblemView>, events: &[&EventRecord]) {
+        for EventRecord { entry, .. } in events {
+            let (EventKind::RolledBack | EventKind::RolloutFailed, Some(component)) =
+                (entry.what, &entry.component)
+            else {
                 continue;
             };
-            let is_of_component = matches!(entry.subject, Subject::Component(_));
-            if entry.at > now.after(FAILURE_WINDOW) {
-                // Ignore future-dated events from a skewed clock; they would stay recent for too
-                // long.
-            } else if entry.what == EventKind::Crashed {
-                let text = format!("An instance on node {} {}.", record.name, entry.text);
-                found.push(problem(ProblemKind::Crash, component, entry.at, text));
-            } else if entry.what == EventKind::Unhealthy {
-                // Replacing one unhealthy instance is routine.
-                if let Some(previous) = unhealthy.insert(component.clone(), entry.at) {
-                    let text = format!("On node {}: {}.", record.name, entry.text);
-                    found.push(problem(ProblemKind::Unhealthy, component, previous, text));
-                }
-            } else if entry.what == EventKind::OomKilled {
-                let (_, instance) = entry.subject.parts();
-                let text = format!(
-                    "In instance {instance} on node {}, {}.",
-                    record.name, entry.text
-                );
-                found.push(problem(ProblemKind::OomKill, component, entry.at, text));
-            } else if matches!(entry.what, EventKind::RolledBack | EventKind::RolloutFailed) {
-                let mut text = format!("{}.", entry.text);
-                if let Some(initial) = text.get_mut(..1) {
-                    initial.make_ascii_uppercase();
-                }
-                found.push(problem(ProblemKind::Rollback, component, entry.at, text));
-            } else if is_of_component && matches!(entry.what, EventKind::Put | EventKind::Removed) {
-                found.retain(|one| one.subject != *component);
-                unhealthy.remove(component);
+            let mut text = format!("{}.", entry.text);
+            if let Some(initial) = text.get_mut(..1) {
+                initial.make_ascii_uppercase();
+            }
+            let known = all.iter_mut().find(|one| {
+                one.kind == ProblemKind::Rollback
+                    && one.subject == *component
+                    && one.since.abs_diff(entry.at.0) < millis(SAME_ROLLOUT)
+            });
+            match known {
+                Some(known) => known.text = text,
+                None => all.push(ProblemView {
+                    until: Some(entry.at.0),
+                    ..self.problem_view(&problem(ProblemKind::Rollback, component, entry.at, text))
+                }),
             }
         }
-        found
     }
 
     fn schedule_problems(&self, now: Wall) -> Vec<LocalProblem> {
@@ -305,10 +298,8 @@ impl Monitor {
     /// `is_informed`, includes nodes not seen since startup.
     fn dead_nodes(&self, now: Wall, is_informed: bool) -> Vec<LocalProblem> {
         let members = self.cluster.members.load();
-        let nodes = members.known.others.iter().chain(members.stopped.keys());
-        let dead = nodes.filter_map(|node| {
-            let (since, name) = (self.down_since(*node)?, self.cluster.name_or_id(*node));
-            let (is_due, text) = if members.stopped.contains_key(node) {
+        let dead = self.down_nodes().into_iter().filter_map(|(name, (node, since))| {
+            let (is_due, text) = if members.stopped.contains_key(&node) {
                 let is_due =
                     now.since(since) >= GRACE_PERIOD || self.is_open(ProblemKind::Node, &name);
                 (
@@ -321,44 +312,23 @@ impl Monitor {
                     "The node's instances are rescheduled to other nodes, except those that use a local volume.",
                 )
             };
-            let text = if self.cluster.is_name_reused(*node) {
+            let text = if self.cluster.is_name_reused(node) {
                 format!(
                     "Another node now uses the name {}. {text}",
-                    self.cluster.name(*node)
+                    self.cluster.name(node)
                 )
             } else {
                 text.to_owned()
             };
-            let is_seen = members.all.iter().any(|member| member.peer.node == *node);
+            let is_seen = members.all.iter().any(|member| member.peer.node == node);
             (is_due && (is_seen || is_informed))
                 .then(|| problem(ProblemKind::Node, &name, since, text))
         });
         dead.collect()
     }
 
-    /// Returns the change that probably caused a problem that began at `time`.
-    fn change_before(
-        &self,
-        component: &str,
-        kind: ProblemKind,
-        time: Wall,
-    ) -> Option<EventSummary> {
-        let records = self.event_log.read(&since(time, CHANGE_LOOKBACK));
-        let events = Vec::from_iter(records.iter().map(|record| &record.entry));
-        let definition = self.definition(&component.parse().ok()?)?;
-        let settings = Vec::from_iter(definition.cfg.iter().map(|used| used.name.to_string()));
-        let index = suspected_change(
-            &events,
-            component,
-            &settings,
-            time,
-            kind == ProblemKind::Rollback,
-        )?;
-        Some(event_summary(records.get(index)?))
-    }
-
     /// The component that a problem affects.
-    pub(super) fn component_of(&self, problem: &LocalProblem) -> Option<String> {
+    fn component_of(&self, problem: &LocalProblem) -> Option<String> {
         match templates(problem.kind).0 {
             "component" => Some(problem.subject.clone()),
             "volume" => self
@@ -375,63 +345,154 @@ impl Monitor {
         }
     }
 
-    fn problem_view(&self, key: String, found: LocalProblem) -> ProblemView {
-        let component = self.component_of(&found);
-        let LocalProblem {
-            kind,
-            subject,
-            since,
-            text,
-        } = found;
-        let (what, title, commands) = templates(kind);
-        let before = component
-            .as_ref()
-            .and_then(|name| self.change_before(name, kind, since));
-        let commands = commands
-            .iter()
-            .filter(|command| before.is_some() || **command != HISTORY);
+    /// Describes a problem, starting with its cause if that is a node or a declared dependency.
+    /// `open` holds all open problems by key.
+    fn diagnose(&self, one: &LocalProblem, open: &BTreeMap<String, LocalProblem>) -> ProblemView {
+        let mut view = self.problem_view(one);
+        if one.kind == ProblemKind::Overloaded
+            && let Some(limit) = self.scaling_limit(&one.subject)
+        {
+            view.text = format!("{limit} {}", view.text);
+        }
+        let component = view.component.as_ref().and_then(|name| name.parse().ok());
+        let Some(component) = component.filter(|_| one.kind != ProblemKind::Snapshot) else {
+            return view;
+        };
+        match self.root_cause(&component, open) {
+            Some((cause, fault)) => {
+                let sentence = if cause == component {
+                    fault.sentence()
+                } else {
+                    fault.sentence_as_cause(&cause)
+                };
+                if !view.text.starts_with(&sentence) {
+                    view.text = format!("{sentence} {}", view.text);
+                }
+                if let Fault::NodeDown { node, .. } = fault {
+                    view.down_node = Some(node);
+                }
+            }
+            None => view.release = self.last_release(&component),
+        }
+        view
+    }
+
+    /// Makes each dead node's problem list the components that it takes down.
+    fn attribute_to_nodes(&self, views: &mut BTreeMap<String, ProblemView>, now: Wall) {
+        // Symptoms outlast their cause by a few seconds, and must not raise alerts of their own.
+        let mut symptoms = self.symptoms.lock();
+        symptoms.retain(|_, (_, seen)| now.since(*seen) < GRACE_PERIOD);
+        let mut affected: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for view in views.values_mut() {
+            if let Some(node) = &view.down_node {
+                symptoms.insert(view.key.clone(), (node.clone(), now));
+                let components = affected.entry(node.clone()).or_default();
+                components.extend(view.component.clone());
+            } else {
+                view.down_node = symptoms.get(&view.key).map(|(node, _)| node.clone());
+            }
+        }
+        for (name, (_, fault)) in self.faults.lock().iter() {
+            if let Fault::NodeDown { node, .. } = fault {
+                let components = affected.entry(node.clone()).or_default();
+                components.insert(name.to_string());
+            }
+        }
+        for (node, components) in affected {
+            let Some(view) = views.get_mut(&format!("{}/{node}", ProblemKind::Node)) else {
+                continue;
+            };
+            let mut names = Vec::from_iter(components.iter().take(LISTED_MAX).cloned());
+            if components.len() > LISTED_MAX {
+                names.push(format!("and {} more", components.len() - LISTED_MAX));
+            }
+            view.text = format!("It takes down {}. {}", names.join(", "), view.text);
+        }
+    }
+
+    /// The release that a component runs, if there is an earlier one to go back to.
+    fn last_release(&self, name: &ComponentName) -> Option<ReleaseSummary> {
+        let definitions = self.catalog.read();
+        if let Some((project, row)) = definitions.projects.containing(name) {
+            let release = row.current().filter(|one| one.parent.is_some())?;
+            return Some(ReleaseSummary {
+                name: format!("release {} of project {project}", release.number),
+                at: release.began.0,
+                rollback: format!("maelctl rollback {project}"),
+            });
+        }
+        let revision = revisions::current_revision(&definitions, name)?;
+        (revision.number > 1).then(|| ReleaseSummary {
+            name: format!("revision {} of {name}", revision.number),
+            at: revision.at().0,
+            rollback: format!("maelctl comp rollout undo {name}"),
+        })
+    }
+
+    fn problem_view(&self, found: &LocalProblem) -> ProblemView {
+        let LocalProblem { kind, subject, .. } = found;
+        let component = self.component_of(found);
+        let (what, title, commands) = templates(*kind);
         let fill = |text: &str| {
             text.replace("{component}", component.as_deref().unwrap_or_default())
-                .replace("{}", &subject)
+                .replace("{}", subject)
         };
+        let commands = commands.iter().map(|command| command.map(fill));
         let runbook = [kind.runbook_command(), "read the runbook".to_owned()];
         ProblemView {
-            title: fill(title),
-            commands: commands
-                .map(|command| command.map(fill))
-                .chain([runbook])
-                .collect(),
-            before,
+            key: format!("{kind}/{subject}"),
+            kind: *kind,
             what: what.to_owned(),
-            since: since.0,
+            subject: subject.clone(),
+            title: fill(title),
+            text: found.text.clone(),
+            since: found.since.0,
             until: None,
-            key,
-            kind,
-            subject,
+            down_node: None,
+            release: None,
+            commands: commands.chain([runbook]).collect(),
             component,
-            text,
         }
     }
 }
 
-/// Puts the root cause first in a problem's text, and stops blaming a change.
-fn attribute(problem: &mut ProblemView, cause: &str) {
-    if !problem.text.starts_with(cause) {
-        problem.text = format!("{cause} {}", problem.text);
+/// Crashes and repeated health check failures that have just happened to a current revision.
+fn recent_failures(events: &[&EventRecord], now: Wall) -> Vec<LocalProblem> {
+    let mut found: Vec<LocalProblem> = Vec::new();
+    let mut unhealthy: BTreeMap<&str, Wall> = BTreeMap::new();
+    for EventRecord { entry, name, .. } in events {
+        let Some(component) = &entry.component else {
+            continue;
+        };
+        let is_change = matches!(
+            entry.what,
+            EventKind::Put | EventKind::Removed | EventKind::RolledBack
+        );
+        if is_change && matches!(entry.subject, Subject::Component(_)) {
+            found.retain(|one| one.subject != *component);
+            unhealthy.remove(component.as_str());
+        }
+        let (kind, since, text) = if entry.what == EventKind::Crashed {
+            let text = format!("An instance on node {name} {}.", entry.text);
+            (ProblemKind::Crash, entry.at, text)
+        } else if entry.what == EventKind::OomKilled {
+            let (_, instance) = entry.subject.parts();
+            let text = format!("In instance {instance} on node {name}, {}.", entry.text);
+            (ProblemKind::OomKill, entry.at, text)
+        } else if entry.what == EventKind::Unhealthy
+            && let Some(previous) = unhealthy.insert(component, entry.at)
+        {
+            // Replacing one unhealthy instance is routine, but this is the second.
+            let text = format!("On node {name}: {}.", entry.text);
+            (ProblemKind::Unhealthy, previous, text)
+        } else {
+            continue;
+        };
+        if now.since(entry.at) < CRASH_DURATION {
+            found.push(problem(kind, component, since, text));
+        }
     }
-    if problem.kind != ProblemKind::Rollback {
-        problem.before = None;
-        problem
-            .commands
-            .retain(|[_, purpose]| purpose != HISTORY[1]);
-    }
-}
-
-fn since(now: Wall, time: Duration) -> Filter {
-    Filter {
-        since: Some(Wall(now.0.saturating_sub(time.as_millis() as u64))),
-        ..Filter::default()
-    }
+    found
 }
 
 /// Returns a problem's subject kind, title and suggested commands. `{}` is a placeholder for the
@@ -451,16 +512,12 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
     const NODES: [&str; 2] = ["maelctl node ls", "check node status"];
     const REMOVE: [&str; 2] = ["maelctl node rm {}", "remove the node if permanently lost"];
     match kind {
-        ProblemKind::Crash => (
-            "component",
-            "{} is crashing or failing to start",
-            &[LOGS, HISTORY],
-        ),
-        ProblemKind::Rollback => ("component", "Rollout of {} failed", &[LOGS, HISTORY]),
-        ProblemKind::Errors => ("component", "{} is failing", &[LOGS, HISTORY]),
-        ProblemKind::Unavailable => ("component", "{} has too few instances", &[EXPLAIN, HISTORY]),
+        ProblemKind::Crash => ("component", "{} is crashing or failing to start", &[LOGS]),
+        ProblemKind::Rollback => ("component", "Rollout of {} failed", &[LOGS]),
+        ProblemKind::Errors => ("component", "{} is failing", &[LOGS]),
+        ProblemKind::Unavailable => ("component", "{} has too few instances", &[EXPLAIN]),
         ProblemKind::Overloaded => ("component", "{} is overloaded", &[EXPLAIN, SCALE]),
-        ProblemKind::Unhealthy => ("component", "{} is failing health checks", &[LOGS, HISTORY]),
+        ProblemKind::Unhealthy => ("component", "{} is failing health checks", &[LOGS]),
         ProblemKind::Outlier => (
             "component",
             "An instance of {} was ejected from load balancing",

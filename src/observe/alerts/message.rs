@@ -184,6 +184,7 @@ fn details(entry: &NotificationEntry) -> String {
             entry.times,
             format_time(entry.first)
         ),
+        (None, false) if entry.problem.is_event() => format!("{text}\nAt {}.", format_time(*since)),
         (None, false) => format!("{text}\nFiring since {}.", format_time(*since)),
     }
 }
@@ -220,8 +221,13 @@ fn alert(entry: &NotificationEntry) -> Value {
         first.to_uppercase() + rest
     };
     let is_mild = kind == "test"
-        || [ProblemKind::Outlier, ProblemKind::Disk, ProblemKind::Clock]
-            .contains(&entry.problem.kind);
+        || [
+            ProblemKind::Rollback,
+            ProblemKind::Outlier,
+            ProblemKind::Disk,
+            ProblemKind::Clock,
+        ]
+        .contains(&entry.problem.kind);
     let mut alert = json!({
         "labels": {
             "alertname": format!("Maelstrom{}", kind.split('-').map(capital).collect::<String>()),

@@ -34,6 +34,11 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// Whether this is a failed rollout, which is notified once and has no resolution.
+    pub(super) fn is_event(&self) -> bool {
+        self.kind == ProblemKind::Rollback
+    }
+
     /// The text, sanitized and truncated for the log.
     pub(super) fn bounded_text(&self) -> String {
         let lines: Vec<_> = self.text.lines().map(sanitized).collect();
@@ -65,7 +70,7 @@ impl NotificationEntry {
 
     /// Failed rollouts never flap, because each one is a separate deployment.
     pub fn is_flapping(&self) -> bool {
-        self.times >= FLAPPING_THRESHOLD && self.problem.kind != ProblemKind::Rollback
+        self.times >= FLAPPING_THRESHOLD && !self.problem.is_event()
     }
 
     /// Merges a concurrent entry. On disagreement the receiver's state is unknown, so it is

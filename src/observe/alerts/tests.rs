@@ -152,7 +152,7 @@ fn resolution_time_survives_a_restart_during_the_quiet_period() {
 }
 
 #[test]
-fn every_failed_rollout_is_notified() {
+fn every_failed_rollout_is_notified_once() {
     let problems = [100..120, 130..200, 220..300, 320..620].map(|open| ("a", open));
     let rig = NotifierScenario {
         kind: ProblemKind::Rollback,
@@ -160,16 +160,7 @@ fn every_failed_rollout_is_notified() {
     };
     let sent = rig.run(1000).into_iter();
     let sent = Vec::from_iter(sent.map(|(second, message)| (second, message.marks[0].is_open())));
-    assert_eq!(
-        sent,
-        [
-            (110, true),
-            (140, true),
-            (230, true),
-            (330, true),
-            (929, false)
-        ]
-    );
+    assert_eq!(sent, [(110, true), (140, true), (230, true), (330, true),]);
 }
 
 #[test]

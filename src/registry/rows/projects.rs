@@ -72,6 +72,12 @@ impl ProjectRows {
         }
     }
 
+    /// The project to which a component belongs.
+    pub(crate) fn containing(&self, name: &ComponentName) -> Option<(&ProjectName, &Arc<Project>)> {
+        let mut projects = self.projects.iter();
+        projects.find(|(_, project)| project.members.components.contains(name))
+    }
+
     /// The rows with a release in progress.
     pub(crate) fn open(&self) -> impl Iterator<Item = (ReleaseOwner, &Arc<Project>)> {
         let projects = self
@@ -133,6 +139,14 @@ impl Definitions {
     pub(crate) fn current_content(&self, name: &ProjectName) -> Option<&Arc<ProjectSnapshot>> {
         let id = self.projects.get(name)?.current()?.id;
         self.releases.get(name, id, SnapshotKind::Target)
+    }
+
+    /// The `depends_on` of a component in the last successful release of its project.
+    pub(crate) fn depends_on(&self, name: &ComponentName) -> Vec<ComponentName> {
+        let project = self.projects.containing(name);
+        let content = project.and_then(|(project, _)| self.current_content(project));
+        let member = content.and_then(|content| content.components.get(name));
+        Vec::from_iter(member.into_iter().flat_map(|one| one.after.iter().cloned()))
     }
 
     /// Orders components for removal. Jobs come last, because a job cannot be removed while a
@@ -406,8 +420,7 @@ impl ObservedRelease {
             ),
         };
         let mut edit_outcome = logged(Vec::new(), what, &self.name, text);
-        // Restoring a definition resolves the component's problems like any other change. This event
-        // follows the restore, and keeps the failed rollout open for alerts.
+        // Alerts report failed rollouts by component.
         if let (Stage::Failed(problem), [entry]) = (&stage, &mut edit_outcome.audit[..]) {
             entry.component.clone_from(&problem.component);
         }

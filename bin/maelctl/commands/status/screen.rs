@@ -1,8 +1,7 @@
 //! Renders an overview as the lines of `maelctl status`, for a given terminal width.
 
-use std::cmp::Reverse;
-
 use maelstrom::admin::api::{Overview, ProblemView, RequestRates, Verdict};
+use maelstrom::model::alert::ProblemKind;
 use maelstrom::model::terminal::sanitized;
 
 use crate::output::{Style, age};
@@ -19,7 +18,7 @@ pub(super) struct Screen<'a> {
     overview: &'a Overview,
     style: Style,
     columns: usize,
-    /// Open problems, newest first.
+    /// Open problems, causes first: dead nodes, then the oldest.
     pub(super) problems: Vec<&'a ProblemView>,
 }
 
@@ -27,7 +26,7 @@ impl<'a> Screen<'a> {
     pub(super) fn new(overview: &'a Overview, style: Style, columns: usize) -> Self {
         let problems = overview.problems.values();
         let mut problems: Vec<_> = problems.filter(|it| it.until.is_none()).collect();
-        problems.sort_by_key(|problem| Reverse(problem.since));
+        problems.sort_by_key(|problem| (problem.kind != ProblemKind::Node, problem.since));
         Self {
             overview,
             style,
@@ -74,15 +73,15 @@ impl<'a> Screen<'a> {
 
     fn problem_lines(&self, problem: &ProblemView) -> Vec<String> {
         let title = format!("! {} (for {})", problem.title, self.since(problem.since));
-        let before = problem.before.iter().map(|event| {
-            let ago = self.since(event.at);
+        let release = problem.release.iter().map(|release| {
+            let (name, ago) = (&release.name, self.since(release.at));
             format!(
-                "Possible cause ({ago} ago): {} {}",
-                event.subject, event.text
+                "Last deployed: {name}, {ago} ago. To roll back, run `{}`.",
+                release.rollback
             )
         });
         let width = self.columns.min(TEXT_WIDTH).saturating_sub(2);
-        let texts = [problem.text.clone()].into_iter().chain(before);
+        let texts = [problem.text.clone()].into_iter().chain(release);
         let texts = texts.flat_map(|text| wrapped(&text, width));
         let commands = problem.commands.iter();
         let commands = commands.map(|[command, why]| format!("$ {command}  # {why}"));

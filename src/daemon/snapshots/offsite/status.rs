@@ -107,17 +107,11 @@ fn volumes(definitions: &Definitions, configured: Wall) -> impl Iterator<Item = 
         let uploaded = history.snapshots.iter().filter(|snapshot| {
             snapshot.retired.is_none() && snapshot.replica(Location::Offsite).is_some()
         });
-        let latest = history
-            .latest()
-            .and_then(|latest| latest.replica(Location::Offsite));
-        // A warning concerns another node if the latest snapshot was uploaded.
-        let warning = schedule.warning.clone().filter(|_| latest.is_none());
-        let error = schedule.error.clone().or(warning);
         let status = TaskStatus {
             succeeded: uploaded.map(|snapshot| snapshot.verified).max(),
             failed: Some(schedule.attempted)
                 .filter(|at| *at > configured)
-                .zip(error),
+                .zip(schedule.error.clone()),
         };
         let since = configured.max(schedule.since);
         Some((

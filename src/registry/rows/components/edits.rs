@@ -9,7 +9,6 @@ use crate::model::Component;
 use crate::model::cfg::CfgKey;
 use crate::model::component::NodeBinding;
 use crate::model::event_kind::EventKind;
-use crate::observe::events::REDUNDANT_ROLLBACK;
 use crate::registry::access::{Change, Principal};
 use crate::registry::audit::{AuditEntry, changed_fields, verb};
 use crate::registry::edit::{Edit, EditError, EditOutcome};
@@ -70,7 +69,7 @@ impl From<PutComponent> for Edit {
             let fields = before.map(|before| changed_fields(&before.to_doc(), &component.to_doc()));
             let text = match fields.as_deref() {
                 // A project's rollback follows the component's own, which has restored the fields.
-                Some("") if is_undo => REDUNDANT_ROLLBACK.to_owned(),
+                Some("") if is_undo => "rolled back".to_owned(),
                 fields => format!("{}{}", verb(created), fields.unwrap_or_default()),
             };
             let entry = AuditEntry::put(definitions, name, text);
