@@ -28,6 +28,11 @@ const BACKOFF_MAX: Duration = Duration::from_millis(20);
 /// probes cost the instance nothing, and every delay adds to the cold start.
 const CLOSED_PORT_DIVISOR: u32 = 64;
 
+/// Interval between requests to a proxy whose application is still starting. Each is logged there.
+const UPSTREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+const USER_AGENT: &str = "maelstrom-health";
+
 /// The instance to check.
 #[derive(Debug, Clone)]
 pub struct ProbeTarget {
@@ -166,19 +171,35 @@ pub async fn waits_for_event(address: SocketAddr) -> bool {
 
 /// Whether the server at this address speaks HTTP, i.e. responds to `GET /` with any status.
 pub async fn speaks_http(address: SocketAddr) -> bool {
+    root_status(address, LOCALHOST).await.is_some()
+}
+
+/// Waits while `GET /` answers 502 or 503, as a proxy does until the application behind it has
+/// started. Gives up after `limit`, because an application may answer so by design.
+pub async fn wait_for_upstream(target: &ProbeTarget, limit: Duration) {
+    let host = target.health.host_or(target.host.as_deref());
+    let wait = async {
+        while let Some(502 | 503) = root_status(target.address, host).await {
+            sleep(UPSTREAM_POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(limit, wait).await;
+}
+
+/// The status of `GET /`, or `None` without a prompt HTTP response.
+async fn root_status(address: SocketAddr, host: &str) -> Option<u16> {
     let exchanged = async {
         let stream = TcpStream::connect(address).await.ok()?;
         let request = http::Request::get("/")
-            .header(http::header::HOST, LOCALHOST)
+            .header(http::header::HOST, host)
+            .header(http::header::USER_AGENT, USER_AGENT)
+            .header(http::header::CONNECTION, "close")
             .body(Empty::<Bytes>::new())
             .ok()?;
         exchange(stream, request).await.ok()
     };
-    timeout(HTTP_TIMEOUT, exchanged)
-        .await
-        .ok()
-        .flatten()
-        .is_some()
+    let response = timeout(HTTP_TIMEOUT, exchanged).await.ok()??;
+    Some(response.status.as_u16())
 }
 
 /// Whether an instance seems to be PostgreSQL, by its port or by the name of its program.
@@ -264,7 +285,7 @@ impl ProbeTarget {
             )
             .header(http::header::CONNECTION, "close");
         if !self.health.headers.contains_key("user-agent") {
-            request = request.header(http::header::USER_AGENT, "maelstrom-health");
+            request = request.header(http::header::USER_AGENT, USER_AGENT);
         }
         for (name, value) in &self.health.headers {
             request = request.header(name, value);

@@ -140,6 +140,39 @@ fn everyday_commands_take_a_project_and_follow_its_dependencies() {
 }
 
 #[test]
+fn a_start_from_zero_wakes_dependencies_first_and_reruns_no_job() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    let (app, order) = (sample::testapp(), laptop.path("order"));
+    let (app, log) = (app.display(), order.display());
+    for (name, delay, next) in [("api", 1, "expose"), ("web", 0, "environment")] {
+        let script = format!("sleep {delay}; echo {name} >> {log}; exec {app}");
+        laptop.edit(
+            "compose.yaml",
+            &format!("[{app}]\n    {next}"),
+            &format!("[sh, -c, '{script}']\n    {next}"),
+        );
+    }
+    laptop.expect(0, node, "apply");
+    for name in ["shop-web", "shop-api"] {
+        let patch = r#"{"instances": {"min": 0}, "idle": {"stop": "2s"}}"#;
+        let (status, text) = node.api("PATCH", &format!("/v1/components/{name}"), patch);
+        assert_eq!(status, 200, "{text}");
+    }
+    node.until("both services sleep", || {
+        let instances = node.instances();
+        instances
+            .iter()
+            .all(|one| one["component"] == "shop-migrate")
+    });
+    laptop.write("order", "");
+
+    assert_eq!(node.get("shop.example"), 200);
+
+    let started = std::fs::read_to_string(&order).expect("a file");
+    assert_eq!((started.as_str(), runs(&laptop)), ("api\nweb\n", 1));
+}
+
+#[test]
 fn release_is_planned_applied_once_and_undone_with_its_secrets() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     let arguments = laptop.path("arguments");

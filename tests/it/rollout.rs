@@ -1,7 +1,8 @@
 //! Rollouts on real nodes under load: a bad definition is rolled back, earlier revisions are kept,
 //! and `maelctl` reports the progress.
 
-use std::net::SocketAddr;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{SocketAddr, TcpListener};
 
 use serde_json::{Value, json};
 
@@ -389,6 +390,30 @@ fn a_definition_that_fails_at_its_first_event_is_rolled_back_even_if_no_old_inst
         ("failed", "healthy"),
         "{history:?}"
     );
+}
+
+#[test]
+fn a_routed_service_is_not_ready_while_it_answers_502_or_503() {
+    let daemon = Daemon::start("process");
+    let upstream = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = upstream.local_addr().expect("an address").to_string();
+    std::thread::spawn(move || {
+        let mut statuses = [502, 503, 502, 503].into_iter();
+        for mut stream in upstream.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            // A TCP probe sends nothing.
+            if lines.take_while(|line| !line.is_empty()).count() > 0 {
+                let status = statuses.next().unwrap_or(200);
+                let head = "Content-Length: 0\r\nConnection: close";
+                _ = write!(stream, "HTTP/1.1 {status} Status\r\n{head}\r\n\r\n");
+            }
+        }
+    });
+    put(&daemon, json!({"min": 0, "env": {"FORWARD": address}}));
+    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
+    daemon.put("sources", "api", &source.to_string());
+
+    assert_eq!(daemon.get("api.localhost"), 200);
 }
 
 #[test]

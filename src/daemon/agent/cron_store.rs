@@ -28,7 +28,7 @@ use crate::source::cron::history::RunId;
 use crate::source::cron::worker::{AsyncOperation, Input, WorkerContext};
 use crate::source::event_sender::EventSender;
 
-/// Readiness timeout for an instance that a release starts to check it.
+/// Readiness timeout for an instance that is started for a release or for a dependent service.
 pub(crate) const PREWARM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The cron workers' interface to the registry and to peers.

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::blobs::ClusterBlobs;
+use super::cron_store::{CronStore, PREWARM_TIMEOUT};
 use super::declared_ports::DeclaredPorts;
 use super::fencing::FencingWatchdogs;
 use super::host_ports::{self, HostPorts};
@@ -104,6 +106,10 @@ const ACCEPT_CHECK_BACKOFF: Backoff =
 /// that follows.
 const FINAL_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time for which 502 and 503 responses keep a routed service without a health check from being
+/// ready.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// A command to the worker of an instance.
 #[derive(Debug)]
 pub(crate) enum WorkerCommand {
@@ -151,6 +157,7 @@ pub(crate) struct WorkerContext {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) view: Arc<ClusterView>,
+    pub(crate) cron_store: Arc<CronStore>,
     pub(crate) logs: Arc<LogStore>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) messages: mpsc::Sender<Message>,
@@ -280,6 +287,14 @@ impl WorkerContext {
         let moves = self.catalog.read().volume_moves.of(component);
         let is_open = |last: &Arc<VolumeMove>| last.access(self.view.me()) == VolumeAccess::Open;
         moves.iter().all(is_open)
+    }
+
+    /// Whether an instance of a component is ready on any node.
+    fn has_ready_instance(&self, name: &ComponentName) -> bool {
+        let status = self.view.status();
+        let loads = status.loads.get(name).into_iter().flatten();
+        let mut instances = loads.flat_map(|(_, load)| &load.instances);
+        instances.any(|instance| instance.state == InstanceState::Ready)
     }
 
     /// The kind of a component according to its current definition.
@@ -483,7 +498,30 @@ impl InstanceTask {
         }
     }
 
+    /// Starts the sleeping services that a component depends on, and waits until they are ready.
+    /// If one fails, the component starts anyway, as it would have while that service was running.
+    async fn wake_dependencies(&self, name: &ComponentName) {
+        let context = &self.worker_context;
+        if context.has_ready_instance(name) {
+            return;
+        }
+        let mut services = context.catalog.read().required_services(name);
+        services.retain(|service| !context.has_ready_instance(service));
+        let wake = |service: ComponentName| async move {
+            context.note(name, Some(&self.id), &format!("waiting for {service}"));
+            if let Err(error) = context.cron_store.warm(&service, PREWARM_TIMEOUT).await {
+                let text = format!("starting although {service} is not ready: {error}");
+                context.note(name, Some(&self.id), &text);
+            }
+        };
+        join_all(services.into_iter().map(wake)).await;
+    }
+
     async fn start(&self, component: Arc<Component>, fingerprint: String) {
+        let wake = self.wake_dependencies(&component.name);
+        if self.abandoned.run_until_cancelled(wake).await.is_none() {
+            return self.clear(SHORT_GRACE, false).await;
+        }
         if !self.worker_context.may_mount(&component) {
             // Report the instance as stopped without starting it. The node task reconciles once it
             // observes the volume move.
@@ -693,11 +731,20 @@ impl InstanceTask {
         // Check the accept backlog only for services: jobs and functions run behind the supervisor,
         // which accepts connections immediately.
         let is_server = component.kind == Kind::Service && component.health.path.is_none();
-        if is_server && self.has_other_ready(component) {
+        if is_server && self.worker_context.has_ready_instance(&component.name) {
             self.until_accepting(address, &left).await?;
         }
         self.until_passing(left(), || self.last_checks(component, address))
-            .await
+            .await?;
+        let context = &self.worker_context;
+        if is_server
+            && !component.health.has_command()
+            && context.catalog.read().sources.is_routed(&component.name)
+        {
+            let target = context.subject(component, address);
+            probe::wait_for_upstream(&target, left().min(UPSTREAM_TIMEOUT)).await;
+        }
+        Ok(())
     }
 
     /// Repeats a check for up to `limit`, and meanwhile reports why it fails.
@@ -805,14 +852,6 @@ impl InstanceTask {
             tokio::time::sleep(STOP_RETRY.pause(failures, fastrand::u64(..))).await;
         }
         context.kind(&component.name) == Some(Kind::Worker)
-    }
-
-    /// Whether another instance serves while this one starts.
-    fn has_other_ready(&self, component: &Component) -> bool {
-        let status = self.worker_context.view.status();
-        let loads = status.loads.get(&component.name).into_iter().flatten();
-        let mut instances = loads.flat_map(|(_, load)| &load.instances);
-        instances.any(|instance| instance.state == InstanceState::Ready)
     }
 
     /// Waits until the instance accepts connections. Prefork servers such as gunicorn listen before

@@ -404,6 +404,7 @@ impl Services {
             runtime: Arc::clone(&self.runtime),
             catalog: Arc::clone(&self.catalog),
             view: Arc::clone(&self.view),
+            cron_store: Arc::clone(&self.cron_store),
             logs: Arc::clone(&self.logs),
             forwarder: Arc::clone(&self.forwarder),
             messages: self.messages.clone(),

@@ -149,6 +149,30 @@ impl Definitions {
         Vec::from_iter(member.into_iter().flat_map(|one| one.after.iter().cloned()))
     }
 
+    /// The services that must be ready before a component starts: its `depends_on`, with each job
+    /// or worker replaced by its own. A job is never run again for this.
+    pub(crate) fn required_services(&self, name: &ComponentName) -> BTreeSet<ComponentName> {
+        let (mut seen, mut services) = (BTreeSet::new(), BTreeSet::new());
+        // A release starts its services in order itself, and may be changing that order.
+        let project = self.projects.containing(name);
+        if project.is_some_and(|(_, project)| project.release.is_open()) {
+            return services;
+        }
+        let mut pending = self.depends_on(name);
+        while let Some(next) = pending.pop() {
+            let Some(entry) = self.component(&next).filter(|_| seen.insert(next.clone())) else {
+                continue;
+            };
+            let dependency = &entry.value;
+            if dependency.kind != component::Kind::Service || dependency.is_completed() {
+                pending.extend(self.depends_on(&next));
+            } else if !dependency.overrides.is_stopped {
+                services.insert(next);
+            }
+        }
+        services
+    }
+
     /// Orders components for removal. Jobs come last, because a job cannot be removed while a
     /// component references it in `before`.
     pub(crate) fn removal_order<'a>(

@@ -95,6 +95,12 @@ impl SourceRows {
         all.filter_map(move |(name, one)| (one.value.component == *component).then_some(name))
     }
 
+    /// Whether an HTTP source routes requests to a component.
+    pub(crate) fn is_routed(&self, component: &ComponentName) -> bool {
+        let mut sources = self.all.values().map(|entry| &entry.value);
+        sources.any(|one| one.component == *component && matches!(one.trigger, Trigger::Http(_)))
+    }
+
     /// A host name under which clients reach a component. `None` if it has no route, or only routes
     /// for any host. For `*.example.com` it is `example.com`, which frameworks that allow all
     /// subdomains accept too.
