@@ -173,7 +173,7 @@ fn a_start_from_zero_wakes_dependencies_first_and_reruns_no_job() {
 }
 
 #[test]
-fn release_is_planned_applied_once_and_undone_with_its_secrets() {
+fn release_is_planned_applied_once_and_undone_but_keeps_its_current_secrets() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     let arguments = laptop.path("arguments");
     let check = format!(
@@ -217,7 +217,8 @@ fn release_is_planned_applied_once_and_undone_with_its_secrets() {
         std::fs::read_to_string(&arguments).is_ok_and(has_argument)
     });
     output += &laptop.expect(0, node, "rollback shop");
-    assert_eq!((token(), runs(&laptop)), ("first-secret\n".to_owned(), 2));
+    assert_has(&output, &["keep their current values: API_TOKEN"]);
+    assert_eq!((token(), runs(&laptop)), ("second-secret\n".to_owned(), 2));
     assert_eq!(
         [version(node, "shop-api"), version(node, "shop-web")],
         ["1", "1"]
@@ -232,6 +233,10 @@ fn release_is_planned_applied_once_and_undone_with_its_secrets() {
         output += &laptop.expect(0, node, command);
     }
     assert!(!output.contains("-secret"), "{output}");
+    assert_has(
+        &laptop.expect(0, node, "cfg put --secret API_TOKEN=third"),
+        &["project shop sets API_TOKEN itself, and ignores this value"],
+    );
     laptop.expect(0, node, "delete");
     assert_has(&laptop.expect(0, node, "comp ls"), &["no components"]);
 }

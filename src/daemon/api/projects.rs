@@ -18,11 +18,14 @@ use crate::daemon::monitor::event_log::AUTHOR;
 use crate::daemon::rpc::snapshots::GetOperation;
 use crate::deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use crate::model::Component;
+use crate::model::cfg::CfgKey;
 use crate::model::component::Kind;
 use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
+use crate::registry::rows::authors::Input;
 use crate::registry::rows::projects::{self, BeginRelease, ObservedRelease, ReleaseOwner};
-use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+use crate::registry::rows::releases::{ProjectSnapshot, SettingRow, SnapshotKind};
+use crate::registry::rows::settings::Setting;
 use crate::registry::rows::{Definitions, previews};
 
 mod networking;
@@ -170,7 +173,7 @@ pub(super) async fn put_project(
 }
 
 /// Rolls back a project to the release given in `to`, without running jobs. If `to` is omitted, the
-/// latest or in-progress release is reverted.
+/// latest or in-progress release is reverted. Secrets that still exist keep their current values.
 #[utoipa::path(
     post,
     path = "/v1/projects/{name}/undo",
@@ -209,7 +212,14 @@ pub(super) async fn undo_project(
     }
     let (to, mut target) = undo_target(&context.catalog.read(), &name, &project, query.to)?;
     target.preview = context.catalog.read().previews.0.get(&name).cloned();
+    let kept = keep_current_secrets(&context.catalog.read(), &mut target);
     let mut plan = context.release(name, target, Some(to), &query).await?;
+    if !kept.is_empty() {
+        plan.warnings.push(format!(
+            "these secrets have changed since release {to}, and keep their current values: {}",
+            Vec::from_iter(kept).join(", ")
+        ));
+    }
     let number = project.release.number;
     if matches!(project.release.stage, Stage::Failed(_)) && query.to.is_none() {
         plan.warnings.push(format!(
@@ -247,6 +257,32 @@ pub(super) async fn delete_project(
         }
     }
     Ok(Json(view))
+}
+
+/// Replaces the secrets in the target of a rollback with their current values, because an old one
+/// may have leaked or been revoked. Returns the names of those that differed.
+fn keep_current_secrets(
+    definitions: &Definitions,
+    target: &mut ProjectSnapshot,
+) -> BTreeSet<String> {
+    let mut kept = BTreeSet::new();
+    for (component, wanted) in &mut target.components {
+        for (name, row) in &mut wanted.settings {
+            let Some(key) = CfgKey::from_row_name(&format!("{component}/{name}")) else {
+                continue;
+            };
+            let secret = definitions.settings.get(&key).filter(|one| one.is_secret());
+            let current = secret.and_then(Setting::row).map(SettingRow::from);
+            if let Some(current) = current.filter(|current| current != row) {
+                *row = current;
+                kept.insert(name.clone());
+                let input = Input::Setting(key);
+                target.reused.remove(&input.name());
+                target.reused.extend(definitions.authors.of_all([input]));
+            }
+        }
+    }
+    kept
 }
 
 /// The number of the release that an undo restores, and its state.

@@ -129,12 +129,35 @@ pub(crate) fn put(key: CfgKey, row: Row, expect: WritePrecondition) -> Edit {
         );
         let absent = component.filter(|name| definitions.component(name).is_none());
         let warning = absent.map(|name| format!("component {name} does not exist yet"));
+        let warning = warning.or_else(|| project_warning(definitions, &key));
         let write = SettingRows::write_if(&key.row_name(), Some(row), expect)?;
         Ok(EditOutcome {
             created,
             warnings: warning.into_iter().collect(),
             ..EditOutcome::of([write]).logged(audit(EventKind::Put, &key, text))
         })
+    })
+}
+
+/// Says so if a project's own value of the setting hides this one, or will replace it.
+fn project_warning(definitions: &Definitions, key: &CfgKey) -> Option<String> {
+    let name = &key.name;
+    let projects = definitions.projects.iter().filter(|(_, project)| {
+        let own = project.members.settings.iter();
+        own.filter_map(|own| CfgKey::from_row_name(own))
+            .any(|own| own == *key || (key.component.is_none() && own.name == *name))
+    });
+    let projects = Vec::from_iter(projects.map(|(project, _)| project.as_str())).join(", ");
+    let effect = if key.component.is_none() {
+        "ignores this value"
+    } else {
+        "replaces this value at its next deployment"
+    };
+    (!projects.is_empty()).then(|| {
+        format!(
+            "project {projects} sets {name} itself, and {effect}; change it in the project's \
+             `.env` or Compose file, and run `maelctl deploy`"
+        )
     })
 }
 
