@@ -93,6 +93,8 @@ pub(crate) struct EditOutcome {
     pub(crate) sources: Vec<SourceName>,
     /// Settings of the component itself that were removed with it.
     pub(crate) settings: Vec<CfgName>,
+    /// The number of queued events and dead letters that were removed with their component.
+    pub(crate) queued_events: usize,
 }
 
 impl EditOutcome {

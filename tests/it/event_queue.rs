@@ -141,6 +141,13 @@ fn failed_events_are_retried_and_can_be_redriven_or_purged() {
         &expect(0, &node, "queue peek app.async-dlq -o wide"),
         &["exited with code 1"],
     );
+    assert_has(
+        &expect(10, &node, "status"),
+        &[
+            "Queue app.async has dead letters",
+            "queue redrive app.async",
+        ],
+    );
 
     std::fs::write(node.dir.join("fixed"), "").expect("written");
     expect(0, &node, "queue redrive app.async --max 1 --yes");
@@ -224,6 +231,10 @@ fn queued_events_do_not_reach_a_later_privileged_revision() {
     assert_has(
         &expect(0, &node, "queue peek app.async --dlq -o json"),
         &["not authorized"],
+    );
+    assert_has(
+        &expect(0, &node, "comp rm app --yes"),
+        &["dead letters of component app removed: 1"],
     );
 }
 

@@ -56,7 +56,7 @@ pub(crate) struct Args {
         conflicts_with = "show_timing"
     )]
     is_async: bool,
-    /// Number of retries before a queued request becomes a dead letter [default: 2]
+    /// Number of retries before a queued request becomes a dead letter [default: 10]
     #[arg(long, value_name = "NUMBER", requires = "queued")]
     retries: Option<u32>,
     /// Like --async, but deliver the request at this time

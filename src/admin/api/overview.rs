@@ -284,7 +284,7 @@ pub struct ProblemView {
     /// The kind and the name of the subject, such as `errors/shop`. It stays the same while the problem lasts.
     pub key: String,
     pub kind: ProblemKind,
-    /// The kind of the subject: `component`, `source`, `volume` or `node`.
+    /// The kind of the subject: `component`, `source`, `queue`, `volume` or `node`.
     pub what: String,
     pub subject: String,
     /// The affected component.

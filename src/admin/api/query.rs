@@ -244,7 +244,7 @@ pub struct InvokeQuery {
     /// Stores the event in the component's embedded queue instead of waiting for the response.
     #[serde(rename = "async")]
     pub is_async: bool,
-    /// Number of retries of an asynchronous event, 2 by default.
+    /// Number of retries of an asynchronous event, 10 by default.
     #[param(maximum = 100)]
     #[serde(deserialize_with = "at_most::<100, _>")]
     pub retries: Option<u32>,

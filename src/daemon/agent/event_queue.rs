@@ -31,9 +31,10 @@ pub(crate) const QUEUE_SUFFIX: &str = ".async";
 
 // Limits as (events, bytes). Those of a component leave room for the others.
 
-/// Stored events, including dead letters. Every node keeps them in memory.
-const COMPONENT_BACKLOG_MAX: (usize, usize) = (10_000, 16 << 20);
-const BACKLOG_MAX: (usize, usize) = (40_000, 64 << 20);
+/// Stored events, which every node keeps in memory. Dead letters have the same limits separately, so
+/// that they can hold a whole backlog and never block new events.
+pub(crate) const COMPONENT_BACKLOG_MAX: (usize, usize) = (10_000, 16 << 20);
+pub(crate) const BACKLOG_MAX: (usize, usize) = (40_000, 64 << 20);
 /// New events that wait on this node for their batch.
 const COMPONENT_PENDING_MAX: (usize, usize) = (256, 2 << 20);
 const PENDING_MAX: (usize, usize) = (1024, 8 << 20);

@@ -171,6 +171,7 @@ pub(super) async fn delete_component(
         component: Some(name.to_string()),
         sources: edited.sources.iter().map(ToString::to_string).collect(),
         settings: edited.settings.iter().map(ToString::to_string).collect(),
+        queued_events: Some(edited.queued_events).filter(|count| *count > 0),
     }))
 }
 

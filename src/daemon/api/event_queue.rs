@@ -42,8 +42,9 @@ impl<'a> EmbeddedQueue<'a> {
             return Err(ApiError::new(ErrorCode::NotFound, message)
                 .hint("run `maelctl queue ls`; for an SQS queue, use `aws sqs`"));
         };
-        let (events, _) = context.catalog.read().queued_events.usage(&component);
-        if events == 0 && context.event_sender.component(&component).is_none() {
+        let has_events =
+            (context.catalog.read().queued_events.components()).any(|one| *one == component);
+        if !has_events && context.event_sender.component(&component).is_none() {
             return Err(context.unknown_component(&component));
         }
         Ok(Self {
@@ -194,7 +195,7 @@ impl<'a> EmbeddedQueue<'a> {
             .filter(|event| event.state == EventState::Delayed && event.at > now)
             .count();
         let problem = self.context.event_queue.is_full(&self.component).then(|| {
-            format!("queue {name} is full and is rejecting new messages; scale up the component, or redrive or purge the dead-lettered messages")
+            format!("queue {name} is full and is rejecting new messages; fix or scale up the component, or purge the queue")
         });
         QueueView {
             name,

@@ -120,6 +120,7 @@ pub(super) async fn delete_setting(
         component: None,
         sources: Vec::new(),
         settings,
+        queued_events: None,
     }))
 }
 

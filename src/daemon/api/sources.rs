@@ -125,6 +125,7 @@ pub(super) async fn delete_source(
         component: None,
         sources,
         settings: Vec::new(),
+        queued_events: None,
     }))
 }
 

@@ -13,7 +13,7 @@ use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::base::time::{Backoff, Mono, Now, Wall};
 use crate::daemon::agent::Services;
-use crate::daemon::agent::event_queue::{Claim, QUEUE_SUFFIX};
+use crate::daemon::agent::event_queue::{BACKLOG_MAX, COMPONENT_BACKLOG_MAX, Claim, QUEUE_SUFFIX};
 use crate::daemon::rpc::event_queue::CountDeliveries;
 use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
@@ -28,13 +28,16 @@ use crate::registry::rows::queued_events::{EventState, QueuedEvent};
 use crate::source::dead_letter::{DeadLetter, RESPONSE_MAX, last_response};
 use crate::source::event_sender::{Event, EventResponse};
 
+/// With [`RETRY_BACKOFF`], outlasts a handler outage of an hour.
+const DEFAULT_RETRIES: u32 = 10;
 /// As on AWS Lambda.
-const DEFAULT_RETRIES: u32 = 2;
 const EVENT_AGE_MAX: Duration = Duration::from_hours(6);
 
-/// Slow enough that a one-minute outage does not exhaust the retries.
-const LIMITED_RETRY_BACKOFF: Backoff =
-    Backoff::new(Duration::from_secs(90), Duration::from_secs(3600));
+/// Slow enough that a one-minute outage does not exhaust two retries.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(90), Duration::from_mins(20));
+
+/// Minimum interval between the log entries that count evicted dead letters.
+const EVICTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The retention of dead letters; the maximum of SQS.
 const RETENTION: Duration = Duration::from_hours(14 * 24);
@@ -64,7 +67,9 @@ pub(super) struct Leadership {
     since: Option<Now>,
     next_handover_check: Mono,
     is_handed_over: bool,
-    has_dead_letters: bool,
+    /// Dead letters evicted since the last log entry.
+    evicted: usize,
+    next_eviction_log: Mono,
 }
 
 impl EventQueueController {
@@ -94,8 +99,14 @@ impl EventQueueController {
             .count();
         let free = capacity.min(DELIVERIES_MAX).saturating_sub(delivering);
         let list = |state| definitions.queued_events.list(name, state);
+        let excess = (definitions.queued_events)
+            .excess_dead_letters(name, COMPONENT_BACKLOG_MAX, BACKLOG_MAX)
+            .count();
+        // Delivering a dead letter deletes it.
         let due = list(EventState::Dead)
-            .take_while(|event| event.at.after(RETENTION) <= now)
+            .enumerate()
+            .take_while(|(index, event)| *index < excess || event.at.after(RETENTION) <= now)
+            .map(|(_, event)| event)
             .chain(list(EventState::Delayed).take_while(|event| event.at <= now))
             .chain(list(EventState::Ready))
             .filter(|event| !claims.contains_key(&event.key))
@@ -108,28 +119,17 @@ impl EventQueueController {
         due
     }
 
-    /// Logs only the first dead letter, so that clients cannot flood the event log.
-    fn report_dead_letters(&self, name: &ComponentName, state: &mut Leadership) {
-        let first = self
-            .services
-            .catalog
-            .read()
-            .queued_events
-            .list(name, EventState::Dead)
-            .next()
-            .cloned();
-        if !std::mem::replace(&mut state.has_dead_letters, first.is_some())
-            && let Some(event) = first
-        {
-            let subject = Subject::Queue(format!("{name}{QUEUE_SUFFIX}"));
-            let text = format!(
-                "has messages in the dead-letter queue; delivery error: {}",
-                event.last_error
-            );
-            self.services
-                .event_log
-                .note(EventKind::Failed, subject, Some(name), &text);
+    /// Logs in batches, so that clients cannot flood the event log.
+    fn log_evictions(&self, name: &ComponentName, state: &mut Leadership, now: Mono) {
+        if state.evicted == 0 || now < state.next_eviction_log {
+            return;
         }
+        state.next_eviction_log = now.after(EVICTION_LOG_INTERVAL);
+        let count = std::mem::take(&mut state.evicted);
+        let subject = Subject::Queue(format!("{name}{QUEUE_SUFFIX}"));
+        let text = format!("dead letters evicted because of their limit or age: {count}");
+        let event_log = &self.services.event_log;
+        event_log.note(EventKind::Failed, subject, Some(name), &text);
     }
 }
 
@@ -179,8 +179,9 @@ impl Controller for EventQueueController {
         if state.next_handover_check > now.mono {
             return Ok(());
         }
-        self.report_dead_letters(name, state);
+        self.log_evictions(name, state, now.mono);
         for event in self.claim(name, now.wall) {
+            state.evicted += usize::from(event.state == EventState::Dead);
             let delivery = Delivery {
                 services: Arc::clone(services),
                 may_have_begun: event.at.after(TICK) < since.wall,
@@ -279,11 +280,7 @@ impl Delivery {
                 return dead(event);
             }
             if age < EVENT_AGE_MAX && event.attempts <= retries {
-                // The first retry is quick, and the second outlasts a short outage.
-                let delay = match event.attempts {
-                    1 => TICK,
-                    attempts => LIMITED_RETRY_BACKOFF.pause(attempts, fastrand::u64(..)),
-                };
+                let delay = retry_delay(event.attempts, fastrand::u64(..));
                 return delayed(event, delay);
             }
             response = last_response(&result, &problem);
@@ -366,6 +363,14 @@ fn failure_record(
     }
 }
 
+/// The first retry is quick, and the second outlasts a short outage.
+fn retry_delay(attempts: u32, random: u64) -> Duration {
+    match attempts {
+        1 => TICK,
+        _ => RETRY_BACKOFF.pause(attempts, random),
+    }
+}
+
 fn problem_of(result: &Result<EventResponse, Failure>) -> Option<String> {
     result
         .as_ref()
@@ -398,4 +403,15 @@ fn dead(event: QueuedEvent) -> Outcome {
         at: Clock::wall(),
         ..event
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_retries_outlast_an_hour_at_the_shortest_delays() {
+        let delays = (1..=DEFAULT_RETRIES).map(|attempts| retry_delay(attempts, 0));
+        assert!(delays.sum::<Duration>() > Duration::from_hours(1));
+    }
 }

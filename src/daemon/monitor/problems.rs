@@ -15,11 +15,13 @@ use crate::admin::api::{NodeOutage, ProblemView, ReleaseSummary};
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::time::{Wall, millis};
+use crate::daemon::agent::event_queue::QUEUE_SUFFIX;
 use crate::daemon::snapshots::{offsite, takeover};
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::{EventRecord, Filter, Subject};
 use crate::observe::health::Fault;
+use crate::registry::rows::queued_events::EventState;
 use crate::registry::rows::revisions;
 
 /// Time for which a crash stays a problem. Like every problem, it closes within 30 s of recovery.
@@ -76,6 +78,7 @@ impl Monitor {
         found.retain(|one| one.kind != ProblemKind::Crash || !self.is_on_trial(&one.subject));
         found.extend(self.offsite_problem(now));
         found.extend(self.schedule_problems(now));
+        found.extend(self.dead_letters());
         found.extend(self.certificate_problems(now));
         let is_informed = now.since(self.started) >= STARTUP_GRACE_PERIOD || now < self.started;
         found.extend(self.dead_nodes(now, is_informed));
@@ -276,6 +279,21 @@ impl Monitor {
         problems.collect()
     }
 
+    /// The embedded queues that have dead letters.
+    fn dead_letters(&self) -> Vec<LocalProblem> {
+        let rows = &self.catalog.read().queued_events;
+        let problems = rows.dead_letters().filter_map(|(name, (count, _))| {
+            let oldest = rows.list(name, EventState::Dead).next()?;
+            let text = format!(
+                "Events that failed all their retries: {count}. The oldest failed with: {}.",
+                oldest.last_error
+            );
+            let queue = format!("{name}{QUEUE_SUFFIX}");
+            Some(problem(ProblemKind::DeadLetter, &queue, oldest.at, text))
+        });
+        problems.collect()
+    }
+
     fn offsite_problem(&self, now: Wall) -> Option<LocalProblem> {
         let (since, text) = offsite::status::problem(&self.catalog.read(), now)?;
         Some(problem(ProblemKind::Offsite, "offsite", since, text))
@@ -329,7 +347,8 @@ impl Monitor {
 
     /// The component that a problem affects.
     fn component_of(&self, problem: &LocalProblem) -> Option<String> {
-        match templates(problem.kind).0 {
+        match templates(problem).0 {
+            "queue" => (problem.subject.strip_suffix(QUEUE_SUFFIX)).map(str::to_owned),
             "component" => Some(problem.subject.clone()),
             "volume" => self
                 .catalog
@@ -432,7 +451,7 @@ impl Monitor {
     fn problem_view(&self, found: &LocalProblem) -> ProblemView {
         let LocalProblem { kind, subject, .. } = found;
         let component = self.component_of(found);
-        let (what, title, commands) = templates(*kind);
+        let (what, title, commands) = templates(found);
         let fill = |text: &str| {
             text.replace("{component}", component.as_deref().unwrap_or_default())
                 .replace("{}", subject)
@@ -497,7 +516,7 @@ fn recent_failures(events: &[&EventRecord], now: Wall) -> Vec<LocalProblem> {
 
 /// Returns a problem's subject kind, title and suggested commands. `{}` is a placeholder for the
 /// subject.
-fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'static str; 2]]) {
+fn templates(problem: &LocalProblem) -> (&'static str, &'static str, &'static [[&'static str; 2]]) {
     const LOGS: [&str; 2] = ["maelctl logs {component}", "view logs"];
     const EXPLAIN: [&str; 2] = ["maelctl explain comp {}", "explain scaling and placement"];
     const SCALE: [&str; 2] = ["maelctl comp show {}", "show scaling limits"];
@@ -511,7 +530,7 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
     ];
     const NODES: [&str; 2] = ["maelctl node ls", "check node status"];
     const REMOVE: [&str; 2] = ["maelctl node rm {}", "remove the node if permanently lost"];
-    match kind {
+    match problem.kind {
         ProblemKind::Crash => ("component", "{} is crashing or failing to start", &[LOGS]),
         ProblemKind::Rollback => ("component", "Rollout of {} failed", &[LOGS]),
         ProblemKind::Errors => ("component", "{} is failing", &[LOGS]),
@@ -529,6 +548,18 @@ fn templates(kind: ProblemKind) -> (&'static str, &'static str, &'static [[&'sta
             "source",
             "Queue of {} is backlogged or unreadable",
             &[QUEUES, LOGS],
+        ),
+        ProblemKind::DeadLetter if problem.subject.ends_with(QUEUE_SUFFIX) => (
+            "queue",
+            "Queue {} has dead letters",
+            &[
+                [
+                    "maelctl queue peek {} --dlq -o wide",
+                    "show the events and their errors",
+                ],
+                ["maelctl queue redrive {}", "deliver them again"],
+                ["maelctl queue purge {} --dlq", "delete them"],
+            ],
         ),
         ProblemKind::DeadLetter => ("source", "{} has dead-lettered messages", &[QUEUES, LOGS]),
         ProblemKind::Listener => (

@@ -93,14 +93,25 @@ impl QueuedEvent {
 #[derive(Debug, Default)]
 struct Backlog {
     events: BTreeMap<(EventState, Wall, EventKey), Arc<QueuedEvent>>,
-    bytes: usize,
+    /// The number and the bytes of the events that await delivery.
+    pending: (usize, usize),
+    /// The same for the dead letters.
+    dead: (usize, usize),
+}
+
+impl Backlog {
+    fn usage_mut(&mut self, state: EventState) -> &mut (usize, usize) {
+        match state {
+            EventState::Ready | EventState::Delayed => &mut self.pending,
+            EventState::Dead => &mut self.dead,
+        }
+    }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct QueuedEventRows {
     slots: BTreeMap<Slot, Arc<QueuedEvent>>,
     backlogs: BTreeMap<ComponentName, Backlog>,
-    bytes: usize,
     /// The highest sequence number seen of each producer.
     pub(crate) producers: BTreeMap<u64, u64>,
 }
@@ -124,8 +135,8 @@ impl Rows for QueuedEventRows {
         if let Some(old) = super::set(&mut rows.slots, slot, event.clone())
             && let Some(backlog) = rows.backlogs.get_mut(&old.component)
         {
-            rows.bytes -= old.size();
-            backlog.bytes -= old.size();
+            let usage = backlog.usage_mut(old.state);
+            *usage = (usage.0 - 1, usage.1 - old.size());
             backlog.events.remove(&old.position());
             if backlog.events.is_empty() {
                 rows.backlogs.remove(&old.component);
@@ -135,8 +146,8 @@ impl Rows for QueuedEventRows {
             let latest = rows.producers.entry(slot.producer).or_default();
             *latest = event.key.sequence.max(*latest);
             let backlog = rows.backlogs.entry(event.component.clone()).or_default();
-            rows.bytes += event.size();
-            backlog.bytes += event.size();
+            let usage = backlog.usage_mut(event.state);
+            *usage = (usage.0 + 1, usage.1 + event.size());
             backlog.events.insert(event.position(), event);
         }
     }
@@ -176,15 +187,47 @@ impl QueuedEventRows {
             .take_while(move |event| event.state == state)
     }
 
-    /// The number and the bytes of a component's events.
+    /// The number and the bytes of a component's events, without dead letters.
     pub(crate) fn usage(&self, component: &ComponentName) -> (usize, usize) {
-        self.backlogs
-            .get(component)
-            .map_or((0, 0), |backlog| (backlog.events.len(), backlog.bytes))
+        let backlog = self.backlogs.get(component);
+        backlog.map_or((0, 0), |backlog| backlog.pending)
     }
 
     pub(crate) fn total_usage(&self) -> (usize, usize) {
-        (self.slots.len(), self.bytes)
+        let all = self.backlogs.values().map(|backlog| backlog.pending);
+        all.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
+    }
+
+    /// The components that have dead letters, each with their number and bytes.
+    pub(crate) fn dead_letters(&self) -> impl Iterator<Item = (&ComponentName, (usize, usize))> {
+        let all = self.backlogs.iter().map(|(name, one)| (name, one.dead));
+        all.filter(|(_, usage)| usage.0 > 0)
+    }
+
+    /// The oldest dead letters of a component that exceed `own` or, if all components together exceed
+    /// `total`, its equal share of that. Both limits are (events, bytes).
+    pub(crate) fn excess_dead_letters(
+        &self,
+        component: &ComponentName,
+        own: (usize, usize),
+        total: (usize, usize),
+    ) -> impl Iterator<Item = &Arc<QueuedEvent>> {
+        let all = self.dead_letters().map(|(_, usage)| usage);
+        let sum = all.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+        let is_full = sum.0 > total.0 || sum.1 > total.1;
+        let shares = if is_full {
+            self.dead_letters().count()
+        } else {
+            1
+        };
+        let limit = (own.0.min(total.0 / shares), own.1.min(total.1 / shares));
+        let mut left = self.backlogs.get(component).map_or((0, 0), |one| one.dead);
+        self.list(component, EventState::Dead)
+            .take_while(move |event| {
+                let is_excess = left.0 > limit.0 || left.1 > limit.1;
+                left = (left.0 - 1, left.1 - event.size());
+                is_excess
+            })
     }
 
     /// A producer's lowest `count` free slots.
@@ -275,6 +318,28 @@ mod tests {
         for (key, register) in from.registers() {
             to.merge(key.clone(), register.clone());
         }
+    }
+
+    #[test]
+    fn dead_letters_have_their_own_bound_and_the_oldest_exceed_it() {
+        let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+        for sequence in 0..5 {
+            let mut event = enqueue(&mut registry, sequence);
+            (event.state, event.at) = (EventState::Dead, Wall(10 - sequence));
+            settle(&mut registry, event.key, Some(event), Wall(2));
+        }
+        let waiting = enqueue(&mut registry, 5);
+        let rows = Definitions::of(&registry).queued_events;
+        assert_eq!(rows.usage(&waiting.component), (1, waiting.size()));
+        assert_eq!(rows.total_usage(), (1, waiting.size()));
+        let excess = |own, total| {
+            let events = rows.excess_dead_letters(&waiting.component, own, total);
+            Vec::from_iter(events.map(|event| event.key.sequence))
+        };
+        let any = (usize::MAX, usize::MAX);
+        assert_eq!(excess((5, usize::MAX), any), [0; 0]);
+        assert_eq!(excess((3, usize::MAX), any), [4, 3]);
+        assert_eq!(excess(any, (usize::MAX, 4 * waiting.size())), [4]);
     }
 
     #[test]

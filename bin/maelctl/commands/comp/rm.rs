@@ -23,6 +23,7 @@ pub(crate) struct Args {
 /// Lists what will be removed and prompts for confirmation. Interactive use only.
 async fn confirm(args: &Args, context: &Context) -> Result<bool, Failure> {
     let settings = context.client.settings().await?;
+    let queues = context.client.queues().await?;
     for name in &args.names {
         let component = context.client.component(name).await?;
         let instances: u32 = component.instances.values().sum();
@@ -36,6 +37,13 @@ async fn confirm(args: &Args, context: &Context) -> Result<bool, Failure> {
             .filter(|setting| setting.component.as_deref() == Some(name))
         {
             context.print_status(&format!("  setting {}", setting.name));
+        }
+        for queue in queues.items.iter().filter(|queue| queue.component == *name) {
+            let events = queue.messages + queue.in_flight + queue.delayed;
+            context.print_status(&format!(
+                "  queue {} (events: {events}, dead letters: {})",
+                queue.name, queue.dlq_messages
+            ));
         }
     }
     context.confirm("Remove these resources? [y/N] ")
@@ -59,6 +67,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             lines.extend(
                 settings.map(|setting| format!("setting {setting} of component {name} removed")),
             );
+            lines.extend(removed.queued_events.map(|count| {
+                format!("queued events and dead letters of component {name} removed: {count}")
+            }));
             context.show(&removed, name, lines.join("\n"))
         })
         .await

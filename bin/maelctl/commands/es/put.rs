@@ -129,7 +129,7 @@ struct HttpFlags {
     #[arg(long = "async", id = "async")]
     #[serde(rename = "async")]
     is_async: bool,
-    /// Number of retries before a queued request becomes a dead letter [default: 2]
+    /// Number of retries before a queued request becomes a dead letter [default: 10]
     #[arg(long, value_name = "NUMBER")]
     async_retries: Option<u32>,
 }

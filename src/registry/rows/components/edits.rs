@@ -197,6 +197,7 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
         if !events.is_empty() {
             also_removed.push(format!("{} queued events", events.len()));
         }
+        edit_outcome.queued_events = events.len();
         writes.extend(events);
         writes.push(RevisionRows::write(&name, None)?);
         writes.push(OverrideRows::write(&name, None)?);
