@@ -27,7 +27,7 @@ pub struct Sqs {
     pub prefix: bool,
     /// Path of the request, starts with `/`.
     pub path: String,
-    /// The cluster-wide limit on messages processed concurrently.
+    /// The cluster-wide limit on running deliveries. A batch counts once.
     pub concurrency: NonZeroU32,
     /// Messages per request, 1 to 10. Multi-message batches are sent as JSON.
     pub batch: u8,
@@ -124,11 +124,6 @@ impl TriggerSection for Sqs {
     /// The region must match the queue URL, or a same-named queue in another region would be
     /// consumed. The endpoint's region must match too.
     fn check(&self, object: &Object<'_>, e: &mut Errors) {
-        let limit = self.concurrency;
-        if u32::from(self.batch) > limit.get() {
-            let problem = format!("must not exceed `sqs.concurrency` ({limit})");
-            (object.get("batch")).reject(e, problem, format!("1 to {limit}"));
-        }
         if self.queue.ends_with(".fifo") && !self.window.is_zero() {
             let window = object.get("window");
             window.reject(e, "does not apply to a FIFO queue", "omit this field");

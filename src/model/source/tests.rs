@@ -354,13 +354,6 @@ fn validation_errors_name_field_value_and_allowed_values() {
         ),
         (
             "sqs",
-            json!({"queue": "q", "path": "/", "concurrency": 2, "batch": 3}),
-            "sqs.batch",
-            "3",
-            "exceed `sqs.concurrency` (2)",
-        ),
-        (
-            "sqs",
             json!({"queue": "q", "path": "/", "visibility": "9s"}),
             "sqs.visibility",
             "\"9s\"",

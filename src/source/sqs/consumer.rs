@@ -206,6 +206,7 @@ enum PendingCall {
 #[derive(Debug)]
 pub struct Consumer {
     options: Options,
+    /// Maximum concurrent deliveries.
     limit: usize,
     paused: Option<Mono>,
     is_stopping: bool,
@@ -213,8 +214,6 @@ pub struct Consumer {
     ids: BTreeMap<String, u64>,
     lines: WaitingMessages,
     deliveries: BTreeMap<u64, Vec<u64>>,
-    /// How many messages the component is handling.
-    running: usize,
     ends: BTreeSet<(Mono, u64)>,
     extensions: BTreeSet<(Mono, u64)>,
     deletes: Outbox,
@@ -244,7 +243,6 @@ impl Consumer {
             held: BTreeMap::new(),
             ids: BTreeMap::new(),
             deliveries: BTreeMap::new(),
-            running: 0,
             ends: BTreeSet::new(),
             extensions: BTreeSet::new(),
             calls: BTreeMap::new(),
@@ -255,7 +253,7 @@ impl Consumer {
         }
     }
 
-    /// Sets the concurrency limit in messages. If it is already exceeded, new deliveries wait.
+    /// Sets the concurrency limit in deliveries. If it is already exceeded, new deliveries wait.
     pub fn set_limit(&mut self, now: Mono, limit: usize) {
         if limit != self.limit {
             self.limit = limit;
@@ -290,7 +288,7 @@ impl Consumer {
                 self.counters.received += messages.len() as u64;
                 self.counters.empty_receives += u64::from(messages.is_empty());
                 self.polls
-                    .handle_response(now, call, messages.len(), free, self.limit);
+                    .handle_response(now, call, messages.len(), free, self.capacity());
                 for message in messages {
                     self.add(now, message);
                 }
@@ -305,7 +303,6 @@ impl Consumer {
         let Some(keys) = self.deliveries.remove(&delivery) else {
             return;
         };
-        self.running -= keys.len();
         // Dead-letter only single messages. A rejected batch does not identify the poison message,
         // so its messages are released and eventually delivered individually.
         let may_dead_letter = self.options.dead_letter_rejected && keys.len() == 1;
@@ -395,7 +392,6 @@ impl Consumer {
     /// [`Consumer::handle_stop`].
     pub fn handle_grace_over(&mut self, now: Mono) {
         let running = std::mem::take(&mut self.deliveries);
-        self.running = 0;
         // Cancel the newest delivery first, so that a FIFO group's tail is released before its
         // head.
         for (delivery, keys) in running.into_iter().rev() {
@@ -454,9 +450,11 @@ impl Consumer {
     /// How much of the concurrency this queue uses, including what a receive in progress may
     /// return.
     fn used(&self) -> QueueUsage {
+        let held = self.active().div_ceil(self.batch());
+        let all = (self.active() + self.polls.requested()).div_ceil(self.batch());
         QueueUsage {
-            held: self.active(),
-            requested: self.polls.requested(),
+            held,
+            requested: all - held,
             is_busy: self.polls.was_full,
             is_closed: self.is_closed(),
             last: self.polls.last,
@@ -486,13 +484,29 @@ impl Consumer {
         self.next
     }
 
+    /// Maximum messages per delivery.
+    fn batch(&self) -> usize {
+        self.options.batch
+    }
+
+    /// The concurrency limit in messages.
+    fn capacity(&self) -> usize {
+        self.limit * self.batch()
+    }
+
+    /// How much of the capacity is taken. A delivery takes that of a full batch. So does a FIFO
+    /// group, however many of its messages wait, because they cannot run side by side.
     fn active(&self) -> usize {
-        self.running + self.lines.len()
+        if self.options.fifo {
+            self.lines.groups() * self.batch()
+        } else {
+            self.deliveries.len() * self.batch() + self.lines.len()
+        }
     }
 
     /// How many more messages may be received.
     fn free(&self) -> usize {
-        self.limit
+        self.capacity()
             .saturating_sub(self.active() + self.polls.requested())
     }
 
@@ -561,7 +575,7 @@ impl Consumer {
         if self.paused.is_some() {
             return;
         }
-        while self.running < self.limit {
+        while self.deliveries.len() < self.limit {
             if !self.is_stopping && self.window_end().is_some_and(|end| now < end) {
                 return;
             }
@@ -572,9 +586,7 @@ impl Consumer {
                         held.message.receives >= ISOLATION_THRESHOLD
                     })
             };
-            let keys = self
-                .lines
-                .next(self.options.batch.min(self.limit - self.running), is_alone);
+            let keys = self.lines.next(self.batch(), is_alone);
             if keys.is_empty() {
                 return;
             }
@@ -586,7 +598,6 @@ impl Consumer {
                     messages.push(Arc::clone(&held.message));
                 }
             }
-            self.running += keys.len();
             self.counters.delivered += keys.len() as u64;
             self.deliveries.insert(delivery, keys);
             if mutants::is(Mutant::DeletedEarly) {
@@ -606,12 +617,9 @@ impl Consumer {
     fn window_end(&self) -> Option<Mono> {
         if self.options.fifo
             || self.options.window.is_zero()
-            || self.lines.len() >= self.options.batch
+            || self.lines.len() >= self.batch()
+            || self.deliveries.len() >= self.limit
         {
-            return None;
-        }
-        // At the concurrency limit the batch cannot grow, so do not wait for the window.
-        if self.running + self.lines.len() >= self.limit {
             return None;
         }
         let held = self.held.get(&self.lines.first()?)?;
@@ -811,7 +819,8 @@ impl Consumer {
     fn is_closed(&self) -> bool {
         // Apply backpressure when deletes and releases pile up, since SQS is likely degraded.
         self.is_stopping
-            || self.deletes.len() + self.releases.len() > self.limit.max(10 * BATCH_ENTRIES_MAX)
+            || self.deletes.len() + self.releases.len()
+                > self.capacity().max(10 * BATCH_ENTRIES_MAX)
     }
 
     fn can_receive(&self) -> bool {
@@ -820,7 +829,7 @@ impl Consumer {
 
     fn receive(&mut self, now: Mono) {
         while self.can_receive() && self.paused.is_none() {
-            let Some(poll) = self.polls.next(now, self.free(), self.limit) else {
+            let Some(poll) = self.polls.next(now, self.free(), self.capacity()) else {
                 return;
             };
             let call = self.number();

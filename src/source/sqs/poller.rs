@@ -116,6 +116,11 @@ impl PollerTask {
         let mut grace_ended = false;
         loop {
             let now = self.me.event_sender.now();
+            if let Some(component) = self.me.event_sender.component(&self.component) {
+                let capacity =
+                    (component.max_concurrency()).saturating_mul(component.max_instances);
+                self.poller.handle_capacity(capacity.get());
+            }
             while let Some(output) = self.poller.poll_output(now) {
                 self.handle_output(output);
             }
@@ -328,9 +333,9 @@ impl PollerTask {
             let result = if is_new {
                 event_sender.send(event, event::RESPONSE_MAX).await
             } else {
-                                // For a redelivery, first check whether a job from an earlier
-                                // receive is still running, as can happen after a daemon upgrade.
-event_sender.send_again(event, event::RESPONSE_MAX).await
+                // For a redelivery, first check whether a job from an earlier receive is still
+                // running, as can happen after a daemon upgrade.
+                event_sender.send_again(event, event::RESPONSE_MAX).await
             };
             let (outcome, pause) = event::outcome(&result, &messages, is_batch);
             if let Err(failure) = &result {

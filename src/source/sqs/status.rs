@@ -17,7 +17,7 @@ pub struct QueueStatus {
     pub partition: u32,
     /// Messages that the component is handling or that wait for it.
     pub in_flight: u64,
-    /// How many messages the component may handle at once; adapts to its responses.
+    /// How many deliveries may run at once; adapts to the component's responses.
     pub allowed: u32,
     /// Messages that can be received; approximate, as last reported by the queue.
     pub backlog: Option<u64>,

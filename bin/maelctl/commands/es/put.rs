@@ -208,7 +208,7 @@ struct SqsFlags {
     /// Treat the queue name as a prefix and consume all matching queues
     #[arg(long)]
     prefix: bool,
-    /// Maximum number of messages processed concurrently across the cluster [default: 10]
+    /// Maximum number of deliveries running across the cluster; a batch counts once [default: 10]
     #[arg(long, value_name = "N")]
     concurrency: Option<u32>,
     /// Maximum number of SQS messages delivered to the component in one request, up to 10 [default:

@@ -4,12 +4,12 @@
 use super::BATCH_ENTRIES_MAX;
 use crate::base::time::Mono;
 
-/// One queue's usage of the concurrency budget.
+/// One queue's usage of the concurrency budget, in deliveries.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct QueueUsage {
-    /// Messages that wait or are being handled.
+    /// Deliveries that wait or are in progress.
     pub(super) held: usize,
-    /// Maximum number of messages that in-flight receive calls may return.
+    /// Further deliveries that in-flight receive calls may return.
     pub(super) requested: usize,
     /// Whether the last receive returned a full batch.
     pub(super) is_busy: bool,
@@ -22,9 +22,10 @@ pub(super) struct QueueUsage {
 /// Divides `total` concurrency among `queues`, given in priority order, and returns each queue's
 /// limit.
 ///
-/// Idle queues ahead of the first busy queue get up to one full receive each, least recently polled
-/// first. The busy queue gets the remaining capacity, and lower-priority queues get no additional
-/// capacity. The sum never exceeds `total`, unless more is already in use.
+/// Idle queues get up to one full receive each, least recently polled first. Ahead of a busy queue
+/// they get only one delivery, because a long poll holds its share. The first busy queue gets the
+/// remaining capacity, and lower-priority queues get no additional capacity. The sum never exceeds
+/// `total`, unless more is already in use.
 pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
     let used: usize = queues
         .iter()
@@ -54,11 +55,12 @@ pub(super) fn divide(total: usize, queues: &[QueueUsage]) -> Vec<usize> {
         limits[busy] = 1;
     }
     for (rank, (_, index)) in idle.iter().enumerate() {
-        let sharers = idle.len() - rank + usize::from(busy.is_some());
-        let more = if sharers == 1 && queues.len() == 1 {
+        let more = if queues.len() == 1 {
             free
+        } else if busy.is_some() {
+            free.min(1)
         } else {
-            free.div_ceil(sharers).min(BATCH_ENTRIES_MAX)
+            free.div_ceil(idle.len() - rank).min(BATCH_ENTRIES_MAX)
         };
         free -= more;
         limits[*index] += more;

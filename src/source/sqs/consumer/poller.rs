@@ -106,6 +106,8 @@ impl PolledQueue {
 #[derive(Debug)]
 pub struct Poller {
     settings: Sqs,
+    /// How many deliveries the component can run at its maximum scale.
+    capacity: u32,
     /// This poller's partition index.
     index: u32,
     partitions: u32,
@@ -129,8 +131,12 @@ impl Poller {
     /// list the queues.
     pub fn new(settings: Sqs, index: u32, partitions: u32, now: Mono, mut rng: Rng) -> Self {
         Self {
-            throttle: Throttle::new(share(&settings, index, partitions), rng.child("throttle")),
+            throttle: Throttle::new(
+                share(settings.concurrency.get(), index, partitions),
+                rng.child("throttle"),
+            ),
             settings,
+            capacity: u32::MAX,
             index,
             partitions,
             wanted: (1, now),
@@ -254,8 +260,16 @@ impl Poller {
     /// Updates the source's partition count.
     pub fn handle_partitions(&mut self, partitions: u32) {
         self.partitions = partitions;
+        let concurrency = self.settings.concurrency.get().min(self.capacity);
         self.throttle
-            .set_max(share(&self.settings, self.index, partitions));
+            .set_max(share(concurrency, self.index, partitions));
+    }
+
+    /// Sets how many deliveries the component can run at once. More would wait for an instance
+    /// and use up their timeout.
+    pub fn handle_capacity(&mut self, capacity: u32) {
+        self.capacity = capacity;
+        self.handle_partitions(self.partitions);
     }
 
     /// Applies a change of concurrency, path or timeout. Returns false if the poller must be
@@ -378,7 +392,7 @@ impl Poller {
         self.queues.get(name)
     }
 
-    /// How many messages the component may handle at once.
+    /// How many deliveries may run at once.
     pub fn allowed(&self) -> u32 {
         self.throttle.allowed()
     }
@@ -446,7 +460,8 @@ impl Poller {
         if self.index != 0 || now.since(since) < CHANGE_INTERVAL {
             return;
         }
-        let most = (self.settings.concurrency.get() / CONCURRENCY_MIN).clamp(1, POLLERS_MAX);
+        let concurrency = self.settings.concurrency.get().min(self.capacity);
+        let most = (concurrency / CONCURRENCY_MIN).clamp(1, POLLERS_MAX);
         let needs = || self.queues().map(|queue| queue.consumer.need(now));
         let wanted = if needs().any(|need| need == ScalingHint::More) {
             (self.partitions + 1).min(most)
@@ -463,8 +478,8 @@ impl Poller {
 }
 
 /// Returns a partition's quota of the source's concurrency.
-fn share(settings: &Sqs, index: u32, partitions: u32) -> u32 {
-    let (all, partitions) = (settings.concurrency.get(), partitions.max(1));
+fn share(all: u32, index: u32, partitions: u32) -> u32 {
+    let partitions = partitions.max(1);
     all / partitions + u32::from(index < all % partitions)
 }
 
@@ -529,6 +544,22 @@ mod tests {
         assert_eq!(outputs(&mut poller, at(30)), [Output::List]);
         poller.handle_listed(at(30), listing(&["q-a", "q-dead"], false));
         assert_eq!(names(&poller), ["q-a"]);
+    }
+
+    #[test]
+    fn no_more_is_received_than_the_component_can_run() {
+        let mut poller = poller(0, 1);
+        poller.handle_capacity(2);
+        poller.handle_listed(at(0), listing(&["q-a"], false));
+        let outputs = outputs(&mut poller, at(0));
+        let receive = outputs.last();
+        assert!(
+            matches!(
+                receive,
+                Some(Output::Effect(_, Effect::Receive { max: 2, .. }))
+            ),
+            "{outputs:?}"
+        );
     }
 
     #[test]

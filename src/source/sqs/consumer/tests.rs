@@ -285,6 +285,39 @@ fn redelivered_running_message_is_not_started_twice() {
 }
 
 #[test]
+fn a_batch_counts_once_against_the_concurrency() {
+    let batches = Options {
+        batch: 10,
+        ..options(false)
+    };
+    let (mut consumer, mut effects) = new_consumer(batches, 3);
+    let (mut next, mut started) = (0, Vec::new());
+    let mut open = receives(&effects);
+    while let Some((call, max, _)) = open.pop() {
+        consumer.handle_received(at(1), call, Ok(messages(next..next + max as u64)));
+        next += max as u64;
+        effects = drain(&mut consumer);
+        open.extend(receives(&effects));
+        started.extend(deliveries(&effects).iter().map(|(_, ids)| ids.len()));
+    }
+    assert_eq!((started, next), (vec![10; 3], 30));
+}
+
+#[test]
+fn the_messages_that_wait_behind_their_group_block_no_other_group() {
+    let (mut consumer, effects) = new_consumer(options(true), 10);
+    let big = Vec::from_iter((0..10).map(|id| message(id, id, Some(1), 1)));
+    consumer.handle_received(at(0), receives(&effects)[0].0, Ok(big));
+    consumer.handle_tick(at(200));
+    let effects = drain(&mut consumer);
+    assert_eq!(deliveries(&effects).len(), 1);
+    let (call, max, _) = receives(&effects)[0];
+    assert_eq!(max, 9);
+    consumer.handle_received(at(201), call, Ok(vec![message(10, 10, Some(2), 1)]));
+    assert_eq!(deliveries(&drain(&mut consumer))[0].1, ["10"]);
+}
+
+#[test]
 fn a_batch_reports_its_failures_and_only_those_come_back() {
     let (mut consumer, effects) = new_consumer(
         Options {
@@ -730,9 +763,8 @@ impl Simulation {
             .iter()
             .map(|message| message.id.parse().expect("a number"))
             .collect();
-        let running: usize = self.running.values().map(Vec::len).sum();
         assert!(
-            running + ids.len() <= self.limit,
+            self.running.len() < self.limit,
             "more at once than the limit"
         );
         for id in &ids {

@@ -39,6 +39,11 @@ impl WaitingMessages {
         self.waiting
     }
 
+    /// The number of FIFO groups with a message that waits or is in progress.
+    pub(super) fn groups(&self) -> usize {
+        self.groups.len()
+    }
+
     /// The oldest waiting message. Not applicable to FIFO queues.
     pub(super) fn first(&self) -> Option<u64> {
         self.queue.front().copied()
