@@ -24,6 +24,9 @@ use super::request::{RequestKind, RequestOutcome};
 use super::simulation::{SimTask, Simulation};
 use crate::net::Host;
 
+#[cfg(test)]
+mod outage;
+
 /// After this many receives a message becomes a dead letter.
 const MAX_RECEIVE_COUNT: u32 = 12;
 
@@ -60,6 +63,7 @@ struct StoredMessage {
 #[derive(Debug, Default)]
 pub struct Queue {
     fifo: bool,
+    max_receives: u32,
     stored: Vec<StoredMessage>,
     pub sent: u64,
     pub deleted: BTreeSet<u64>,
@@ -101,6 +105,7 @@ impl Queue {
     pub fn new(fifo: bool) -> Self {
         Self {
             fifo,
+            max_receives: MAX_RECEIVE_COUNT,
             ..Self::default()
         }
     }
@@ -141,7 +146,7 @@ impl Queue {
         let dead = self.names()[DLQ_INDEX];
         let redrive = Redrive {
             target: dead.to_owned(),
-            max_receives: MAX_RECEIVE_COUNT,
+            max_receives: self.max_receives,
         };
         QueueAttributes {
             redrive: (name != dead).then_some(redrive),
@@ -189,7 +194,7 @@ impl Queue {
             {
                 continue;
             }
-            if one.receives >= MAX_RECEIVE_COUNT {
+            if one.receives >= self.max_receives {
                 dead.push(one.seq);
                 continue;
             }

@@ -209,6 +209,8 @@ pub struct Consumer {
     /// Maximum concurrent deliveries.
     limit: usize,
     paused: Option<Mono>,
+    /// Whether the component fails every delivery, and is tried with single messages.
+    is_probing: bool,
     is_stopping: bool,
     held: BTreeMap<u64, HeldMessage>,
     ids: BTreeMap<String, u64>,
@@ -239,6 +241,7 @@ impl Consumer {
             options,
             limit: 0,
             paused: None,
+            is_probing: false,
             is_stopping: false,
             held: BTreeMap::new(),
             ids: BTreeMap::new(),
@@ -486,7 +489,11 @@ impl Consumer {
 
     /// Maximum messages per delivery.
     fn batch(&self) -> usize {
-        self.options.batch
+        if self.is_probing {
+            1
+        } else {
+            self.options.batch
+        }
     }
 
     /// The concurrency limit in messages.

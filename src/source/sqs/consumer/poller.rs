@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::budget::{QueueUsage, divide};
 use super::polls::ScalingHint;
-use super::throttle::Throttle;
+use super::throttle::{Delivery, Throttle};
 use super::{
     Consumer, Effect, EntryResult, Message, Options, Outcome, QueueAttributes, ReceiveError,
     ResolvedQueue,
@@ -80,8 +80,7 @@ pub struct PolledQueue {
     pub found: ResolvedQueue,
     pub attributes: Option<QueueAttributes>,
     pub consumer: Consumer,
-    /// When each delivery in progress began, and how many messages it has.
-    deliveries: BTreeMap<u64, (Mono, u32)>,
+    deliveries: BTreeMap<u64, Delivery>,
     /// The number of messages received when the backlog was last read.
     received_at_last_check: u64,
     /// Whether the queue is no longer listed and is draining before removal.
@@ -247,9 +246,9 @@ impl Poller {
         pause: Option<Duration>,
     ) {
         if let Some(queue) = self.queues.get_mut(queue)
-            && let Some((begun, count)) = queue.deliveries.remove(&delivery)
+            && let Some(ended) = queue.deliveries.remove(&delivery)
         {
-            self.throttle.handle(now, begun, count, outcome, pause);
+            self.throttle.handle(now, ended, outcome, pause);
             queue.consumer.set_pause(now, self.throttle.paused());
             queue
                 .consumer
@@ -442,12 +441,17 @@ impl Poller {
                 limit
             };
             queue.consumer.set_long_poll(wait);
+            queue.consumer.is_probing = self.throttle.is_failing();
             queue.consumer.set_pause(now, self.throttle.paused());
             queue.consumer.set_limit(now, limit);
             while let Some(effect) = queue.consumer.poll_effect() {
                 if let Effect::Deliver { delivery, messages } = &effect {
-                    let count = u32::try_from(messages.len()).unwrap_or(u32::MAX);
-                    queue.deliveries.insert(*delivery, (now, count));
+                    let started = Delivery {
+                        started_at: now,
+                        messages: messages.len(),
+                        is_first: messages.iter().any(|message| message.receives <= 1),
+                    };
+                    queue.deliveries.insert(*delivery, started);
                 }
                 self.outputs.push_back(Output::Effect(name.clone(), effect));
             }
