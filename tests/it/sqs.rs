@@ -383,10 +383,9 @@ async fn a_long_request_keeps_its_message_and_the_source_reports_its_status() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires fauxqs"]
-async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_then() {
+async fn messages_of_a_pending_receive_are_released_once_the_source_is_disabled() {
     let testbed = SqsTestbed::new("moved", 1).await;
     let old = queue::create(&testbed.client, "old", &[]).await;
-    queue::create(&testbed.client, "new", &[]).await;
     let proxy = fault::Proxy::start(testbed.server.address);
     testbed.source_at(
         proxy.address,
@@ -401,21 +400,15 @@ async fn messages_of_a_pending_receive_go_to_the_component_that_the_source_had_t
         receives.calls > receives.answers
     });
     // The pending `ReceiveMessage` call is not aborted.
-    testbed
-        .node()
-        .put("components", "broken", r#"{"command": ["false"]}"#);
-    let sqs = json!({"queue": "new", "path": "/", "region": REGION, "endpoint": testbed.server.endpoint()});
-    testbed.node().put(
-        "sources",
-        "jobs",
-        &json!({"component": "broken", "sqs": sqs}).to_string(),
-    );
-    std::thread::sleep(Duration::from_millis(300));
+    let node = testbed.node();
+    assert_eq!(node.api("POST", "/v1/sources/jobs/disable", "").0, 200);
+    node.until("it has stopped", || node.log().contains("stopped polling"));
     testbed.send(&old, &["late"]).await;
-    testbed.node().until("who it was meant for has it", || {
-        count(&testbed.notes(), "end 1 late 200") == 1
+    node.until("the poller has ended", || {
+        node.get_json("/v1/sources/jobs")["pollers"][0].is_null()
     });
-    testbed.until_empty(&old).await;
+    assert_eq!(queue::depth(&testbed.client, &old).await, (1, 0));
+    assert_eq!(count(&testbed.notes(), "begin"), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -441,7 +434,9 @@ async fn a_changed_source_continues_before_its_longest_request_has_ended() {
     source("2s");
     testbed.send(&jobs, &["next"]).await;
     testbed.node().until("the next one was handled", || {
-        count(&testbed.notes(), "end 1 next 200") == 1
+        // The open receive of the previous poller may get it first, and release it.
+        let notes = testbed.notes();
+        count(&notes, "end 1 next 200") + count(&notes, "end 2 next 200") == 1
     });
     assert_eq!(
         count(&testbed.notes(), "end 1 slow"),

@@ -384,8 +384,8 @@ impl Consumer {
         self.advance(now);
     }
 
-    /// Begins to stop: receives nothing more, finishes what is in progress, and releases what
-    /// cannot start at once.
+    /// Begins to stop: receives nothing more, finishes what is in progress, and releases all other
+    /// messages, including those of an open receive.
     pub fn handle_stop(&mut self, now: Mono) {
         self.is_stopping = true;
         self.advance(now);
@@ -579,11 +579,11 @@ impl Consumer {
     }
 
     fn deliver(&mut self, now: Mono) {
-        if self.paused.is_some() {
+        if self.paused.is_some() || self.is_stopping {
             return;
         }
         while self.deliveries.len() < self.limit {
-            if !self.is_stopping && self.window_end().is_some_and(|end| now < end) {
+            if self.window_end().is_some_and(|end| now < end) {
                 return;
             }
             let (held, alone) = (&self.held, self.options.batch > 1);

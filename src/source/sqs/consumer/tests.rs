@@ -589,16 +589,9 @@ fn stopping_receives_nothing_new_waits_for_the_poll_and_releases_what_runs_too_l
     consumer.handle_called(at(2), call, &[EntryResult::Done; 2]);
     consumer.handle_received(at(3), poll, Ok(vec![message(9, 9, Some(2), 1)]));
     let late = drain(&mut consumer);
-    assert_eq!(
-        deliveries(&late)[0].1,
-        ["9"],
-        "it could start, and a receive is not wasted"
-    );
-    assert_eq!(receives(&late), []);
-    consumer.handle_delivery_outcome(at(4), deliveries(&late)[0].0, &good());
-    let Some(Effect::Delete { call, .. }) = consumer.poll_effect() else {
-        panic!("not deleted at once")
-    };
+    assert_eq!((deliveries(&late), receives(&late)), (vec![], vec![]));
+    let (call, back) = changes(&late).remove(0);
+    assert_eq!(back, [("9".to_owned(), 0)]);
     consumer.handle_called(at(5), call, &[EntryResult::Done]);
     assert!(!consumer.is_done());
     consumer.handle_grace_over(at(6));
