@@ -291,6 +291,7 @@ impl Monitor {
                     waiting: status.backlog.unwrap_or_default(),
                     in_flight: status.in_flight,
                     oldest_ms: status.oldest_ms.unwrap_or_default(),
+                    orphans: status.orphans,
                     done: status.counters.deleted,
                     dead: status.counters.buried + status.counters.exhausted,
                     problem: status.problem,

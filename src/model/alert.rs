@@ -44,7 +44,7 @@ pub enum ProblemKind {
     Unhealthy,
     /// An instance is ejected from load balancing, because it fails more often than its peers.
     Outlier,
-    /// A queue has a growing backlog, or cannot be polled.
+    /// A queue has a growing backlog, cannot be polled, or has runs that outlived their messages.
     Queue,
     /// Messages went to a dead-letter queue.
     DeadLetter,

@@ -254,6 +254,8 @@ pub struct QueueSummary {
     pub in_flight: u64,
     /// The age of the oldest message in flight.
     pub oldest_ms: u64,
+    /// Deliveries that still run although their message was purged or has expired.
+    pub orphans: u64,
     /// Messages processed since the nodes started consuming the queue.
     pub done: u64,
     /// Messages dead-lettered since the nodes started consuming the queue.
@@ -270,6 +272,7 @@ impl QueueSummary {
             waiting: self.waiting.max(other.waiting),
             in_flight: self.in_flight + other.in_flight,
             oldest_ms: self.oldest_ms.max(other.oldest_ms),
+            orphans: self.orphans + other.orphans,
             done: self.done + other.done,
             dead: self.dead + other.dead,
             problem: self.problem.take().or(other.problem),

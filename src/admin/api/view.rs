@@ -290,6 +290,9 @@ pub struct PollerView {
     /// Age of the oldest message in flight.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_ms: Option<u64>,
+    /// Age of the oldest running delivery.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oldest_run_ms: Option<u64>,
     pub received: u64,
     /// Messages that were sent to the component.
     pub delivered: u64,

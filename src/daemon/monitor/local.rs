@@ -86,7 +86,15 @@ impl QueueHealthTracker {
             .problem
             .as_ref()
             .map(|problem| format!("Cannot poll queue {name}: {problem}."));
-        let stuck = unreadable.or_else(|| self.is_filling.then(fills));
+        let orphans = (queue.orphans > 0).then(|| {
+            let (count, component) = (queue.orphans, &queue.component);
+            format!(
+                "Runs that have outlived their message from queue {name}, and still count against \
+                 its concurrency: {count}. Find them with `maelctl ps {component}`, and stop them \
+                 with `maelctl stop INSTANCE`."
+            )
+        });
+        let stuck = (unreadable.or(orphans)).or_else(|| self.is_filling.then(fills));
         let dead = self
             .last_dead
             .filter(|last| now.since(*last) < DEAD_LETTER_TIME);
@@ -351,6 +359,21 @@ mod tests {
             flood.map(|(second, waiting)| fills(second, waiting)),
             [false, false, true, true, false]
         );
+    }
+
+    #[test]
+    fn a_run_is_a_problem_only_once_it_has_outlived_its_message() {
+        let problems = |orphans| {
+            let queue = QueueSummary {
+                in_flight: 10,
+                oldest_ms: 36_000_000,
+                orphans,
+                ..QueueSummary::default()
+            };
+            QueueHealthTracker::default().observe("jobs", &queue, Mono(0))
+        };
+        assert_eq!(problems(0), []);
+        assert!(problems(1)[0].1.contains("maelctl stop"));
     }
 
     #[test]

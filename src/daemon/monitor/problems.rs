@@ -546,7 +546,7 @@ fn templates(problem: &LocalProblem) -> (&'static str, &'static str, &'static [[
         ProblemKind::MissingRun => ("source", "A scheduled run of {} is overdue", &[RUNS, RUN]),
         ProblemKind::Queue => (
             "source",
-            "Queue of {} is backlogged or unreadable",
+            "Queue of {} is backlogged, stuck or unreadable",
             &[QUEUES, LOGS],
         ),
         ProblemKind::DeadLetter if problem.subject.ends_with(QUEUE_SUFFIX) => (

@@ -30,6 +30,7 @@ impl Rpc for ListPollers {
             allowed: status.allowed,
             backlog: status.backlog,
             oldest_ms: status.oldest_ms,
+            oldest_run_ms: status.oldest_run_ms,
             received: status.counters.received,
             delivered: status.counters.delivered,
             deleted: status.counters.deleted,

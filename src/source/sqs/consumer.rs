@@ -469,6 +469,17 @@ impl Consumer {
         self.held.len()
     }
 
+    /// How many deliveries still run although one of their messages is no longer held: it was
+    /// purged, or its visibility timeout could not be extended.
+    pub fn orphans(&self) -> usize {
+        let state = |key| self.held.get(key).map(|held| held.state);
+        let is_expired = |key| matches!(state(key), Some(MessageState::Expired(_)));
+        let deliveries = self.deliveries.values();
+        deliveries
+            .filter(|keys| keys.iter().any(is_expired))
+            .count()
+    }
+
     /// When the oldest of the held messages was sent.
     pub fn oldest(&self) -> Option<crate::base::time::Wall> {
         self.held

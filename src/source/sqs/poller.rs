@@ -18,7 +18,7 @@ use super::status::{QueueStatus, StatusWriter};
 use super::worker::SqsSourceWorker;
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::rng::Rng;
-use crate::base::time::Mono;
+use crate::base::time::{Mono, millis};
 use crate::model::component::Kind;
 use crate::model::source::Trigger;
 use crate::source::sqs::consumer::poller::{Output, PolledQueue, Poller, QueueListing};
@@ -470,6 +470,8 @@ impl PollerTask {
             in_flight: queue.consumer.in_flight() as u64,
             backlog: queue.attributes.as_ref().map(|one| one.visible),
             oldest_ms: (queue.consumer.oldest()).map(|sent| wall.0.saturating_sub(sent.0)),
+            oldest_run_ms: queue.oldest_delivery().map(|at| millis(now.since(at))),
+            orphans: queue.consumer.orphans() as u64,
             problem: (self.problems.get(&queue.found.name)).map(SqsError::with_hint),
             counters: queue.consumer.counters(),
         };

@@ -23,6 +23,10 @@ pub struct QueueStatus {
     pub backlog: Option<u64>,
     /// Milliseconds since the oldest message in flight was sent.
     pub oldest_ms: Option<u64>,
+    /// Milliseconds since the oldest delivery in progress began.
+    pub oldest_run_ms: Option<u64>,
+    /// Deliveries that have outlived a message.
+    pub orphans: u64,
     pub counters: Counters,
     /// A one-sentence reason why the queue currently cannot be polled.
     pub problem: Option<String>,

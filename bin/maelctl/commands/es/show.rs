@@ -58,6 +58,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         if let Some(oldest) = poller.oldest_ms {
             line.push_str(&format!(", oldest message {}s old", oldest / 1000));
         }
+        if let Some(oldest) = poller.oldest_run_ms {
+            line.push_str(&format!(", oldest run {}s old", oldest / 1000));
+        }
         if let Some(backlog) = poller.backlog {
             line.push_str(&format!(", about {backlog} messages in the queue"));
         }

@@ -88,6 +88,11 @@ pub struct PolledQueue {
 }
 
 impl PolledQueue {
+    /// When the oldest delivery in progress began.
+    pub fn oldest_delivery(&self) -> Option<Mono> {
+        self.deliveries.values().next().map(|one| one.started_at)
+    }
+
     fn is_at_limit(&self) -> bool {
         self.attributes
             .as_ref()

@@ -220,6 +220,7 @@ fn the_response_to_a_message_whose_visibility_timeout_expired_is_ignored_and_rep
     assert_eq!(entries.len(), 2, "one call for both");
     consumer.handle_called(at(12_001), call, &[EntryResult::Gone, EntryResult::Done]);
     assert!(matches!(&drain(&mut consumer)[..], [Effect::Lost(message)] if message.id == "0"));
+    assert_eq!(consumer.orphans(), 1);
     for (delivery, _) in deliveries(&started) {
         consumer.handle_delivery_outcome(at(13_000), delivery, &good());
     }
