@@ -54,7 +54,7 @@ pub use body::{Body, BodyError, ByteCounter, Payload};
 #[cfg(feature = "daemon")]
 pub use forward::{Forwarder, Options, StreamHandoff, Timing, UpstreamConnection};
 #[cfg(feature = "daemon")]
-pub use headers::{DELIVERY, DELIVERY_ID, EVENT, ExitCode, RUN_ID};
+pub use headers::{DELIVERY, DELIVERY_ID, EVENT, ExitCode, RUN_ID, START_WITHIN};
 #[cfg(feature = "daemon")]
 pub(crate) use hop::wire::{RPC_REQUEST_MAX, put_rpc_request};
 #[cfg(feature = "daemon")]

@@ -79,6 +79,8 @@ pub(super) struct Delivery<'a> {
     /// The time from the arrival of the event to its deadline.
     pub(super) limit: Duration,
     pub(super) deadline: Mono,
+    /// When the event stops waiting for an instance; never after `deadline`.
+    pub(super) start_by: Mono,
     /// Bytes of memory that the event uses while it waits.
     pub(super) held: u64,
     /// The event opens a long-lived connection, which needs no permit.
@@ -111,13 +113,15 @@ impl<'a> Delivery<'a> {
         limit: Duration,
         backoff: Duration,
     ) -> Self {
+        let deadline = admission.now().after(limit);
         Self {
             admission,
             component,
             endpoints,
             backoff,
             limit,
-            deadline: admission.now().after(limit),
+            deadline,
+            start_by: deadline,
             held: 0,
             is_connection: false,
             is_internal: false,
@@ -191,7 +195,7 @@ impl<'a> Delivery<'a> {
                     Some(DispatchAction::Backoff) => {
                         let delay = dispatch.long_pause(|| self.admission.random());
                         let delay = delay.unwrap_or(self.backoff);
-                        if self.remaining() <= delay {
+                        if self.start_by <= self.admission.now().after(delay) {
                             dispatch.stop_waiting();
                         }
                         tokio::time::sleep(delay).await;
@@ -235,7 +239,7 @@ impl<'a> Delivery<'a> {
     async fn wait_for_restart(&mut self, failure: &Failure) -> bool {
         let may_retry = matches!(failure, Failure::Nowhere { .. })
             && self.failed.is_empty()
-            && self.remaining() > RESTART_RETRY_INTERVAL;
+            && self.start_by > self.admission.now().after(RESTART_RETRY_INTERVAL);
         if may_retry && let Some(_slot) = self.admission.restart_slot(self.component) {
             tokio::time::sleep(RESTART_RETRY_INTERVAL).await;
             self.waited += RESTART_RETRY_INTERVAL;
@@ -309,7 +313,7 @@ impl<'a> Delivery<'a> {
         let request = PermitRequest {
             endpoints: Arc::clone(self.endpoints),
             component: Arc::clone(self.component),
-            deadline: self.deadline,
+            deadline: self.start_by,
             bytes: self.held,
             must_not_forward,
             waits_for_memory,
@@ -328,7 +332,7 @@ impl<'a> Delivery<'a> {
             };
             Permit::acquire(self.admission, request).await
         };
-        let limit = self.deadline.since(started) + REJECTION_GRACE;
+        let limit = self.start_by.since(started) + REJECTION_GRACE;
         let admitted = tokio::time::timeout(limit, work).await;
         self.waited += self.admission.now().since(started);
         admitted.unwrap_or_else(|_| Err(self.deadline_passed(Phase::Queue)))

@@ -31,6 +31,9 @@ pub const EVENT: HeaderName = HeaderName::from_static("maelstrom-event");
 /// Event ID that stays the same across retries.
 pub const RUN_ID: HeaderName = HeaderName::from_static("maelstrom-run-id");
 
+/// Seconds for which an internal event may wait for an instance, if less than its timeout.
+pub const START_WITHIN: HeaderName = HeaderName::from_static("maelstrom-start-within");
+
 /// Identifies one delivery to a job, so that its result can be awaited later.
 pub const DELIVERY_ID: HeaderName = HeaderName::from_static("maelstrom-delivery-id");
 

@@ -216,6 +216,25 @@ fn service_that_exits_immediately_is_tried_once_and_error_suggests_a_job() {
 }
 
 #[test]
+fn runs_wait_visibly_for_an_instance_and_are_skipped_at_the_start_deadline() {
+    let daemon = Daemon::start("process");
+    let job = json!({"kind": "job", "command": ["sleep", "600"], "instances": {"max": 1}});
+    daemon.put("components", "hung", &job.to_string());
+    let cron = json!({"schedule": "* * * * * *", "start_deadline": "10s"});
+    let source = json!({"component": "hung", "cron": cron});
+    daemon.put("sources", "tick", &source.to_string());
+    daemon.until("one runs, and the others wait or are skipped", || {
+        let runs = runs(&daemon, "tick");
+        let count = |status: &str| runs.iter().filter(|run| run["status"] == status).count();
+        let mut problems = runs.iter().filter_map(|run| run["problem"].as_str());
+        count("running") == 1
+            && count("waiting") > 1
+            && problems.any(|text| text.contains("within the start deadline"))
+    });
+    assert_eq!(daemon.api("DELETE", "/v1/components/hung", "").0, 200);
+}
+
+#[test]
 fn retry_waits_for_the_timed_out_job_to_exit() {
     let daemon = Daemon::start("process");
     let log = daemon.dir.join("log");

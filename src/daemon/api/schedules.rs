@@ -11,12 +11,15 @@ use crate::admin::server::{Json, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::SourceName;
 use crate::base::time::Wall;
-use crate::model::Source;
+use crate::model::instance::InstanceState;
 use crate::model::source::{Cron, Trigger};
+use crate::model::{Component, Source};
 use crate::node::ClusterView;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::runs;
-use crate::source::cron::history::{FinishedAttempt, Run, RunHistory, RunId, RunTrigger, Status};
+use crate::source::cron::history::{
+    FinishedAttempt, Run, RunHistory, RunId, RunState, RunTrigger, Status,
+};
 use crate::source::cron::runs::{MANUAL_WAIT, may_request_run};
 use crate::source::cron::times::TZDB_VERSION;
 use crate::source::cron::{FireTimes, SchedulePolicy};
@@ -192,12 +195,31 @@ pub(super) fn run_views(
     view: &ClusterView,
     name: &SourceName,
 ) -> Result<Vec<RunView>, ApiError> {
-    let (_, _, history) = find_schedule(catalog, name)?;
-    let open = history.open().iter().map(|run| open_run(view, name, run));
+    let (source, _, history) = find_schedule(catalog, name)?;
+    let component = (catalog.read().component(&source.component)).map(|one| Arc::clone(&one.value));
+    let slots = component.map_or(0, |component| slots(view, &component));
+    let mut open = Vec::from_iter(history.open().iter().map(|run| open_run(view, name, run)));
+    // The history knows only that a run was sent. Runs get an instance in that order.
+    let sent = open
+        .iter_mut()
+        .filter(|run| run.status == RunState::Running);
+    for run in sent.skip(slots) {
+        (run.status, run.started_at) = (RunState::Waiting, None);
+    }
     let ended = history.ended().iter();
     Ok(open
+        .into_iter()
         .chain(ended.map(|ended| ended_run(view, name, ended)))
         .collect())
+}
+
+/// How many events the started instances of a component can handle at once.
+fn slots(view: &ClusterView, component: &Component) -> usize {
+    let status = view.status();
+    let loads = status.loads.get(&component.name).into_iter().flatten();
+    let instances = loads.flat_map(|(_, load)| &load.instances);
+    let started = instances.filter(|instance| instance.state != InstanceState::Starting);
+    started.count() * component.max_concurrency().get() as usize
 }
 
 /// The current run, or else the last finished one, without its output.

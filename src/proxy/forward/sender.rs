@@ -78,6 +78,11 @@ impl Forwarder {
         delivery.held = REQUEST_MEMORY + request.body().held();
         // The event header identifies internal events, because it is stripped from client requests.
         delivery.is_internal = request.headers().contains_key(headers::EVENT);
+        let start_within = request.headers().get(headers::START_WITHIN);
+        if let Some(seconds) = start_within.and_then(|value| value.to_str().ok()?.parse().ok()) {
+            let start_by = self.admission.now().after(Duration::from_secs(seconds));
+            delivery.start_by = start_by.min(delivery.deadline);
+        }
         delivery.revisions = AllowedRevisions::read(request.headers());
         delivery.client = dispatch.instance().map(|_| {
             let (proxies, unknown) = (&self.options.trusted_proxies, [0; 4].into());

@@ -6,6 +6,7 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::HeaderMap;
 use http::header::{HeaderName, HeaderValue};
@@ -20,10 +21,10 @@ use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::model::Source;
 use crate::model::component::Kind;
-use crate::model::failure::Failure;
+use crate::model::failure::{Failure, Phase};
 use crate::model::source::{Cron, DeliveryGuarantee, Trigger};
-use crate::proxy::RUN_ID;
 use crate::proxy::deferred::DeferredRequest;
+use crate::proxy::{RUN_ID, START_WITHIN};
 use crate::source::cron::history::{NodeIncarnation, OUTPUT_MAX, Outcome, Run, RunKey, Status};
 use crate::source::cron::worker::{AsyncOperation, Input, Output, WorkerContext};
 use crate::source::cron::{SchedulePolicy, Worker};
@@ -276,10 +277,20 @@ impl ScheduleTask {
         let is_last = !self.worker.will_retry(run, kind);
         let (records, source) = (Arc::clone(&self.records), Arc::clone(&self.source));
         let (run, sent) = (run.clone(), cron.request.body.clone());
+        let start_deadline = Duration::from_secs(cron.start_deadline.as_secs());
+        let start_by = event_sender.now().after(start_deadline);
         let request = self.tasks.spawn(async move {
             let result = event_sender.send(event, RESPONSE_MAX).await;
             let outcome = match &result {
                 Ok(response) => outcome(response),
+                Err(Failure::Deadline { phase, .. })
+                    if *phase != Phase::Handler
+                        && event_sender.now() >= start_by
+                        && run.attempt == 1 =>
+                {
+                    let problem = "no instance was available within the start deadline";
+                    Outcome::with_problem(Status::Skipped, problem)
+                }
                 Err(failure) => failure_outcome(failure),
             };
             // Do not dead-letter a failure that this node's shutdown may have caused; the run is
@@ -371,6 +382,7 @@ fn event(source: &Source, cron: &Cron, run: &Run) -> Event {
     add(RUN_ID, identity.clone());
     add(ATTEMPT, run.attempt.to_string());
     add(CAUSE, run.cause.to_string());
+    add(START_WITHIN, cron.start_deadline.as_secs().to_string());
     run.revisions.write(&mut event_headers);
     if cron.delivery == DeliveryGuarantee::AtMostOnce {
         let (name, value) = AT_MOST_ONCE;
