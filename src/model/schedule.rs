@@ -199,6 +199,8 @@ mod tests {
             ("* * * * FOO", "weekday"),
             ("5-1 * * * *", "minute"),
             ("*/0 * * * *", "minute"),
+            ("*/61 * * * *", "too large for the minute field"),
+            ("0 */25 * * *", "too large for the hour field"),
             ("? * * * *", "minute"),
             ("1,,2 * * * *", "minute"),
             ("** * * * *", "minute"),

@@ -461,3 +461,16 @@ fn schedules_move_away_from_a_node_whose_disk_is_full() {
     });
     drop(cluster);
 }
+
+#[test]
+fn a_schedule_does_not_replace_a_route_of_the_same_name() {
+    let node = Daemon::start("process");
+    component(&node);
+    let route = json!({"component": "job", "http": {"host": "shop.localhost"}});
+    node.put("sources", "shop", &route.to_string());
+    let schedule = json!({"component": "job", "cron": {"schedule": "@daily"}});
+    let (status, text) = node.api("PUT", "/v1/sources/shop", &schedule.to_string());
+    assert!(status == 400 && text.contains("is of type http"), "{text}");
+    let (status, text) = node.api("DELETE", "/v1/components/nope", "");
+    assert!(status == 404 && !text.contains("comp put"), "{text}");
+}

@@ -165,6 +165,9 @@ pub(super) async fn delete_component(
     precondition: VersionPrecondition,
 ) -> ApiResult<DeleteResponse> {
     check_not_releasing(&context.catalog.read(), &name)?;
+    if context.current(&name).is_none() {
+        return Err(context.unknown_component(&name));
+    }
     let edit = components::remove(name.clone(), change::expected(precondition)?);
     let edited = context.edit(edit).await?;
     Ok(Json(DeleteResponse {

@@ -79,6 +79,15 @@ pub(super) async fn put_source(
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
     context.check_scope(&new.component)?;
     context.preflight(|change| change.set_source(name.clone(), Some(new.clone())))?;
+    let old_type = (context.catalog.read().sources.get(&name)).map(|old| old.value.trigger.name());
+    if let Some(old_type) = old_type.filter(|old| *old != new.trigger.name()) {
+        let message = format!(
+            "event source {name} is of type {old_type}, and cannot be changed to {}",
+            new.trigger.name()
+        );
+        let hint = format!("use another name, or first remove it with `maelctl es rm {name}`");
+        return Err(ApiError::invalid(message).hint(hint));
+    }
     let mut response = if dry_run {
         let definitions = context.catalog.read();
         let old = definitions.sources.get(&name);

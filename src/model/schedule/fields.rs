@@ -167,6 +167,7 @@ impl CronFieldSpec {
     /// Rewrites the field in the crate's syntax, item by item so that an error can name the item.
     fn translate(&self, position: usize, text: &str) -> Result<String, ValueError> {
         let items = text.split(',').map(|item| {
+            let item = self.limit_step(item)?;
             let needs_renumbering = !self.names.is_empty() && !item.starts_with(['*', '?']);
             if !needs_renumbering && is_valid(position, item) {
                 return Ok(item.to_owned());
@@ -175,6 +176,32 @@ impl CronFieldSpec {
             expanded.ok_or_else(|| self.reject(position, item))
         });
         Ok(items.collect::<Result<Vec<_>, _>>()?.join(","))
+    }
+
+    /// Reduces a step as large as the field, which the crate rejects, to its only value.
+    fn limit_step<'a>(&self, item: &'a str) -> Result<&'a str, ValueError> {
+        let Some((range, step)) = item.split_once('/') else {
+            return Ok(item);
+        };
+        let size = match self.names.len() {
+            0 => self.max - self.min + 1,
+            count => count,
+        };
+        match number(step) {
+            Some(step) if step > size => Err(ValueError::new(
+                format!(
+                    "has a step of {step}, which is too large for the {} field",
+                    self.name
+                ),
+                format!("a step of at most {size}, or `@every DURATION` for a longer interval"),
+            )),
+            Some(step) if step > self.max => Ok(match range.split_once('-') {
+                Some((first, last)) if self.value(last).is_some() => first,
+                None if range == "*" => "0",
+                _ => range,
+            }),
+            _ => Ok(item),
+        }
     }
 
     /// Lists the values of a possibly wrapping range in the crate's numbering.
@@ -243,4 +270,23 @@ fn is_valid(position: usize, item: &str) -> bool {
 
 fn number(text: &str) -> Option<usize> {
     text.parse().ok().filter(|_| !text.starts_with('+'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_as_large_as_its_field_matches_the_first_value() {
+        let from = jiff::civil::date(2030, 1, 1).at(0, 10, 0, 0);
+        for (text, same) in [
+            ("*/60 * * * *", "0 * * * *"),
+            ("0 */24 * * *", "0 0 * * *"),
+            ("5-59/60 * * * *", "5 * * * *"),
+            ("0 0 */31 */12 */7", "0 0 1 1 */7"),
+        ] {
+            let first = |text| CronExpression::vixie(text).expect(text).first_from(from);
+            assert_eq!(first(text), first(same), "{text}");
+        }
+    }
 }

@@ -171,5 +171,18 @@ impl TriggerSection for Cron {
                 "0, or set `cron.delivery: at-least-once` to allow retries",
             );
         }
+        let is_absolute = ["@every", "rate(", "@at"].map(|form| self.expression.starts_with(form));
+        if is_absolute.contains(&true) {
+            let local = [
+                ("timezone", self.timezone != "UTC"),
+                ("dst_gap", self.gap != DstGapPolicy::RunAtTransition),
+                ("dst_overlap", self.repeat != DstOverlapPolicy::First),
+            ];
+            for (field, _) in local.into_iter().filter(|(_, is_set)| *is_set) {
+                let problem = "has no effect on an interval or a fixed time";
+                let allowed = "omit this field, or use a cron expression such as `0 3 * * *`";
+                object.get(field).reject(e, problem, allowed);
+            }
+        }
     }
 }

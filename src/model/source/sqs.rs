@@ -127,6 +127,9 @@ impl TriggerSection for Sqs {
         if self.queue.ends_with(".fifo") && !self.window.is_zero() {
             let window = object.get("window");
             window.reject(e, "does not apply to a FIFO queue", "omit this field");
+        } else if self.batch == 1 && !self.window.is_zero() {
+            let allowed = "omit this field, or set `sqs.batch`";
+            (object.get("window")).reject(e, "has no effect without batches", allowed);
         }
         if self.credentials.is_some() && self.endpoint.is_none() && self.region.is_none() {
             let problem = "is required if `sqs.credentials` is set";

@@ -99,7 +99,7 @@ fn each_kind_gets_its_defaults() {
 #[test]
 fn the_spelling_does_not_matter() {
     let cron = |extra: Value| {
-        let mut doc = json!({"schedule": "@every 90s", "path": "/", "body": "{}"});
+        let mut doc = json!({"schedule": "@daily", "path": "/", "body": "{}"});
         doc.as_object_mut()
             .expect("an object")
             .extend(extra.as_object().cloned().unwrap_or_default());
@@ -379,6 +379,20 @@ fn validation_errors_name_field_value_and_allowed_values() {
             "sqs.window",
             "\"5s\"",
             "does not apply to a FIFO queue",
+        ),
+        (
+            "sqs",
+            json!({"queue": "q", "window": "5s"}),
+            "sqs.window",
+            "\"5s\"",
+            "no effect",
+        ),
+        (
+            "cron",
+            json!({"schedule": "@every 24h", "timezone": "Europe/Berlin"}),
+            "cron.timezone",
+            "\"Europe/Berlin\"",
+            "no effect",
         ),
         (
             "sqs",

@@ -133,7 +133,9 @@ fn weekdays_start_on_sunday_and_restricted_day_fields_are_ored() {
 #[test]
 fn aws_expressions_have_aws_semantics() {
     let first = |schedule: &str| -> Vec<Wall> {
-        let times = times(json!({"schedule": schedule, "timezone": "Europe/Berlin"}));
+        let is_interval = schedule.starts_with(['r', '@']);
+        let zone = if is_interval { "UTC" } else { "Europe/Berlin" };
+        let times = times(json!({"schedule": schedule, "timezone": zone}));
         times
             .following(wall("2026-11-27T23:30:00Z"))
             .take(200)
