@@ -379,10 +379,9 @@ fn settings_are_put_listed_shown_and_removed_on_the_command_line() {
         run(&["put", "LEVEL=debug", "--dry-run"], "").1,
         "setting LEVEL created (dry run)\n"
     );
-    assert_eq!(
-        run(&["put", "LEVEL=debug"], ""),
-        (0, "setting LEVEL created\n".into(), String::new())
-    );
+    let (code, text, note) = run(&["put", "LEVEL=debug"], "");
+    assert_eq!((code, &*text), (0, "setting LEVEL created\n"));
+    assert!(note.contains("comp set COMPONENT --cfg LEVEL"), "{note}");
     assert_eq!(
         run(&["put", "LEVEL=debug"], "").1,
         "setting LEVEL unchanged\n"
@@ -508,4 +507,14 @@ fn secret_command_always_encrypts_and_lists_only_secrets() {
         assert_eq!(setting["value"], Value::Null);
     }
     assert_eq!(expect(0, &node, "secret ls -o name"), "NEW\nREPLACED\n");
+}
+
+#[test]
+fn a_missing_setting_and_the_users_of_a_new_one_are_named() {
+    let node = Daemon::start("process");
+    let put = ["comp", "put", "api", "--command", "true", "--cfg", "LEVEL"];
+    let (_, _, note) = maelctl(&node, &put, "");
+    assert!(note.contains("setting LEVEL does not exist"), "{note}");
+    let (_, _, note) = maelctl(&node, &["cfg", "put", "LEVEL=debug"], "");
+    assert!(note.contains("LEVEL is used by api"), "{note}");
 }

@@ -432,6 +432,15 @@ impl ApiContext {
                 Some(_) => None,
             });
         }
+        for used in self.catalog.read().settings.resolve(new) {
+            if used.setting.is_none() {
+                let name = used.key.name;
+                notes.push(format!(
+                    "setting {name} does not exist, so no instance can start; create it with \
+                     `maelctl cfg put {name}=VALUE`"
+                ));
+            }
+        }
         let (placement, needs) = (self.view.placement(), scheduler::needs(new));
         if !placement.fits_anywhere(&needs) {
             let replaced = new

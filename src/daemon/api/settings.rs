@@ -84,6 +84,7 @@ pub(super) async fn put_setting(
         name,
     };
     let (row, warning) = context.setting_row(&key, &value, query.secret)?;
+    let note = usage_note(&context.catalog.read(), &key);
     let mut response = if query.dry_run {
         context.preflight(|change| change.set_setting(key.clone(), Some(&row)))?;
         check_setting(&context.catalog, &key, &row, &precondition)?
@@ -93,7 +94,21 @@ pub(super) async fn put_setting(
         change::put_response(name.as_str(), edited)
     };
     response.warnings.extend(warning);
+    response.notes.push(note);
     Ok(response)
+}
+
+/// Says who uses a setting, or how to make a component use it.
+fn usage_note(definitions: &Definitions, key: &CfgKey) -> String {
+    let name = &key.name;
+    let components = definitions.settings.users(key).map(ToString::to_string);
+    let sources = settings::sources_using(definitions, key).into_iter();
+    let users = Vec::from_iter(components.chain(sources.map(|one| format!("event source {one}"))));
+    if users.is_empty() {
+        format!("nothing uses {name} yet; attach it with `maelctl comp set COMPONENT --cfg {name}`")
+    } else {
+        format!("{name} is used by {}", users.join(", "))
+    }
 }
 
 /// Removes a configuration value or secret.
