@@ -77,6 +77,11 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Whether this node has yet to reach the cluster that it is to join, and so has no routes.
+    fn is_joining(&self) -> bool {
+        false
+    }
+
     /// Whether this node has not joined yet, or reaches fewer than half of the nodes, itself included.
     fn is_isolated(&self) -> bool {
         false

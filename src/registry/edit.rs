@@ -155,6 +155,8 @@ pub(crate) enum EditError {
     Busy,
     #[error("this node is stopping; use another node, or try again later")]
     Stopping,
+    #[error("this node has not joined the cluster yet; use another node, or try again later")]
+    Joining,
 }
 
 impl From<PutError> for EditError {

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use maelstrom::base::time::Wall;
 use maelstrom::crdt::Kind;
+use maelstrom::proxy::ingress::HEALTH;
 use maelstrom::registry::store::Store;
 use serde_json::json;
 
@@ -97,10 +98,15 @@ impl BootstrapFixture {
     }
 }
 
+fn until_joined(node: &Daemon) {
+    node.until("it has joined", || node.ask("any", HEALTH).0 == 200);
+}
+
 #[test]
 fn empty_nodes_with_the_same_configuration_form_a_cluster_with_a_quorum() {
     let cluster = BootstrapFixture::new("bootstrap").start(3);
     let (node, record) = (&cluster.nodes[0], cron::record("bootstrap", "tick"));
+    until_joined(node);
 
     cron::component(node);
     cron::schedule(node, "tick", &record, json!({"delivery": "at-most-once"}));
@@ -118,6 +124,7 @@ fn reinstalled_nodes_wait_for_an_unreachable_member_even_after_a_restart() {
     let hosts = BootstrapFixture::new("reinstall");
     let mut old = hosts.start(3);
     let record = cron::record("reinstall", "old");
+    until_joined(&old.nodes[2]);
     cron::component(&old.nodes[2]);
     cron::schedule(&old.nodes[2], "old", &record, json!({}));
     old.until("the cluster works", || !cron::fired(&record).is_empty());
@@ -125,10 +132,6 @@ fn reinstalled_nodes_wait_for_an_unreachable_member_even_after_a_restart() {
     drop(old);
 
     let mut cluster = hosts.start(2);
-    let record = cron::record("reinstall", "new");
-    cron::component(&cluster.nodes[0]);
-    cron::schedule(&cluster.nodes[0], "new", &record, json!({}));
-    cluster.everywhere("/v1/sources/new", 200);
     cluster.nodes.remove(1).stop();
     cluster.nodes.push(hosts.spawn(1));
     let remedy = format!("Start maelstromd on localhost:{} with", hosts.ports[2].peer);
@@ -138,10 +141,15 @@ fn reinstalled_nodes_wait_for_an_unreachable_member_even_after_a_restart() {
             .iter()
             .all(|node| node.log().contains(&remedy))
     });
-    assert!(cron::fired(&record).is_empty());
+    for node in &cluster.nodes {
+        let (status, text) = node.ask("any", HEALTH);
+        assert!(status == 503 && text.starts_with("joining"), "{text}");
+        let (status, text) = node.api("PUT", "/v1/cfg/PASSWORD", "new");
+        assert!(status == 503 && text.contains("has not joined"), "{text}");
+    }
 
     cluster.nodes.push(hosts.spawn(2));
-    cluster.until("they have joined", || !cron::fired(&record).is_empty());
+    cluster.nodes[..2].iter().for_each(until_joined);
     cluster.until("all answer", || {
         cluster.nodes.iter().all(Daemon::is_responsive)
     });

@@ -341,7 +341,7 @@ fn nodes_that_are_not_found_after_a_start_are_listed_as_down_and_logged_as_a_war
 }
 
 #[test]
-fn node_joins_with_only_a_token_and_runs_no_schedule_without_peers() {
+fn node_joins_with_only_a_token_and_accepts_no_change_without_peers() {
     let cluster = Cluster::start("token", 1);
     let token = cluster.token.clone();
     let token = ["--token", &token];
@@ -352,22 +352,13 @@ fn node_joins_with_only_a_token_and_runs_no_schedule_without_peers() {
     let token = ["--token", secret.trim()];
     drop((joined, cluster));
     let lonely = Daemon::start_at(dir("token-lonely"), "process", Ports::free(), &token);
-    put(&lonely, "job");
-    lonely.put(
-        "sources",
-        "tick",
-        r#"{"component": "job", "cron": {"schedule": "* * * * * *", "path": "/"}}"#,
-    );
     lonely.until("it says so", || {
         lonely
             .api("GET", "/v1/events", "")
             .1
             .contains("no cluster member found")
     });
-    assert_eq!(
-        lonely.get_json("/v1/sources/tick/runs")["items"],
-        serde_json::json!([])
-    );
+    assert_eq!(lonely.api("PUT", "/v1/cfg/A", "1").0, 503);
 }
 
 #[test]

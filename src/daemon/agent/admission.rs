@@ -217,6 +217,10 @@ impl Admission for AdmissionHandle {
         Some(self.view.me())
     }
 
+    fn is_joining(&self) -> bool {
+        self.cluster.members.load().known.is_joining
+    }
+
     fn is_isolated(&self) -> bool {
         self.cluster.members.load().is_isolated()
     }

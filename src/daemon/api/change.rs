@@ -1,11 +1,17 @@
 //! Applies audited registry edits and converts their results to API responses.
 
+use std::time::Duration;
+
 use super::ApiContext;
 use crate::admin::api::{ApiError, ErrorCode, PutOutcome, PutResponse, VersionPrecondition};
 use crate::crdt::{self, PutError};
 use crate::registry::access::Denied;
 use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rows::Entry;
+
+/// Time for which a change waits for this node to join. Nodes that start together list each other
+/// moments before they have formed their cluster.
+const JOIN_WAIT: Duration = Duration::from_secs(5);
 
 impl ApiContext {
     pub(super) async fn edit(&self, edit: Edit) -> Result<EditOutcome, ApiError> {
@@ -15,7 +21,7 @@ impl ApiContext {
     /// Like `edit`, for an authorized request that has no principal: a cleanup task or a
     /// certificate upload.
     pub(super) async fn edit_as_node(&self, edit: Edit) -> Result<EditOutcome, ApiError> {
-        self.audited_writer().edit(edit).await.map_err(to_api_error)
+        self.write(edit).await.map_err(to_api_error)
     }
 
     /// Like `edit`, but returns the underlying `EditError`.
@@ -23,7 +29,20 @@ impl ApiContext {
         let principal = self
             .principal()
             .map_err(|error| EditError::Rejected(error.message))?;
-        self.audited_writer().edit(edit.by(principal)).await
+        self.write(edit.by(principal)).await
+    }
+
+    /// A joining node cannot check a change against the cluster's state, which it would later
+    /// overwrite.
+    async fn write(&self, edit: Edit) -> Result<EditOutcome, EditError> {
+        let joined = async {
+            while self.cluster.members.load().known.is_joining {
+                tokio::time::sleep(JOIN_WAIT / 100).await;
+            }
+        };
+        let joined = tokio::time::timeout(JOIN_WAIT, joined).await;
+        joined.map_err(|_| EditError::Joining)?;
+        self.audited_writer().edit(edit).await
     }
 }
 
@@ -83,7 +102,9 @@ pub(super) fn to_api_error(error: EditError) -> ApiError {
         EditError::Rejected(_) => ApiError::invalid(text),
         EditError::Disk(_) => ApiError::new(ErrorCode::Unavailable, text)
             .hint("free up disk space on this node, or connect to another node with --node"),
-        EditError::Busy | EditError::Stopping => ApiError::new(ErrorCode::Unavailable, text),
+        EditError::Busy | EditError::Stopping | EditError::Joining => {
+            ApiError::new(ErrorCode::Unavailable, text)
+        }
     }
 }
 

@@ -354,6 +354,7 @@ fn permanent_failure(done: Result<(), EditError>) -> Result<Option<String>, Edit
         Err(
             error @ (EditError::Disk(_)
             | EditError::Busy
+            | EditError::Joining
             | EditError::Stopping
             | EditError::Conflict),
         ) => Err(error),

@@ -316,14 +316,12 @@ pub fn rejected(rejection: RequestRejection, format: &ErrorFormat, close: bool) 
     response
 }
 
-/// The response to a load balancer's health check.
-pub fn health(draining: bool, isolated: bool) -> Response<Body> {
-    let (status, text) = if draining {
-        (StatusCode::SERVICE_UNAVAILABLE, "draining\n")
-    } else if isolated {
-        (StatusCode::SERVICE_UNAVAILABLE, "isolated\n")
-    } else {
-        (StatusCode::OK, "ok\n")
+/// The response to a load balancer's health check. `problem` is a line that says why the node should
+/// get no traffic.
+pub fn health(problem: Option<&'static str>) -> Response<Body> {
+    let (status, text) = match problem {
+        Some(problem) => (StatusCode::SERVICE_UNAVAILABLE, problem),
+        None => (StatusCode::OK, "ok\n"),
     };
     plain(
         status,

@@ -269,10 +269,14 @@ fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Opti
         let admission = server.forwarder.admission();
         let mut parameters = request.uri().query().unwrap_or_default().split('&');
         let checks_cluster = parameters.any(|one| one.split('=').next() == Some("cluster"));
-        return Some(error_response::health(
-            is_draining || admission.is_drained(),
-            checks_cluster && admission.is_isolated(),
-        ));
+        let problem = if is_draining || admission.is_drained() {
+            Some("draining\n")
+        } else if admission.is_joining() {
+            Some("joining\n")
+        } else {
+            (checks_cluster && admission.is_isolated()).then_some("isolated\n")
+        };
+        return Some(error_response::health(problem));
     }
     let tls = server.options.tls.as_ref()?;
     if let Some(proof) = tls.challenge(host(request), path).filter(|_| is_read) {
