@@ -499,7 +499,10 @@ impl Membership {
             }
             State::Down if was_live => {
                 self.emit(Event::Down(peer));
-                if self.mass_failure.lost(self.alive_count() + 1, self.now) {
+                if self
+                    .mass_failure
+                    .lost(peer.node, self.alive_count() + 1, self.now)
+                {
                     self.emit(Event::Frozen(true));
                 }
             }

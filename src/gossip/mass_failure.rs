@@ -3,9 +3,10 @@
 //!
 //! While frozen, the caller pauses placement but keeps routing.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::base::id::NodeId;
 use crate::base::time::Mono;
 
 /// Losing more than a third of the members within this time is a mass failure. Covers the longest
@@ -17,7 +18,8 @@ const FREEZE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct MassFailureDetector {
-    losses: VecDeque<Mono>,
+    /// The latest loss of each member, so that one in a crash loop counts once.
+    losses: BTreeMap<NodeId, Mono>,
     /// Member count before the loss, and the freeze deadline.
     frozen: Option<(usize, Mono)>,
 }
@@ -34,15 +36,9 @@ impl MassFailureDetector {
     /// Records that a member went down, which leaves `alive` members including this node. Returns
     /// whether this starts a freeze. A single loss never does: in a cluster of two it is half of
     /// all members, and the most ordinary failure.
-    pub(super) fn lost(&mut self, alive: usize, now: Mono) -> bool {
-        while self
-            .losses
-            .front()
-            .is_some_and(|at| now.since(*at) > FREEZE_WINDOW)
-        {
-            self.losses.pop_front();
-        }
-        self.losses.push_back(now);
+    pub(super) fn lost(&mut self, node: NodeId, alive: usize, now: Mono) -> bool {
+        self.losses.retain(|_, at| now.since(*at) <= FREEZE_WINDOW);
+        self.losses.insert(node, now);
         let lost = self.losses.len();
         let before = alive + lost;
         if lost < 2 || lost * 3 <= before {
@@ -64,5 +60,18 @@ impl MassFailureDetector {
             self.losses.clear();
         }
         over
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_crashes_repeatedly_counts_once() {
+        let mut detector = MassFailureDetector::default();
+        assert!(!detector.lost(NodeId(1), 2, Mono(0)));
+        assert!(!detector.lost(NodeId(1), 2, Mono(1)));
+        assert!(detector.lost(NodeId(2), 1, Mono(2)));
     }
 }

@@ -3,7 +3,7 @@
 //! Has no access to the network or other nodes; the simulator delivers its outputs.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -19,7 +19,6 @@ use maelstrom::gossip::Peer;
 use maelstrom::gossip::relay_policy::RelayPolicy;
 use maelstrom::model::component::NodeBinding;
 use maelstrom::model::instance::InstanceState;
-use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::overrides::OperatorOverrides;
 use maelstrom::model::volume_move::VolumeMove;
 use maelstrom::model::{Component, Source};
@@ -83,8 +82,8 @@ pub struct Process {
     pub connected_peers: BTreeMap<NodeId, u64>,
     /// Epoch of the status rows that this process has received from each node.
     pub epochs: BTreeMap<NodeId, u64>,
-    /// Times of recent peer failures.
-    pub losses: VecDeque<Mono>,
+    /// The latest failure of each peer that failed recently.
+    pub losses: BTreeMap<NodeId, Mono>,
     /// Additional live members needed for the failures in `losses` not to count as a mass failure.
     pub shortfall: usize,
     pub components: Arc<ComponentCatalog>,
@@ -180,7 +179,7 @@ impl Process {
             relay_policies: BTreeMap::new(),
             connected_peers: BTreeMap::new(),
             epochs: BTreeMap::new(),
-            losses: VecDeque::new(),
+            losses: BTreeMap::new(),
             shortfall: 0,
             components,
             overrides: BTreeMap::new(),
@@ -208,15 +207,10 @@ impl Process {
 
     /// Records that a peer was declared down, to check mass failure detection. If more than a third
     /// of the nodes are lost at once, a network fault is the likelier cause.
-    pub fn lose(&mut self, now: Mono) {
-        self.losses.push_back(now);
-        while self
-            .losses
-            .front()
-            .is_some_and(|at| now.since(*at) > Duration::from_secs(5))
-        {
-            self.losses.pop_front();
-        }
+    pub fn lose(&mut self, node: NodeId, now: Mono) {
+        self.losses.insert(node, now);
+        self.losses
+            .retain(|_, at| now.since(*at) <= Duration::from_secs(5));
         let membership = self.node.membership();
         let (lost, left) = (self.losses.len(), membership.alive_count() + 1);
         // Allow for one more live member, because the remaining members (`left`) are counted only

@@ -158,7 +158,7 @@ impl Simulation {
             Event::Down(peer) | Event::Left(peer) => {
                 let is_down = matches!(event, Event::Down(_));
                 if is_down {
-                    process.lose(now.mono);
+                    process.lose(peer.node, now.mono);
                 } else {
                     // A peer that leaves gracefully was still a live member during the recent
                     // failures, so it reduces the shortfall that `lose` computed.
