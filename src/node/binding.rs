@@ -195,7 +195,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::model::node_mode::NodeMode;
     use crate::node::status::{ComponentLoad, node_of};
     use crate::placement::{PlacementSnapshot, Planner, PlannerInput};
 
@@ -213,25 +212,12 @@ mod tests {
             for (id, (name, volume, is_alive)) in (1..).map(NodeId).zip(nodes) {
                 names.insert(id, (*name).to_owned());
                 let info = NodeInfo {
-                    acme_ca: None,
-                    secret_id: None,
-                    ports: BTreeSet::new(),
-                    exposed: BTreeSet::new(),
-                    snapshots: Default::default(),
-                    problems: Vec::new(),
                     name: (*name).to_owned(),
                     runtime: "docker".into(),
-                    draining: false,
-                    mode: NodeMode::Active,
-                    is_runtime_lost: false,
                     serves_sources: true,
-                    lacks_disk: false,
                     memory: 1 << 30,
-                    labels: BTreeMap::new(),
-                    images: BTreeSet::new(),
-                    keeps_bound: false,
                     volumes: volume.split_whitespace().map(str::to_owned).collect(),
-                    formerly: BTreeSet::new(),
+                    ..NodeInfo::default()
                 };
                 if *is_alive {
                     status.nodes.insert(id, info);

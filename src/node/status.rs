@@ -90,6 +90,9 @@ pub struct NodeInfo {
     /// The ports of the node's own listeners.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ports: BTreeSet<u16>,
+    /// The names of the nodes that are down or stopped, for nodes that joined since.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub absent: BTreeMap<NodeId, String>,
     /// Problems that only this node can detect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<LocalProblem>,
@@ -889,25 +892,10 @@ mod tests {
 
     fn status(nodes: std::ops::RangeInclusive<u64>) -> StatusView {
         let node_info = |n: u64| NodeInfo {
-            acme_ca: None,
-            secret_id: None,
-            ports: BTreeSet::new(),
-            exposed: BTreeSet::new(),
-            snapshots: Default::default(),
-            problems: Vec::new(),
             name: format!("n{n}"),
             runtime: "process".into(),
-            draining: false,
-            is_runtime_lost: false,
-            serves_sources: false,
-            lacks_disk: false,
-            mode: NodeMode::Active,
-            keeps_bound: false,
             memory: 1 << 30,
-            labels: BTreeMap::new(),
-            images: BTreeSet::new(),
-            volumes: BTreeSet::new(),
-            formerly: BTreeSet::new(),
+            ..NodeInfo::default()
         };
         StatusView {
             nodes: nodes.map(|n| (NodeId(n), node_info(n))).collect(),

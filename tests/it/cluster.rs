@@ -315,6 +315,20 @@ fn a_dead_node_keeps_its_name_on_a_node_that_restarts() {
 }
 
 #[test]
+fn a_new_node_knows_the_name_of_one_that_was_lost_before() {
+    let mut cluster = Cluster::start("replaced", 3);
+    let (lost, _) = cluster.kill_9(2);
+    cluster.until("it is down", || count(&cluster.nodes[0], "down") == 1);
+    let flags = ["--token", &cluster.token];
+    let new = Daemon::start_at(dir("replaced-new"), "process", Ports::free(), &flags);
+    new.until("it has the name", || {
+        states(&new).contains(&("n2".to_owned(), "down".to_owned()))
+    });
+    expect(0, &new, "node rm n2");
+    std::fs::remove_dir_all(lost).expect("removed");
+}
+
+#[test]
 fn nodes_that_are_not_found_after_a_start_are_listed_as_down_and_logged_as_a_warning() {
     let mut cluster = Cluster::start("missing", 3);
     cluster.until("its disk has their names", || {

@@ -406,7 +406,29 @@ impl NodeTask {
         }
     }
 
+    /// Exchanges node names through the status, because a handshake names only a live peer.
+    fn share_names(&mut self) {
+        let members = self.node.known().members(self.node.view().me());
+        let (names, membership) = (&mut self.context.names, self.node.membership());
+        let count = names.len();
+        for info in self.node.view().status().nodes.values() {
+            for (node, name) in &info.absent {
+                if members.contains(node) && *node != self.node.view().me() {
+                    names.entry(*node).or_insert_with(|| name.clone());
+                }
+            }
+        }
+        let has_learned = names.len() > count;
+        let mut absent = names.clone();
+        absent.retain(|node, _| !membership.state(*node).is_some_and(State::is_live));
+        self.node.update_info(|info| info.absent = absent);
+        if has_learned {
+            self.publish_members();
+        }
+    }
+
     pub(crate) fn maintain(&mut self) {
+        self.share_names();
         let now = self.context.clock.mono();
         for connection in self.context.cluster.transport.connections() {
             self.node.set_rtt(connection.node, connection.rtt);
