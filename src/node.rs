@@ -283,7 +283,10 @@ impl Node {
             changes: DirtyFlags::default(),
             outputs: VecDeque::new(),
         };
-        node.set_info(info);
+        node.set_info(NodeInfo {
+            abstains: node.known.is_newcomer,
+            ..info
+        });
         node.close_boot_gate();
         node
     }
@@ -463,7 +466,9 @@ impl Node {
             PendingRpc::Votes(number) => {
                 if let Some(NodeResponse::Votes(votes, state)) = response {
                     self.handle_join_state(from, state, now);
-                    self.handle_votes(from, number, &votes, now);
+                    self.step_leases(now, |leases| {
+                        leases.handle_response(from, number, &votes, now.mono)
+                    });
                 }
             }
         }
@@ -495,22 +500,30 @@ impl Node {
         }
     }
 
-    fn handle_votes(&mut self, from: NodeId, number: u64, votes: &LeaseResponse, now: Now) {
+    /// Runs a step of the leases, with which this node may become a voter.
+    fn step_leases<T>(&mut self, now: Now, step: impl FnOnce(&mut SingletonLeases) -> T) -> T {
         let was_joining = self.leases.is_joining();
         if was_joining {
-            let mut members = self.membership.members();
-            let is_any_away = members.any(|member| member.state == State::Left);
-            let has_synced = self.membership.has_synced();
-            self.leases.set_only_one_away(has_synced && !is_any_away);
+            let (membership, known) = (&self.membership, &self.known);
+            let is_any_away = membership.members().any(|member| {
+                member.state == State::Left && !membership.is_banned(member.peer.node)
+            });
+            // The leases learn of a node only once it is saved, and would take it for removed.
+            let is_informed = !known.is_joining
+                && self.leases.knows(&known.voters)
+                && (membership.has_synced() || known.members(self.me).len() == 1);
+            self.leases.set_only_one_away(is_informed && !is_any_away);
         }
-        self.leases.handle_response(from, number, votes, now.mono);
+        let result = step(&mut self.leases);
         if was_joining && !self.leases.is_joining() {
             self.become_voter(now);
         }
+        result
     }
 
     fn become_voter(&mut self, now: Now) {
         self.known.is_newcomer = false;
+        self.update_info(|info| info.abstains = false);
         self.known.grants_after = now.wall.after(CLOCK_TOLERANCE);
         let known = self.known.clone();
         self.outputs.push_back(Output::SaveKnown(known));

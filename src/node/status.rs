@@ -61,6 +61,10 @@ pub struct NodeInfo {
     /// Whether the node can own event source partitions. Requires a completed initial sync with
     /// peers and a healthy disk.
     pub serves_sources: bool,
+    /// The node does not vote yet, because too few established nodes have counted it since it joined
+    /// or returned.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub abstains: bool,
     /// The disk has failed, but the node still serves event sources as a last resort.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_disk: bool,
@@ -522,6 +526,14 @@ impl StatusView {
         known.into_iter().filter_map(node).collect()
     }
 
+    /// Whether a majority of the cluster is present and can vote. `others` counts the known peers,
+    /// including those last seen before a restart.
+    pub fn has_quorum(&self, nodes: &BTreeMap<NodeId, Node>, others: usize) -> bool {
+        let abstains = |id| self.nodes.get(id).is_some_and(|info| info.abstains);
+        let voters = (nodes.iter()).filter(|(id, node)| node.presence.can_act() && !abstains(id));
+        voters.count() * 2 > others + 1
+    }
+
     /// Builds the node set for partition assignment, cordoning nodes that cannot serve event
     /// sources yet. If every disk is failing, nodes stay eligible so that a cleanup schedule can
     /// still run.
@@ -756,13 +768,6 @@ impl StatusView {
     }
 }
 
-/// Whether this node sees a majority of the cluster. `others` counts the known peers, including
-/// those last seen before a restart.
-pub fn sees_majority(nodes: &BTreeMap<NodeId, Node>, others: usize) -> bool {
-    let can_act = nodes.values().filter(|node| node.presence.can_act());
-    can_act.count() * 2 > others + 1
-}
-
 /// Serializes a value as a status row.
 pub fn row<T: Serialize>(value: &T) -> Option<Row> {
     // Structs of strings and numbers can always be serialized.
@@ -901,6 +906,16 @@ mod tests {
             nodes: nodes.map(|n| (NodeId(n), node_info(n))).collect(),
             ..StatusView::default()
         }
+    }
+
+    #[test]
+    fn nodes_that_cannot_vote_make_no_quorum() {
+        let mut status = status(1..=3);
+        let members = members(&[State::Alive, State::Down]);
+        let nodes = status.placement_nodes(&BTreeMap::new(), &members, NodeId(1), false);
+        assert!(status.has_quorum(&nodes, 2));
+        status.nodes.get_mut(&NodeId(2)).expect("a node").abstains = true;
+        assert!(!status.has_quorum(&nodes, 2));
     }
 
     fn presences(nodes: &BTreeMap<NodeId, Node>) -> Vec<NodeLiveness> {

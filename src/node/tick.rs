@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use super::status::sees_majority;
 use super::status_sync::StatusRequest;
 use super::view::STALL_THRESHOLD;
 use super::{Node, Output, PendingRpc, Request, status};
@@ -251,8 +250,8 @@ impl Node {
             let (members, is_frozen) = (self.membership.members(), self.membership.is_frozen());
             let status = self.view.status();
             self.nodes = status.placement_nodes(&self.nodes, members, self.me, is_frozen);
+            let has_majority = status.has_quorum(&self.nodes, self.known.others.len());
             drop(status);
-            let has_majority = sees_majority(&self.nodes, self.known.others.len());
             self.scheduler
                 .handle_nodes(self.nodes.clone(), has_majority);
             self.changes.source_nodes = true;
@@ -401,7 +400,7 @@ impl Node {
     // ---- Singleton leases ----
 
     fn run_leases(&mut self, now: Now) -> bool {
-        let request = self.leases.poll_request(now.mono);
+        let request = self.step_leases(now, |leases| leases.poll_request(now.mono));
         let mut made_progress = request.is_some();
         if let Some(request) = request {
             let members = self.membership.members();

@@ -27,6 +27,8 @@ pub enum Fault {
     Missing,
     /// No node meets the component's requirements, for this reason.
     Unschedulable(String),
+    /// Too few nodes can vote for a strict singleton, because these are down or stopped.
+    NoQuorum(Vec<String>),
     /// The node to which the component is bound is down or stopped.
     NodeDown {
         node: String,
@@ -46,6 +48,7 @@ impl Fault {
             Self::Stopped
             | Self::Missing
             | Self::Unschedulable(_)
+            | Self::NoQuorum(_)
             | Self::NodeDown { .. }
             | Self::NodeRemoved(_) => 3,
         }
@@ -74,6 +77,11 @@ impl Fault {
             Self::Stopped => format!("{it} is stopped"),
             Self::Missing => format!("{it} does not exist"),
             Self::Unschedulable(reason) => format!("{it} cannot be scheduled: {reason}"),
+            Self::NoQuorum(nodes) => format!(
+                "{it} is a strict singleton, and too few nodes can vote. Start the missing nodes, or \
+                 remove those that are permanently lost: `maelctl node rm {}`",
+                nodes.join(" ")
+            ),
             Self::NodeRemoved(node) => {
                 format!("{its} former node {node} was removed from the cluster")
             }

@@ -118,7 +118,7 @@ pub struct SingletonLeases {
     join_acks: Option<BTreeMap<NodeId, JoinAck>>,
     /// Whether this node is rejoining after a leave.
     has_left: bool,
-    /// Whether this node is the only one known to have left the cluster.
+    /// Whether this node knows the members, and none of the others has left.
     is_only_one_away: bool,
     /// This node grants no new votes before this time, by which any votes of its previous process
     /// have expired.
@@ -174,7 +174,7 @@ impl SingletonLeases {
         self.join_acks = None;
     }
 
-    /// Sets whether this rejoining node is the only one that had left.
+    /// Sets whether this joining node knows the members, and none of the others has left.
     pub fn set_only_one_away(&mut self, is_only_one_away: bool) {
         self.is_only_one_away = is_only_one_away;
     }
@@ -182,6 +182,11 @@ impl SingletonLeases {
     /// Whether the existing nodes do not count this one as a voter yet.
     pub fn is_joining(&self) -> bool {
         self.join_acks.is_some()
+    }
+
+    /// Whether [`Self::handle_known`] has listed all of these nodes.
+    pub fn knows(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        nodes.is_subset(&self.known)
     }
 
     /// Sets all known nodes, alive or not, except those that left or were removed.
@@ -346,15 +351,13 @@ impl SingletonLeases {
         let Some(join_acks) = &mut self.join_acks else {
             return;
         };
-        if from == self.me {
-            return;
-        }
         let join_ack = JoinAck {
             is_newcomer: response.is_newcomer,
             is_counted: response.is_counted,
         };
         join_acks.insert(from, join_ack);
-        for (component, holder) in &response.votes {
+        // Inheriting its own votes would extend them forever.
+        for (component, holder) in response.votes.iter().filter(|_| from != self.me) {
             let vote = Vote {
                 to: *holder,
                 until: now.after(VOTE_DURATION),
@@ -368,9 +371,9 @@ impl SingletonLeases {
             .filter(|one| !one.is_some_and(|one| one.is_newcomer))
             .collect();
         let counted = established.iter().flatten().filter(|one| one.is_counted);
-        let needed = if self.has_left && established.is_empty() {
-            // No acknowledgment is needed if all nodes had left, because none can have continued
-            // with a smaller quorum.
+        let needed = if (self.has_left || self.is_only_one_away) && established.is_empty() {
+            // No acknowledgment is needed if all voters had left or were removed, because none can
+            // have continued with a smaller quorum.
             0
         } else if self.has_left && self.is_only_one_away {
             // Half of the voters suffice to readmit this node: the rest cannot form a majority, and
@@ -872,5 +875,21 @@ mod tests {
             }
         }
         assert!(held.len() > 3, "{held:?}");
+    }
+
+    #[test]
+    fn a_newcomer_votes_once_all_established_nodes_are_removed() {
+        let mut leases = SingletonLeases::new(NodeId(1), 1, false, Mono(0)).joining(false, Mono(0));
+        let mut now = Mono(0);
+        let mut is_joining = |known: &[u64], is_informed| {
+            now = now.after(RENEW_EVERY);
+            leases.handle_known(known.iter().map(|id| NodeId(*id)).collect());
+            leases.set_only_one_away(is_informed);
+            leases.poll_request(now);
+            leases.is_joining()
+        };
+        assert!(is_joining(&[], false), "it has not found the cluster yet");
+        assert!(is_joining(&[2], true), "a silent node may be a voter");
+        assert!(!is_joining(&[], true));
     }
 }

@@ -281,6 +281,10 @@ impl Scheduler {
     /// Sets all current nodes, including this one, and whether this node sees more than half of the
     /// known members.
     pub fn handle_nodes(&mut self, nodes: BTreeMap<NodeId, Node>, majority: bool) {
+        if majority != self.planner.sees_majority() {
+            self.is_changed = true;
+            self.touched.extend(self.entries.keys().cloned());
+        }
         self.planner.handle_majority(majority);
         let gone: Vec<_> = self
             .nodes

@@ -14,7 +14,10 @@ const LISTED_NODES_MAX: usize = 3;
 
 /// All nodes and the load that is planned on them.
 #[derive(Debug, Clone, Default)]
-pub struct PlacementSnapshot(BTreeMap<NodeId, PlannedNode>);
+pub struct PlacementSnapshot {
+    nodes: BTreeMap<NodeId, PlannedNode>,
+    has_quorum: bool,
+}
 
 #[derive(Debug, Clone)]
 struct PlannedNode {
@@ -40,7 +43,15 @@ impl PlacementSnapshot {
                 },
             )
         };
-        Self(planner.nodes().map(planned).collect())
+        Self {
+            nodes: planner.nodes().map(planned).collect(),
+            has_quorum: planner.sees_majority(),
+        }
+    }
+
+    /// Whether a majority of the nodes is present and can vote.
+    pub fn has_quorum(&self) -> bool {
+        self.has_quorum
     }
 
     /// Selects the node for a component's first instance: the one [`super::planner`] would choose
@@ -71,7 +82,7 @@ impl PlacementSnapshot {
             )
         };
         let eligible = self
-            .0
+            .nodes
             .iter()
             .filter(|(id, planned)| is_eligible(id, planned));
         eligible.map(order).min().map(|(.., id)| id)
@@ -88,7 +99,7 @@ impl PlacementSnapshot {
         let fits = |one: &PlannedNode| {
             one.node.presence.can_act() && needs.unschedulable_reason(&one.node).is_none()
         };
-        if planned.node.keeps_bound && !self.0.values().any(fits) {
+        if planned.node.keeps_bound && !self.nodes.values().any(fits) {
             return needs.unmet_requirement(&planned.node);
         }
         Some(rejection)
@@ -96,14 +107,14 @@ impl PlacementSnapshot {
 
     /// Whether a node is draining but keeps components that no other node can run.
     pub fn keeps_bound(&self, node: NodeId) -> bool {
-        let planned = self.0.get(&node);
+        let planned = self.nodes.get(&node);
         planned.is_some_and(|one| one.node.keeps_bound && one.node.presence.can_act())
     }
 
     /// Whether `node` is the only node that could run an instance.
     pub fn is_bound(&self, node: NodeId, needs: &NodeRequirements<'_>) -> bool {
-        let own = self.0.get(&node);
-        let mut others = self.0.iter().filter(|(id, _)| **id != node);
+        let own = self.nodes.get(&node);
+        let mut others = self.nodes.iter().filter(|(id, _)| **id != node);
         own.is_some_and(|own| needs.unmet_requirement(&own.node).is_none())
             && !others.any(|(_, one)| {
                 one.node.presence.can_act() && needs.unschedulable_reason(&one.node).is_none()
@@ -113,7 +124,7 @@ impl PlacementSnapshot {
     /// Whether this node could run an instance if it were empty; `None` for an unknown node.
     pub fn fits(&self, node: NodeId, needs: &NodeRequirements<'_>) -> Option<bool> {
         Some(
-            self.unschedulable_reason(needs, self.0.get(&node)?)
+            self.unschedulable_reason(needs, self.nodes.get(&node)?)
                 .is_none(),
         )
     }
@@ -124,7 +135,7 @@ impl PlacementSnapshot {
             reserve: 0,
             ..needs.clone()
         };
-        let planned = self.0.get(&node);
+        let planned = self.nodes.get(&node);
         planned.is_some_and(|one| needs.unmet_requirement(&one.node).is_some())
     }
 
@@ -136,24 +147,27 @@ impl PlacementSnapshot {
     ) -> Option<String> {
         Some(
             needs
-                .unschedulable_reason(&self.0.get(&node)?.node)?
+                .unschedulable_reason(&self.nodes.get(&node)?.node)?
                 .to_string(),
         )
     }
 
     /// Whether a known node could run an instance if it were empty.
     pub fn fits_anywhere(&self, needs: &NodeRequirements<'_>) -> bool {
-        let mut acting = self.0.values().filter(|one| one.node.presence.can_act());
+        let mut acting = self
+            .nodes
+            .values()
+            .filter(|one| one.node.presence.can_act());
         acting.any(|planned| self.unschedulable_reason(needs, planned).is_none())
     }
 
     /// Explains in a sentence why no node can run the component.
     pub fn explain_no_fit(&self, needs: &NodeRequirements<'_>) -> String {
         let live_nodes = self
-            .0
+            .nodes
             .values()
             .filter(|planned| planned.node.presence.can_act());
-        let name = |node: NodeId| self.0.get(&node).map(|planned| &planned.node.name);
+        let name = |node: NodeId| self.nodes.get(&node).map(|planned| &planned.node.name);
         let mut reasons: Vec<String> = live_nodes
             .filter_map(|PlannedNode { node, .. }| {
                 let rejection = needs.unschedulable_reason(node)?.named(&node.name, name);
@@ -170,19 +184,19 @@ impl PlacementSnapshot {
 
     /// The live nodes.
     pub fn candidates(&self) -> impl Iterator<Item = Candidate> {
-        self.0
+        self.nodes
             .iter()
             .filter_map(|(id, planned)| Candidate::of((id, &planned.node)))
     }
 
     /// Whether this node has no peers, live or not.
     pub fn is_single_node(&self) -> bool {
-        self.0.len() == 1
+        self.nodes.len() == 1
     }
 
     /// Whether a node is known and accepts new work.
     pub fn is_schedulable(&self, node: NodeId) -> bool {
-        self.0.get(&node).is_some_and(|planned| {
+        self.nodes.get(&node).is_some_and(|planned| {
             planned.node.presence.can_act() && planned.node.mode != NodeMode::Draining
         })
     }

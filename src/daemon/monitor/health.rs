@@ -9,7 +9,7 @@ use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Now, Wall};
 use crate::model::Component;
 use crate::model::alert::{LocalProblem, ProblemKind};
-use crate::model::component::Kind;
+use crate::model::component::{Kind, Singleton};
 use crate::model::instance::InstanceState;
 use crate::observe::health::{self, ComponentState, Fault};
 use crate::placement::scheduler::needs;
@@ -119,8 +119,11 @@ impl Monitor {
     fn placement_fault(&self, component: &Component) -> Option<Fault> {
         let (placement, needs) = (self.view.placement(), needs(component));
         // The snapshot is empty until the first plan.
-        if placement.fits_anywhere(&needs) || placement.candidates().next().is_none() {
-            return None;
+        placement.candidates().next()?;
+        if placement.fits_anywhere(&needs) {
+            let lacks_quorum = component.singleton == Singleton::Strict && !placement.has_quorum();
+            let missing = lacks_quorum.then(|| Vec::from_iter(self.down_nodes().into_keys()));
+            return missing.filter(|all| !all.is_empty()).map(Fault::NoQuorum);
         }
         let node = match &component.home {
             Some(binding) if self.catalog.removed.borrow().contains(&binding.node) => {
