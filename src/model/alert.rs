@@ -38,6 +38,8 @@ pub enum ProblemKind {
     Errors,
     /// A component has fewer instances than its minimum, or cannot start on any node.
     Unavailable,
+    /// No live node has the code, files or image that were uploaded for a component.
+    LostUpload,
     /// As `errors`, but most of the failed requests were rejected for lack of capacity.
     Overloaded,
     /// Instances of a component repeatedly fail their health checks.

@@ -30,6 +30,8 @@ pub fn ranked(digest: Digest, nodes: impl IntoIterator<Item = NodeId>) -> Vec<No
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnderReplication {
     pub count: usize,
+    /// The replicas on nodes that are not draining.
+    pub kept: usize,
     /// Candidate nodes in order of preference. A node may decline because its disk is full.
     pub candidates: Vec<NodeId>,
     /// The node with a replica that initiates replication, unless a release initiates it.
@@ -46,6 +48,7 @@ pub fn under_replication(
     let kept = holders.intersection(staying).count();
     UnderReplication {
         count: REPLICATION_FACTOR.min(staying.len()).saturating_sub(kept),
+        kept,
         candidates: ranked(digest, staying.difference(holders).copied()),
         asker: ranked(digest, holders.iter().copied()).first().copied(),
     }

@@ -243,3 +243,46 @@ fn bound_component_stays_until_drain_is_forced_and_stops_last() {
     assert_eq!(maelctl(&cluster.nodes[1], &["node", "uncordon", "n0"]).0, 0);
     cluster.until("it runs again", || there("data"));
 }
+
+#[test]
+fn a_drain_waits_until_the_code_of_a_sleeping_application_is_on_another_node() {
+    let mut cluster = Cluster::start("uploads", 2);
+    // A file in place of its directory keeps the second node from storing uploads.
+    let obstacle = cluster.nodes[1].dir.join("blobs");
+    std::fs::write(&obstacle, "").expect("written");
+    let folder = tempfile::tempdir().expect("a directory");
+    let app = folder.path().join("shop");
+    std::fs::create_dir(&app).expect("created");
+    std::fs::write(app.join("data"), "uploaded").expect("written");
+    let run = |node: &Daemon, code, args: &[&str]| {
+        let (actual, text) = maelctl(node, args);
+        assert_eq!(actual, code, "{args:?}: {text}");
+        text
+    };
+    let (node, app) = (&cluster.nodes[0], app.to_str().expect("text"));
+    let command = format!("{} hello", env!("CARGO_BIN_EXE_maelstromd"));
+    run(node, 0, &["node", "cordon", "n1"]);
+    run(
+        node,
+        0,
+        &[
+            "deploy",
+            app,
+            "--command",
+            &command,
+            "--host",
+            "shop.localhost",
+        ],
+    );
+    run(node, 0, &["comp", "set", "shop-app", "--idle", "1s"]);
+    node.until("it sleeps", || node.instances().is_empty());
+    run(node, 0, &["node", "uncordon", "n1"]);
+
+    let (code, text) = maelctl(node, &["node", "drain", "n0", "--wait", "--timeout", "3s"]);
+    assert!(code != 0 && text.contains("1 left"), "{text}");
+    std::fs::remove_file(&obstacle).expect("removed");
+    run(node, 0, &["node", "drain", "n0", "--wait"]);
+
+    cluster.nodes.remove(0).stop();
+    assert_eq!(cluster.nodes[0].get("shop.localhost"), 200);
+}

@@ -410,6 +410,9 @@ pub struct NodeView {
     /// During a drain, the number of instances left to move or stop. Absent if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving: Option<u32>,
+    /// During a drain, the number of uploaded archives and images that no remaining node has yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uploads: Option<usize>,
     /// In the response to a drain request, the moves that would take the volumes off the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub proposed_moves: Vec<ProposedMove>,

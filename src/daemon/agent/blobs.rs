@@ -12,7 +12,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::base::clock::Clock;
 use crate::base::disk::try_on_disk;
+use crate::base::id::ComponentName;
 use crate::base::id::NodeId;
+use crate::base::time::Wall;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::deadline::{STALL_TIMEOUT, StepTimeout, within};
 use crate::daemon::rpc::blobs::FindBlobs;
@@ -69,6 +71,8 @@ pub(crate) struct ClusterBlobs {
     cluster: Cluster,
     catalog: Arc<Catalog>,
     view: Arc<ClusterView>,
+    /// The components with an artifact that no live node has, each with the time since when.
+    pub(crate) lost: Mutex<BTreeMap<ComponentName, Wall>>,
     /// Per-blob locks that deduplicate concurrent fetches.
     fetching: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
 }
@@ -102,6 +106,7 @@ impl ClusterBlobs {
             cluster: cluster.clone(),
             catalog: Arc::clone(catalog),
             view: Arc::clone(view),
+            lost: Mutex::default(),
             fetching: Mutex::default(),
         })
     }

@@ -261,6 +261,7 @@ async fn set_mode(
         mode,
         bound,
         leaving: None,
+        uploads: None,
         proposed_moves,
         ..node
     }))
@@ -366,6 +367,7 @@ fn placeholder_view(name: String) -> NodeView {
         mode: NodeMode::Active,
         bound: Vec::new(),
         leaving: None,
+        uploads: None,
         proposed_moves: Vec::new(),
         runtime_lost: false,
         disk_pressure: false,

@@ -20,6 +20,9 @@ use crate::runtime::blobs::BLOB_RETENTION;
 /// Repair interval while membership is unchanged.
 const INTERVAL: Duration = Duration::from_secs(60);
 
+/// The same while an artifact is lost, so that its problem closes soon after a new upload.
+const LOST_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Poll interval for membership changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -63,10 +66,19 @@ impl Controller for BlobController {
         self.nodes = self.blobs.eligible_nodes();
         self.next_pass = self.clock.mono().after(INTERVAL);
         let store = self.blobs.store().clone();
-        if on_disk(move || store.exists()).await != Some(true) {
+        let has_store = on_disk(move || store.exists()).await == Some(true);
+        let needed = if has_store {
+            self.blobs.needed().await?
+        } else {
+            Vec::new()
+        };
+        self.blobs.find_lost(needed.clone()).await;
+        if !self.blobs.lost.lock().is_empty() {
+            self.next_pass = self.clock.mono().after(LOST_INTERVAL);
+        }
+        if !has_store {
             return Ok(());
         }
-        let needed = self.blobs.needed().await?;
         let mut result = Ok(());
         for (artifact, deficit) in self.blobs.replication_deficits(&needed).await {
             if deficit.asker == Some(self.node)

@@ -79,6 +79,7 @@ impl Monitor {
         found.extend(self.offsite_problem(now));
         found.extend(self.schedule_problems(now));
         found.extend(self.dead_letters());
+        found.extend(self.lost_uploads(now));
         found.extend(self.certificate_problems(now));
         let is_informed = now.since(self.started) >= STARTUP_GRACE_PERIOD || now < self.started;
         found.extend(self.dead_nodes(now, is_informed));
@@ -276,6 +277,16 @@ impl Monitor {
             let has_started = *since <= now || *kind == ProblemKind::FailedRun;
             has_started.then(|| problem(*kind, name.as_str(), *since, text.clone()))
         });
+        problems.collect()
+    }
+
+    fn lost_uploads(&self, now: Wall) -> Vec<LocalProblem> {
+        let text = "No new instance can start. Start a node that has the upload, or deploy again.";
+        let lost = self.services.blobs.lost.lock();
+        let lasting = (lost.iter()).filter(|(_, since)| now.since(**since) >= GRACE_PERIOD);
+        let kind = ProblemKind::LostUpload;
+        let problems =
+            lasting.map(|(name, since)| problem(kind, name.as_str(), *since, text.into()));
         problems.collect()
     }
 
@@ -535,6 +546,11 @@ fn templates(problem: &LocalProblem) -> (&'static str, &'static str, &'static [[
         ProblemKind::Rollback => ("component", "Rollout of {} failed", &[LOGS]),
         ProblemKind::Errors => ("component", "{} is failing", &[LOGS]),
         ProblemKind::Unavailable => ("component", "{} has too few instances", &[EXPLAIN]),
+        ProblemKind::LostUpload => (
+            "component",
+            "No live node has the uploaded code or image of {}",
+            &[NODES],
+        ),
         ProblemKind::Overloaded => ("component", "{} is overloaded", &[EXPLAIN, SCALE]),
         ProblemKind::Unhealthy => ("component", "{} is failing health checks", &[LOGS]),
         ProblemKind::Outlier => (

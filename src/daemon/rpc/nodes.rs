@@ -94,6 +94,16 @@ impl Rpc for DescribeNode {
         let components = services.catalog.read().names().len();
         let age_ms = Clock::wall().0.saturating_sub(node.monitor.started.0);
         let (bound, leaving) = drain_progress(services).await?;
+        let uploads = match leaving {
+            Some(_) => Some(
+                services
+                    .blobs
+                    .count_leaving()
+                    .await
+                    .map_err(RpcError::remote)?,
+            ),
+            None => None,
+        };
         let info = services.view.status().nodes.get(&services.me.node).cloned();
         Ok(NodeView {
             id: services.me.node.to_string(),
@@ -120,6 +130,7 @@ impl Rpc for DescribeNode {
             mode: services.catalog.node_mode(services.me.node),
             bound,
             leaving,
+            uploads,
             proposed_moves: Vec::new(),
             disk_pressure: info.as_ref().is_some_and(|info| {
                 info.has_disk_pressure(services.catalog.node_mode(services.me.node))

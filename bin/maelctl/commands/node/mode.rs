@@ -90,12 +90,13 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
             // Only the response to the drain request proposes moves.
             let can_move = node.proposed_moves.iter().any(|one| one.to.is_some());
             if args.wait {
-                let problem = format!("node {} still has running instances", node.name);
+                let problem = format!("node {} still has running instances, or uploads to copy", node.name);
+                let mut uploads = 0;
                 let hint = "the drain continues in the background; list the remaining instances with `maelctl ps`";
                 node = args
                     .time
                     .until(&problem, hint, async || {
-                        poll_drained(&node.id, force, context).await
+                        poll_drained(&node.id, force, &mut uploads, context).await
                     })
                     .await?;
             }
@@ -226,15 +227,31 @@ fn is_pinned_by_ports(view: &ComponentView) -> bool {
 }
 
 /// Returns the node once it is drained. A node that is down or has left counts as drained.
+/// Reports when the number of `uploads` left to copy changes.
 async fn poll_drained(
     id: &str,
     force: bool,
+    uploads: &mut usize,
     context: &Context,
 ) -> Result<Option<NodeView>, Failure> {
     let node = context.client.node(id).await?;
     let is_gone = !node.state.is_live();
     let leaving = node.leaving.filter(|_| !force);
-    let is_done = node.answered && leaving.unwrap_or(node.instances) == 0;
+    if is_gone && *uploads > 0 {
+        let text = format!(
+            "node {} went away before its uploads were copied",
+            node.name
+        );
+        return Err(Failure::new(Exit::Failure, text).hint("start the node, and drain it again"));
+    }
+    let left = node.uploads.unwrap_or(*uploads);
+    if std::mem::replace(uploads, left) != left && left > 0 {
+        context.print_status(&format!(
+            "copying uploaded code and images to other nodes: {left} left"
+        ));
+    }
+    // The node counts its uploads only once it has learned of the drain.
+    let is_done = leaving.unwrap_or(node.instances) == 0 && node.uploads == Some(0);
     Ok((is_gone || is_done).then_some(node))
 }
 

@@ -1,7 +1,7 @@
 //! Keeps referenced blobs replicated on two nodes and garbage-collects the rest.
 //! `placement::replicas` chooses the repair coordinator and targets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{ClusterBlobs, TransferError};
 use crate::base::clock::Clock;
-use crate::base::id::NodeId;
+use crate::base::id::{ComponentName, NodeId};
 use crate::daemon::deadline::within;
 use crate::daemon::rpc::stream::StreamRequest;
 use crate::model::blob::{Artifact, Digest};
@@ -48,6 +48,34 @@ impl ClusterBlobs {
             ))
         })
         .await
+    }
+
+    /// Counts the needed artifacts that only draining nodes have, and that another node could take,
+    /// now or once it is back.
+    pub(crate) async fn count_leaving(&self) -> Result<usize, TransferError> {
+        let deficits = self.replication_deficits(&self.needed().await?).await;
+        let is_any_down = !self.cluster.down_nodes().is_empty();
+        let is_leaving = |one: &UnderReplication| {
+            one.asker.is_some() && one.kept == 0 && (one.count > 0 || is_any_down)
+        };
+        Ok(deficits.iter().filter(|(_, one)| is_leaving(one)).count())
+    }
+
+    /// Updates [`Self::lost`]. `needed` lists the blobs of the artifacts that are known here.
+    pub(crate) async fn find_lost(&self, needed: Vec<(Artifact, Vec<Digest>)>) {
+        let mut users = Vec::new();
+        for entry in self.catalog.read().components() {
+            let artifacts = entry.value.artifacts().into_iter();
+            users.extend(artifacts.map(|artifact| (artifact, entry.value.name.clone())));
+        }
+        let mut all = BTreeMap::from_iter(users.iter().map(|(one, _)| (*one, vec![one.digest()])));
+        all.extend(needed);
+        let mut deficits = self.replication_deficits(&Vec::from_iter(all)).await;
+        deficits.retain(|(_, deficit)| deficit.asker.is_none());
+        users.retain(|(artifact, _)| deficits.iter().any(|(lost, _)| lost == artifact));
+        let mut lost = self.lost.lock();
+        let since = |name: &ComponentName| lost.get(name).copied().unwrap_or_else(Clock::wall);
+        *lost = BTreeMap::from_iter(users.iter().map(|(_, name)| (name.clone(), since(name))));
     }
 
     /// Deletes blobs that have been unreferenced for `after`.
