@@ -335,9 +335,9 @@ impl Activation {
 
     /// Returns eviction candidates as (last use, ID, bytes freed) in LRU order; surplus instances
     /// with open connections rank last. Leaves as many instances as the node target requires, or
-    /// only the warm minimum when evicting for a queued event.
-    pub fn evictable(&self, for_an_event: bool) -> Vec<(Mono, InstanceId, u64)> {
-        let kept = if for_an_event {
+    /// only the warm minimum if `is_urgent`: for a queued event, or for another minimum.
+    pub fn evictable(&self, is_urgent: bool) -> Vec<(Mono, InstanceId, u64)> {
+        let kept = if is_urgent {
             self.target.warm
         } else {
             self.target.count

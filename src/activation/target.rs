@@ -143,6 +143,11 @@ impl Activation {
             .saturating_add(held)
     }
 
+    /// Whether this node lacks one of the `min` instances.
+    pub fn is_below_minimum(&self) -> bool {
+        self.present() < self.target.warm
+    }
+
     pub(super) fn is_below_target(&self) -> bool {
         self.present() < self.target_count()
     }

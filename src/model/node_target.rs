@@ -16,6 +16,8 @@ pub struct NodeTarget {
     /// Number of instances that will move to this node once their clients on other nodes
     /// disconnect.
     pub held_elsewhere: u32,
+    /// Whether another node keeps the component's last instance once it is idle.
+    pub is_last_elsewhere: bool,
     /// The observed memory usage of an instance on another node, in bytes.
     pub used_memory: u64,
     /// Whether peers already run the component's maximum number of instances, in which case an

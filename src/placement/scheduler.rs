@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::elect::{Candidate, leader};
 use super::planner::{Explanation, NodeRequirements, Planner, Targets};
-use super::rendezvous::Key;
+use super::rendezvous::{InverseWeight, Key};
 use super::scale::{Autoscaler, ColdStart, ScaleReason, ScalingPolicy, WINDOW};
 use super::snapshot::PlacementSnapshot;
 use super::view::{Constraint, Engine, Node, NodeMode, PlacementRequest, Singleton};
@@ -79,6 +79,17 @@ impl SchedulingSpec {
             constraints: Cow::Borrowed(&self.constraints),
             reserve: self.reserve,
         }
+    }
+
+    /// Whether instances may stay where events started them. Jobs and strict singletons start only
+    /// where they are planned.
+    fn may_stay(&self) -> bool {
+        !self.is_job && !self.is_global && self.singleton != Singleton::Strict
+    }
+
+    fn may_stay_on(&self, node: Option<&Node>) -> bool {
+        self.may_stay()
+            && node.is_some_and(|node| self.needs().unschedulable_reason(node).is_none())
     }
 
     /// Returns the effective scaling limits. For a global component, both equal the number of
@@ -185,6 +196,13 @@ pub struct InstanceCounts {
 }
 
 impl InstanceCounts {
+    /// The instances that are worth keeping. One that replaces another in a rollout does not add to
+    /// them. Queued events start one as soon as their node has a free start slot.
+    fn warm(&self) -> u32 {
+        let will_start = self.starting > 0 || (self.events > 0 && !self.is_blocked);
+        self.ready.max(will_start.into())
+    }
+
     fn has_old(&self) -> bool {
         self.current < self.ready
     }
@@ -208,6 +226,15 @@ pub struct ObservedComponent {
     pub running: BTreeMap<NodeId, InstanceCounts>,
     /// The counts that other nodes have published.
     pub wanted: BTreeMap<NodeId, DesiredCount>,
+}
+
+impl ObservedComponent {
+    /// The memory that the instances reserve on each node.
+    fn reserved(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        let each = self.definition.as_ref().map_or(0, |one| one.reserve);
+        let counts = (self.running.iter()).map(|(id, there)| (*id, there.ready + there.starting));
+        counts.map(move |(id, count)| (id, each.saturating_mul(count.into())))
+    }
 }
 
 /// An action for the caller to execute.
@@ -259,6 +286,8 @@ pub struct Scheduler {
     timers: BTreeSet<(Mono, ComponentName)>,
     touched: BTreeSet<ComponentName>,
     outputs: VecDeque<Output>,
+    /// The memory that the instances of each node reserve, including idle ones, which the plan omits.
+    reserved: BTreeMap<NodeId, u64>,
     /// Whether the nodes or the plan have changed since the last [`Self::take_snapshot`].
     is_changed: bool,
 }
@@ -274,6 +303,7 @@ impl Scheduler {
             timers: BTreeSet::new(),
             touched: BTreeSet::new(),
             outputs: VecDeque::new(),
+            reserved: BTreeMap::new(),
             is_changed: true,
         }
     }
@@ -347,6 +377,15 @@ impl Scheduler {
                 ..ScheduledComponent::default()
             });
         if entry.observed != observed {
+            self.is_changed |= !entry.observed.reserved().eq(observed.reserved());
+            for (node, bytes) in entry.observed.reserved() {
+                let sum = self.reserved.entry(node).or_default();
+                *sum = sum.saturating_sub(bytes);
+            }
+            for (node, bytes) in observed.reserved() {
+                let sum = self.reserved.entry(node).or_default();
+                *sum = sum.saturating_add(bytes);
+            }
             entry.observed = observed;
             self.touched.insert(name.clone());
         }
@@ -386,7 +425,8 @@ impl Scheduler {
     /// Returns a snapshot for placing cold starts that cannot wait for the plan. `None` if nothing
     /// relevant changed, which avoids copying all nodes on each load change.
     pub fn take_snapshot(&mut self) -> Option<PlacementSnapshot> {
-        std::mem::take(&mut self.is_changed).then(|| PlacementSnapshot::of(&self.planner))
+        std::mem::take(&mut self.is_changed)
+            .then(|| PlacementSnapshot::of(&self.planner).with_reserved(&self.reserved))
     }
 
     /// Explains the placement of a component. `definition` is used if the component has no demand
@@ -402,6 +442,12 @@ impl Scheduler {
                 .handle_want(name, Some(definition.want(0, ScaleReason::Unused)));
         }
         let mut explanation = self.planner.explain(name);
+        if let (Some(explanation), Some(entry)) = (&mut explanation, self.entries.get(name)) {
+            let targets = self.keep_in_place(name, &entry.observed);
+            for verdict in &mut explanation.nodes {
+                verdict.instances = targets.get(&verdict.node).copied().unwrap_or(0);
+            }
+        }
         if let (Some(explanation), Some((node, count))) =
             (&mut explanation, self.last_resort_node(name))
         {
@@ -542,7 +588,17 @@ impl Scheduler {
         });
         let covered = cordoned.fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready));
         let planned = entry.wanted.count.saturating_sub(covered);
-        let want = definition.want(planned, entry.wanted.because);
+        let mut want = definition.want(planned, entry.wanted.because);
+        // The only instance of a woken component has found its memory already, wherever it is.
+        // Reserving that again in the plan would displace the instances of other components.
+        let mut hosts = entry.observed.running.keys();
+        if (rule.min, planned) == (0, 1)
+            && definition.may_stay()
+            && definition.constraints.is_empty()
+            && hosts.all(|id| definition.may_stay_on(self.nodes.get(id)))
+        {
+            want.reserve = 0;
+        }
         self.is_changed |= self
             .planner
             .want(name)
@@ -550,46 +606,32 @@ impl Scheduler {
         self.planner.handle_want(name, Some(want));
     }
 
-    /// Returns this node's instance count, and the additional instances it would have if those on
-    /// other nodes could move. An instance with open connections moves only after they close,
-    /// unless its node is draining.
-    fn count_here(
-        &self,
-        targets: &BTreeMap<NodeId, u32>,
-        running: &BTreeMap<NodeId, InstanceCounts>,
-    ) -> (u32, u32) {
-        let planned = |node: &NodeId| targets.get(node).copied().unwrap_or(0);
-        let count = planned(&self.me);
-        let is_kept = |(node, running): &(&NodeId, &InstanceCounts)| {
-            let mode = self.nodes.get(node).map(|node| node.mode);
-            running.connected > 0 && mode.is_some_and(|mode| mode != NodeMode::Draining)
+    /// Lets running instances stand in for planned ones that are missing on other nodes, so that
+    /// none is restarted for balance. All nodes pair them in the same order.
+    ///
+    /// The `min` instances do follow the plan, which spreads them, once their connections have closed.
+    fn keep_in_place(&self, name: &ComponentName, observed: &ObservedComponent) -> Targets {
+        let mut targets = self.follow_first_start(observed, self.planner.targets(name));
+        let Some(definition) = &observed.definition else {
+            return targets;
         };
-        let in_use = running.iter().filter(is_kept);
-        let held: BTreeMap<NodeId, u32> = in_use
-            .map(|(node, running)| (*node, running.connected.saturating_sub(planned(node))))
-            .filter(|(_, count)| *count > 0)
-            .collect();
-        if held.is_empty() {
-            return (count, 0);
+        let (running, min) = (&observed.running, definition.rule.min);
+        if running.is_empty() && min == 0 && definition.may_stay() {
+            // The owner's desired count has overtaken the report of the node that has the event.
+            return Targets::new();
         }
-        let present = |node: &NodeId| {
-            let running = running.get(node).copied().unwrap_or_default();
-            running.ready.saturating_add(running.starting)
+        let connected = |id: &NodeId, there: &InstanceCounts| {
+            let is_staying = |node: &Node| node.mode != NodeMode::Draining;
+            there.connected * u32::from(self.nodes.get(id).is_some_and(is_staying))
         };
-        let missing: BTreeMap<NodeId, u32> = targets
-            .iter()
-            .map(|(node, count)| (*node, count.saturating_sub(present(node))))
-            .collect();
-        // Each instance kept in place by open connections substitutes for a planned instance that
-        // is missing. All nodes pair them in the same order.
-        let matched = held.values().sum::<u32>().min(missing.values().sum());
-        let share = |of: &BTreeMap<NodeId, u32>| {
-            let before: u32 = of.range(..self.me).map(|(_, count)| count).sum();
-            let own = of.get(&self.me).copied().unwrap_or(0);
-            own.min(matched.saturating_sub(before))
+        substitute(&mut targets, running, connected, |_| 0);
+        let warm = |id: &NodeId, there: &InstanceCounts| {
+            there.warm() * u32::from(definition.may_stay_on(self.nodes.get(id)))
         };
-        let missing_here = share(&missing);
-        (count - missing_here + share(&held), missing_here)
+        substitute(&mut targets, running, warm, |id| {
+            self.planner.first(name, id, min)
+        });
+        targets
     }
 
     /// Derives this node's target from the cluster-wide `targets`.
@@ -615,7 +657,7 @@ impl Scheduler {
         let elsewhere = others().fold(0_u32, |sum, (_, running)| {
             sum.saturating_add(running.ready + running.starting)
         });
-        let (count, held_elsewhere) = self.count_here(targets, &entry.observed.running);
+        let count = targets.get(&self.me).copied().unwrap_or(0);
         let mode = self
             .nodes
             .get(&self.me)
@@ -647,14 +689,18 @@ impl Scheduler {
             (rule.min, rule.max)
         });
         let is_strict = definition.is_some_and(|one| one.singleton == Singleton::Strict);
+        let warm = self.planner.first(name, self.me, min);
+        let key = Key::component(name);
+        let rank = |id: &NodeId| {
+            let node = self.nodes.get(id)?;
+            Some((key.cost(*id, InverseWeight::of(node.weight)), *id))
+        };
         NodeTarget {
             count: count.max(kept).max(last),
-            warm: self
-                .planner
-                .first(name, self.me, min)
-                .min(count.max(kept))
-                .max(min.min(last)),
-            held_elsewhere,
+            warm: warm.min(count.max(kept)).max(min.min(last)),
+            held_elsewhere: warm.saturating_sub(count),
+            is_last_elsewhere: others()
+                .any(|(id, there)| there.ready + there.starting > 0 && rank(id) < rank(&self.me)),
             placed_total: placed.max(last),
             serving_elsewhere: others()
                 .fold(0_u32, |sum, (_, running)| sum.saturating_add(running.ready)),
@@ -697,16 +743,13 @@ impl Scheduler {
             return planned;
         };
         if observed.running.is_empty() && definition.rule.min == 0 {
-            // The owner's desired count has overtaken the report of the node that has the event.
             return Targets::new();
         }
         let is_eligible = |node: &Node| definition.needs().unschedulable_reason(node).is_none();
-        let hosts = observed.running.iter().filter(|(id, there)| {
-            // Queued events start an instance as soon as their node has a free start slot.
-            let will_start = there.events > 0 && !there.is_blocked;
-            (there.ready + there.starting > 0 || will_start)
-                && self.nodes.get(id).is_some_and(is_eligible)
-        });
+        let hosts = observed
+            .running
+            .iter()
+            .filter(|(id, there)| there.warm() > 0 && self.nodes.get(id).is_some_and(is_eligible));
         let first = hosts.min_by_key(|(id, there)| {
             (
                 there.ready == 0,
@@ -722,7 +765,7 @@ impl Scheduler {
         let Some(entry) = self.entries.get(name) else {
             return;
         };
-        let targets = self.follow_first_start(&entry.observed, self.planner.targets(name));
+        let targets = self.keep_in_place(name, &entry.observed);
         let target = self.own_target(name, entry, &targets);
         let Some(entry) = self.entries.get_mut(name) else {
             return;
@@ -797,6 +840,33 @@ impl Scheduler {
                 !some_new && before.any(|(_, node)| node.has_old())
             }
         }
+    }
+}
+
+/// Moves targets that have no instance yet to the nodes with more `kept` instances than planned,
+/// those with the fewest targets first. `fixed` targets of a node stay there.
+fn substitute(
+    targets: &mut Targets,
+    running: &BTreeMap<NodeId, InstanceCounts>,
+    kept: impl Fn(&NodeId, &InstanceCounts) -> u32,
+    fixed: impl Fn(NodeId) -> u32,
+) {
+    let present = |id| {
+        let there = running.get(&id).copied().unwrap_or_default();
+        there.warm().max(there.ready.saturating_add(there.starting))
+    };
+    loop {
+        let planned = |id: &NodeId| targets.get(id).copied().unwrap_or(0);
+        let surplus = (running.iter()).filter(|(id, there)| kept(id, there) > planned(id));
+        let to = surplus.map(|(id, _)| *id).min_by_key(planned);
+        let mut all = targets.iter_mut();
+        let from =
+            to.and_then(|_| all.find(|(id, count)| **count > present(**id).max(fixed(**id))));
+        let (Some(to), Some((_, count))) = (to, from) else {
+            return targets.retain(|_, count| *count > 0);
+        };
+        *count -= 1;
+        *targets.entry(to).or_default() += 1;
     }
 }
 

@@ -23,7 +23,7 @@ pub struct PlacementSnapshot {
 struct PlannedNode {
     node: Node,
     inverse_weight: InverseWeight,
-    /// The memory in bytes that planned instances reserve.
+    /// The memory in bytes that planned or running instances reserve, whichever is more.
     load: u64,
     /// The load bound, above which other nodes are preferred.
     limit: u64,
@@ -47,6 +47,16 @@ impl PlacementSnapshot {
             nodes: planner.nodes().map(planned).collect(),
             has_quorum: planner.sees_majority(),
         }
+    }
+
+    /// Accounts for the memory that running instances reserve, so that a start evicts none of them
+    /// while another node has room.
+    #[must_use]
+    pub fn with_reserved(mut self, reserved: &BTreeMap<NodeId, u64>) -> Self {
+        for (id, planned) in &mut self.nodes {
+            planned.load = planned.load.max(reserved.get(id).copied().unwrap_or(0));
+        }
+        self
     }
 
     /// Whether a majority of the nodes is present and can vote.

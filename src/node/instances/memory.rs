@@ -89,11 +89,12 @@ impl InstanceManager {
 
     /// The idle instances that this component may evict, with their reservations, in LRU order.
     fn evictable_for(&self, name: &ComponentName, now: Mono) -> Vec<(InstanceId, u64)> {
-        let for_an_event = self.waits_since(name).is_some();
+        let is_urgent = self.waits_since(name).is_some()
+            || self.get(name).is_some_and(Activation::is_below_minimum);
         let is_scaling_out = self.get(name).is_some_and(Activation::is_scaling_out);
         let mut candidates = Vec::new();
         for other in self.iter().filter(|one| one.component().name != *name) {
-            let idle = other.evictable(for_an_event).into_iter();
+            let idle = other.evictable(is_urgent).into_iter();
             candidates.extend(
                 idle.filter(|(_, id, _)| !(is_scaling_out && other.is_last_in_use(id, now))),
             );

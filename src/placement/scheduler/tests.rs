@@ -535,6 +535,76 @@ fn an_instance_with_open_connections_keeps_its_place_until_they_end() {
     }
 }
 
+#[test]
+fn only_the_minimum_moves_to_nodes_that_join() {
+    for min in [0, 1] {
+        let mut cluster = Cluster::new(6);
+        cluster.definition.rule.min = min;
+        let set_joiners = |cluster: &mut Cluster, presence| {
+            let joiners = cluster.nodes.values_mut().skip(1);
+            joiners.for_each(|node| node.presence = presence);
+            cluster.update_nodes();
+        };
+        let alive = cluster.nodes[&NodeId(1)].presence;
+        set_joiners(&mut cluster, NodeLiveness::Down);
+        cluster.demand(1, 21);
+        assert_eq!(cluster.targets[&NodeId(1)].count, 3);
+        set_joiners(&mut cluster, alive);
+        assert_eq!(cluster.total(), 3);
+        let stayed = cluster.targets[&NodeId(1)].count;
+        assert!(stayed >= 3 - min, "{:?}", cluster.targets);
+    }
+}
+
+#[test]
+fn waking_components_moves_nothing_while_the_cluster_has_memory() {
+    // Three nodes have room for 48 instances. 16 are kept warm, and 32 are woken in turn.
+    let mut cluster = Cluster::new(3);
+    let scheduler = cluster.schedulers.get_mut(&NodeId(1)).expect("a node");
+    let (mut own, mut snapshot) = (BTreeMap::new(), PlacementSnapshot::default());
+    let mut reserved: BTreeMap<NodeId, u32> = BTreeMap::new();
+    for index in 0..48 {
+        let name: ComponentName = format!("app{index}").parse().expect("a name");
+        let mut definition = cluster.definition.clone();
+        definition.rule.min = u32::from(index < 16);
+        let mut observed = ObservedComponent {
+            definition: Some(definition.clone()),
+            ..ObservedComponent::default()
+        };
+        let host = if index < 16 {
+            scheduler.handle_component(&name, observed.clone());
+            scheduler.settle(cluster.now);
+            scheduler.planner.targets(&name).into_keys().next()
+        } else {
+            snapshot.first(&name, &definition.needs(), &[], |_| true)
+        };
+        let host = host.expect("a node");
+        *reserved.entry(host).or_default() += 1;
+        let running = InstanceCounts {
+            events: 1,
+            ready: 1,
+            current: 1,
+            permits: 10,
+            ..InstanceCounts::default()
+        };
+        observed.running.insert(host, running);
+        let one = DesiredCount {
+            count: 1,
+            ..DesiredCount::default()
+        };
+        observed.wanted = [(NodeId(2), one), (NodeId(3), one)].into();
+        scheduler.handle_component(&name, observed);
+        scheduler.settle(cluster.now);
+        snapshot = scheduler.take_snapshot().expect("a change");
+        own.insert(name, host);
+        for (name, host) in &own {
+            let targets = scheduler.keep_in_place(name, &scheduler.entries[name].observed);
+            assert_eq!(targets, [(*host, 1)].into(), "{name} after {index}");
+        }
+    }
+    assert_eq!(Vec::from_iter(reserved.into_values()), [16; 3]);
+}
+
 /// Simulates 30 s of a function with an 8 s start, beginning at zero instances. Times are in
 /// milliseconds; `arrivals` gives the new events at each time. Returns when each instance started.
 fn scale_from_zero(is_job: bool, duration: u64, arrivals: impl Fn(u64) -> u32) -> Vec<u64> {
