@@ -52,7 +52,7 @@ pub use messages::{
 pub use preemption::PreemptionCandidate;
 pub use queue::WaiterId;
 use queue::{Queue, Waiter};
-use scale_up::EVICTION_COOLDOWN;
+use scale_up::START_COOLDOWN;
 pub use scale_up::START_SLOT_DURATION;
 use starts::StartBackoff;
 use stop_reason::StopReason;
@@ -116,6 +116,15 @@ pub struct Activation {
     /// Hashes of the instances and their states, for change detection: the current hash, and the
     /// hash at the last [`Activation::take_changed`].
     state_hash: (u64, u64),
+}
+
+/// The order in which idle instances are evicted: surplus ones before a component's last, and those
+/// with open connections at the end. Otherwise the least recently used is first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EvictionRank {
+    is_connected: bool,
+    is_last: bool,
+    last_used: Mono,
 }
 
 impl Activation {
@@ -333,10 +342,10 @@ impl Activation {
         })
     }
 
-    /// Returns eviction candidates as (last use, ID, bytes freed) in LRU order; surplus instances
-    /// with open connections rank last. Leaves as many instances as the node target requires, or
-    /// only the warm minimum if `is_urgent`: for a queued event, or for another minimum.
-    pub fn evictable(&self, is_urgent: bool) -> Vec<(Mono, InstanceId, u64)> {
+    /// Returns eviction candidates as (rank, ID, bytes freed). Leaves as many instances as the node
+    /// target requires, or only the warm minimum if `is_urgent`: for a queued event, or for another
+    /// minimum.
+    pub fn evictable(&self, is_urgent: bool) -> Vec<(EvictionRank, InstanceId, u64)> {
         let kept = if is_urgent {
             self.target.warm
         } else {
@@ -351,19 +360,21 @@ impl Activation {
             matches!(i.state, State::Ready | State::Frozen)
                 && (!i.is_in_use() || i.has_only_idle_connections())
         };
-        let last_used = |i: &Instance| {
-            if i.is_in_use() {
-                Mono(u64::MAX)
-            } else {
-                i.last_used()
-            }
+        let rank = |i: &Instance| EvictionRank {
+            is_connected: i.is_in_use(),
+            is_last: false,
+            last_used: i.last_used(),
         };
         let mut idle: Vec<_> = present()
             .filter(is_spare)
-            .map(|i| (last_used(i), i.id.clone(), i.component.memory_reserve))
+            .map(|i| (rank(i), i.id.clone(), i.component.memory_reserve))
             .collect();
         idle.sort();
-        idle.truncate(present().count().saturating_sub(kept as usize));
+        let count = present().count();
+        if let Some((rank, ..)) = idle.get_mut(count.saturating_sub(1)) {
+            rank.is_last = !self.target.is_last_elsewhere;
+        }
+        idle.truncate(count.saturating_sub(kept as usize));
         idle
     }
 
@@ -665,11 +676,11 @@ impl Activation {
             ));
             instance.stop_reason = Some(reason);
             out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
-            self.start_cooldown_until = now.mono.after(EVICTION_COOLDOWN);
+            self.start_cooldown_until = now.mono.after(START_COOLDOWN);
         } else if instance.has_only_idle_connections() {
             let reason = StopReason::Unneeded(by.clone());
             self.drain_where(now.mono, &reason, out, |candidate| candidate.id == id);
-            self.start_cooldown_until = now.mono.after(EVICTION_COOLDOWN);
+            self.start_cooldown_until = now.mono.after(START_COOLDOWN);
         }
     }
 

@@ -396,7 +396,7 @@ impl Activation {
         now: Mono,
         out: &mut Vec<Effect>,
     ) {
-        let (time, idle_timeout) = (usage.processor, self.component.idle_timeout);
+        let (time, idle_timeout) = (usage.processor, self.component.stops_after(false));
         let Some(instance) = self.instances.get_mut(id) else {
             return;
         };

@@ -6,12 +6,14 @@
 use std::time::Duration;
 
 use super::instance::{Instance, State};
-use super::scale_up::EVICTION_COOLDOWN;
 use super::stop_reason::StopReason;
 use super::{Activation, Effect, MEMORY_WAIT};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
 use crate::model::component::Kind;
+
+/// Time after its last event for which a component's only instance counts as in use.
+const RECENT_USE: Duration = Duration::from_secs(10);
 
 /// Minimum interval between on-demand usage samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +55,7 @@ impl Activation {
     /// scale-out would thrash, because its next event would preempt the new instance.
     pub fn is_last_in_use(&self, id: &InstanceId, now: Mono) -> bool {
         let mut live = self.instances.values().filter(|i| !i.is_terminating());
-        let is_recent = |i: &Instance| i.id == *id && now.since(i.last_used()) < EVICTION_COOLDOWN;
+        let is_recent = |i: &Instance| i.id == *id && now.since(i.last_used()) < RECENT_USE;
         self.target.serving_elsewhere == 0
             && live.next().is_some_and(is_recent)
             && live.next().is_none()

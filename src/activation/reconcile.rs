@@ -106,11 +106,13 @@ impl Activation {
         {
             at(self.starts.next_try());
         }
+        let is_last =
+            !self.target.is_last_elsewhere && self.count(|one| !one.is_terminating()) == 1;
         for instance in self.instances.values() {
             let frozen_at = component
                 .freezes_after()
                 .map(|after| instance.awake_since().after(after));
-            let stopped_at = instance.last_used().after(component.idle_timeout);
+            let stopped_at = instance.last_used().after(component.stops_after(is_last));
             match instance.state {
                 State::Ready => {
                     at(self.next_load_check);

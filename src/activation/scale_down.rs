@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::instance::{Instance, State};
-use super::scale_up::OPERATOR_STOP_COOLDOWN;
+use super::scale_up::START_COOLDOWN;
 use super::stop_reason::StopReason;
 use super::{Activation, Effect};
 use crate::base::id::InstanceId;
@@ -186,7 +186,8 @@ impl Activation {
             if !is_ready && instance.state != State::Frozen {
                 continue;
             }
-            if unused >= component.idle_timeout && present > self.target.count {
+            let is_last = present == 1 && !self.target.is_last_elsewhere;
+            if unused >= component.stops_after(is_last) && present > self.target.count {
                 if is_ready && !endpoint.close_if_idle() {
                     continue;
                 }
@@ -266,7 +267,7 @@ impl Activation {
             (false, _) => now.after(request_timeout.max(MIN_DRAIN_TIMEOUT)),
         };
         if reason.is_operator_initiated() {
-            self.start_cooldown_until = now.after(OPERATOR_STOP_COOLDOWN);
+            self.start_cooldown_until = now.after(START_COOLDOWN);
         }
         // A single-instance service usually shares state between its clients, so migrate them all
         // together.

@@ -24,13 +24,10 @@ const MIN_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Hint added to the event log when a second instance starts.
 const AFFINITY_HINT: &str = "; if this service needs sticky sessions, set `affinity: cookie`";
 
-/// Cooldown after an eviction, during which only queued events trigger starts. Otherwise an
-/// outdated placement plan would restart the instance and consume the freed memory.
-pub(super) const EVICTION_COOLDOWN: Duration = Duration::from_secs(10);
-
-/// Start cooldown after an operator terminates an instance. Longer than the autoscaler's demand
-/// window, so that past demand does not restart the instance.
-pub(super) const OPERATOR_STOP_COOLDOWN: Duration = Duration::from_secs(60);
+/// Cooldown after an instance is evicted or terminated by an operator, during which only queued events
+/// trigger starts. Longer than the autoscaler's demand window, so that past demand does not restart
+/// the instance and evict others for it.
+pub(super) const START_COOLDOWN: Duration = Duration::from_secs(60);
 
 impl Activation {
     /// Thaws and starts instances to satisfy demand, placement and pending replacements.

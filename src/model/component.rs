@@ -144,8 +144,8 @@ pub struct Component {
     /// Idle time until an instance is frozen; `None` never freezes. Zero or `None` for functions,
     /// which signal idleness themselves.
     pub freeze_after: Option<Duration>,
-    /// Idle time until an instance is stopped.
-    pub idle_timeout: Duration,
+    /// `None` for `auto`; see [`Component::stops_after`].
+    pub idle_timeout: Option<Duration>,
     /// Time from the start of an instance until it must be ready.
     pub start_timeout: Duration,
     /// Time from the arrival of a request to the last byte of the response head, queue and cold
@@ -202,6 +202,15 @@ impl Component {
         } else {
             self.nominal_concurrency()
         }
+    }
+
+    /// Idle time until an instance is stopped. `is_last` says whether it is the component's last one.
+    pub fn stops_after(&self, is_last: bool) -> Duration {
+        self.idle_timeout.unwrap_or(if is_last {
+            fields::LAST_FUNCTION_IDLE_TIMEOUT
+        } else {
+            fields::IDLE_TIMEOUT
+        })
     }
 
     /// Whether this is a container with Compose conventions: it is not told a port, and has peers.

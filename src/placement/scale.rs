@@ -113,7 +113,7 @@ impl From<&Component> for ScalingPolicy {
             },
             // The window never exceeds the idle timeout, except that below a second noise would
             // dominate.
-            window: component.idle_timeout.clamp(TIME_CONSTANT, WINDOW),
+            window: component.stops_after(false).clamp(TIME_CONSTANT, WINDOW),
         }
     }
 }

@@ -156,12 +156,12 @@ fn old_instances_go_one_by_one_as_new_ones_take_over() {
 #[test]
 fn idle_old_instance_stops_and_does_not_count_as_current() {
     let (mut harness, old) = harness_with_instances(1, |component| {
-        component.idle_timeout = Duration::from_secs(5)
+        component.idle_timeout = Some(Duration::from_secs(5))
     });
     harness.pass(Duration::from_secs(6));
     assert!(harness.stops().is_empty(), "it is wanted");
     harness.handle_input(ActivationInput::Define(
-        component(|new| new.idle_timeout = Duration::from_secs(5)),
+        component(|new| new.idle_timeout = Some(Duration::from_secs(5))),
         "v2".into(),
     ));
     assert_eq!(harness.starts().len(), 1);

@@ -163,7 +163,7 @@ fn warm_minimum_starts_without_demand_and_never_freezes() {
 fn cpu_activity_defers_idle_stop_for_up_to_a_day() {
     let seconds = Duration::from_secs;
     let (mut harness, ids) = harness_with_instances(1, |component| {
-        (component.freeze_after, component.idle_timeout) = (None, seconds(60));
+        (component.freeze_after, component.idle_timeout) = (None, Some(seconds(60)));
     });
     harness.target(0, 0);
     let (mut spent, mut stopped_after) = (seconds(0), None);
@@ -241,4 +241,38 @@ fn unplanned_instance_stays_until_idle_timeout_unless_node_drains() {
         ..NodeTarget::default()
     }));
     assert_eq!(harness.stops().len(), ids.len());
+}
+
+#[test]
+fn only_the_last_instance_of_a_function_stays_for_two_hours_and_is_evicted_last() {
+    for is_last_elsewhere in [false, true] {
+        let (mut harness, _) = harness_with_instances(3, |component| {
+            (component.idle_timeout, component.freeze_after) = (None, None);
+        });
+        harness.handle_input(ActivationInput::SetTarget(NodeTarget {
+            is_last_elsewhere,
+            ..NodeTarget::default()
+        }));
+        let evictable = harness.activation.evictable(true);
+        let is_last = Vec::from_iter(evictable.iter().map(|(rank, ..)| rank.is_last));
+        assert_eq!(is_last, [false, false, !is_last_elsewhere]);
+        harness.pass(Duration::from_secs(301));
+        let kept = usize::from(!is_last_elsewhere);
+        assert_eq!(harness.stops().len(), 3 - kept);
+        harness.pass(Duration::from_mins(114));
+        assert_eq!(harness.stops().len(), 0);
+        harness.pass(Duration::from_mins(1));
+        assert_eq!(harness.stops().len(), kept);
+    }
+}
+
+#[test]
+fn the_demand_of_a_past_burst_does_not_restart_an_evicted_instance() {
+    let (mut harness, ids) = harness_with_instances(3, |_| {});
+    let other = "other".parse().expect("a name");
+    harness.handle_input(ActivationInput::Evict(ids[0].clone(), other));
+    harness.handle_input(ActivationInput::Stopped(ids[0].clone(), Ok(())));
+    // The autoscaler remembers demand for up to 35 s.
+    harness.pass(Duration::from_secs(35));
+    assert_eq!(harness.starts(), []);
 }

@@ -49,6 +49,13 @@ const DEFAULT_MEMORY_RESERVE: u64 = 128 << 20;
 /// Maximum instance count: 100 on each of 1,000 nodes, the largest simulated cluster.
 pub(super) const INSTANCES_MAX: u32 = 100_000;
 
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A frozen function costs no CPU, and is evicted when its memory is needed. On the Azure Functions
+/// trace (Shahrad et al., "Serverless in the Wild", 2020), two hours avoid 99 % of the repeated cold
+/// starts of five minutes.
+pub(super) const LAST_FUNCTION_IDLE_TIMEOUT: Duration = Duration::from_hours(2);
+
 /// Idle timeout of job instances that never received an event. Short, because starting a new one is
 /// just as fast.
 const JOB_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -225,12 +232,17 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
         = (kind == Kind::Function).then_some(Duration::ZERO)
         => freeze_after.map_or_else(|| "never".into(), |time| time.written()),
     /// How long an instance can go without requests before the autoscaler stops it [default: 5m;
-    /// 10s for jobs]
+    /// 10s for jobs; for functions `auto`, which is 2h for the last instance and 5m for the others]
     #[flag(Scaling, 5, "DURATION", long = "idle")]
     // The default matches the original Maelstrom. Cloud Run keeps idle instances for up to 15
     // minutes.
-    idle_timeout: live "idle.stop" duration(IDLE_TIME_RANGE)
-        = if kind == Kind::Job { JOB_IDLE_TIMEOUT } else { Duration::from_secs(300) },
+    idle_timeout: live "idle.stop" unless("auto", |field, e| field.duration(e, IDLE_TIME_RANGE))
+        = match kind {
+            Kind::Job => Some(JOB_IDLE_TIMEOUT),
+            Kind::Function => None,
+            Kind::Service | Kind::Worker => Some(IDLE_TIMEOUT),
+        }
+        => idle_timeout.map_or_else(|| "auto".into(), |time| time.written()),
     /// Maximum time for a new instance to become ready [default: 5m]
     #[flag(Health, 8, "DURATION")]
     // The default is generous because slow applications (JVM, startup migrations, machine learning)

@@ -239,7 +239,7 @@ impl Component {
                 field.reject(e, problem, "at most 1, unless you remove `singleton`");
             }
         }
-        let stop = self.idle_timeout;
+        let stop = self.stops_after(false);
         if self.freeze_after.is_some_and(|freeze| freeze >= stop) {
             let stop = format_duration(stop);
             let problem = format!("must be less than `idle.stop` ({stop})");

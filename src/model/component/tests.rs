@@ -54,6 +54,7 @@ fn a_function_has_defaults_of_its_own_and_no_port() {
         ("/event_timeout", json!("30s")),
         ("/events", json!("2.0")),
         ("/idle/freeze", json!("0s")),
+        ("/idle/stop", json!("auto")),
         ("/max_body", json!("6MiB")),
     ] {
         assert_eq!(shown.pointer(field), Some(&expected), "{field}");

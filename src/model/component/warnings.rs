@@ -46,7 +46,7 @@ impl Component {
             warnings.push(format!(
                 "an instance stops after being idle for {}; set `instances.min: 1` if the application relies on timers \
                  or in-memory state",
-                format_duration(self.idle_timeout)
+                format_duration(self.stops_after(true))
             ));
         }
         warnings

@@ -87,7 +87,7 @@ impl InstanceManager {
         steps
     }
 
-    /// The idle instances that this component may evict, with their reservations, in LRU order.
+    /// The idle instances that this component may evict, with their reservations, in that order.
     fn evictable_for(&self, name: &ComponentName, now: Mono) -> Vec<(InstanceId, u64)> {
         let is_urgent = self.waits_since(name).is_some()
             || self.get(name).is_some_and(Activation::is_below_minimum);
