@@ -1,8 +1,10 @@
-"""Measures load shedding, load balancing and outlier ejection on three nodes with default settings.
+"""Measures goodput, load balancing, outlier ejection and the time to an alert on three nodes with default settings,
+and replays healthy traffic through nginx and through one and three nodes.
 
 The load is open loop: arrivals are a Poisson process, latency counts from the scheduled arrival (which avoids
-coordinated omission), and clients give up after 5 s. Handlers sleep, so that the CPU is not the bottleneck. Every
-measurement gets a new component, so nothing is learned from an earlier one. Exits with 1 if a target is missed.
+coordinated omission), and most clients give up after 5 s. Handlers sleep, so that the CPU is not the bottleneck. Every
+scenario gets a new cluster and every measurement a new component, so nothing is learned from an earlier one. Exits
+with 1 if a target is missed.
 """
 import argparse
 import asyncio
@@ -11,26 +13,29 @@ import itertools
 import json
 import math
 import random
+import re
 import resource
 import shutil
 import sys
 import tempfile
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent / 'browser'))
-from cluster import Cluster
-from processes import Failure, Processes, until
+from cluster import NGINX, Cluster
+from processes import Failure, Processes, free_ports, until
 from report import BLUE, ORANGE, svg, table, text
 
-SCENARIOS = ['function', 'gunicorn', 'balancing', 'outliers']
+SCENARIOS = ['function', 'gunicorn', 'balancing', 'outliers', 'healthy1', 'healthy3', 'outages']
 NODES, CLIENT_TIMEOUT = 3, 5
 # Targets: a fraction of capacity, seconds, a multiple of HAProxy's latency, and a fraction of the requests.
 MIN_GOODPUT, MAX_RECOVERY, MAX_LATENCY_RATIO, MAX_OUTLIER_SHARE = 0.9, 5, 1.2, 0.05
 # Seconds for which recovery is observed, and seconds that outlier detection may take.
 RECOVERY_WINDOW, DETECTION_TIME = 8, 10
+# Seconds from the first failed request to the alert, and seconds for which a false alert is awaited after the traffic.
+MAX_TIME_TO_ALERT, ALERT_WINDOW = 60, 20
 
 HAPROXY = """listen instances
     bind 127.0.0.1:{port}
@@ -59,6 +64,46 @@ def function(service_time):
 
 def gunicorn(service_time):
     return Workload(['--command', f'{shutil.which("gunicorn")} --workers 2 overload_app:wsgi'], 2 * NODES, service_time)
+
+
+@dataclass
+class Client:
+    """Has many source addresses by default, so that per-client limits do not shed the load."""
+    target: str = 'GET /'
+    timeout: float = CLIENT_TIMEOUT
+    addresses: int = 250
+
+
+@dataclass
+class Site:
+    """A healthy application. Each stream of traffic is a client, its requests per second, a start and a duration."""
+    server: str
+    flags: list
+    streams: list
+    start_time: float = 0
+
+
+# Enough threads that no request waits, as in a server with an event loop.
+UNLIMITED = '--threads 500'
+PAGES = Client('GET /sleep/0.005'), 3, 0, 40
+SITES = {
+    # One replica at 1.5 times its capacity for 10 s.
+    'spike': Site('--workers 4', ['--min', 1, '--max', 1],
+                  [(Client('GET /sleep/0.2', 30), 5, 0, 30), (Client('POST /sleep/0.2', 30), 25, 5, 10)]),
+    # The function starts from zero. Behind nginx, a warm pool has the size of its default maximum.
+    'webhooks': Site('--threads 10', function(1).flags, [(Client('POST /sleep/1', 30, addresses=1), 20, 0, 10)]),
+    'mixed': Site(UNLIMITED, ['--min', 1], [PAGES, (Client('GET /sleep/10', 30), 10, 0, 30)]),
+    # Pages would time out if they waited for the instances that the polls cause to start.
+    'polls': Site(UNLIMITED, ['--min', 1], [PAGES, (Client('GET /sleep/25', 60), 20, 3, 5)], start_time=10),
+    'reports': Site(UNLIMITED, ['--min', 1], [(Client('POST /sleep/50', 60), 1, 0, 5)]),
+    'scanner': Site('--workers 2', ['--min', 1], [PAGES, (Client('GET /status/404', addresses=1), 10, 10, 10),
+                                                  (Client('GET /status/500', addresses=1), 2, 10, 10)]),
+}
+
+
+def gunicorn_command(options):
+    # With --preload, the port opens only after the application has loaded.
+    return f'{shutil.which("gunicorn")} --preload {options} overload_app:wsgi'
 
 
 @dataclass
@@ -95,30 +140,42 @@ def evenly(rate, seconds, start=0):
     return [start + n / rate for n in range(round(rate * seconds))]
 
 
-async def request(host, port, number, start, arrival):
+async def request(host, port, number, start, arrival, client=Client()):
     async def exchange():
-        # Many source addresses, so that per-client limits do not shed the load.
-        reader, writer = await asyncio.open_connection('127.0.0.1', port, local_addr=(f'127.0.1.{1 + number % 250}', 0))
+        source = f'127.0.1.{1 + number % client.addresses}'
+        reader, writer = await asyncio.open_connection('127.0.0.1', port, local_addr=(source, 0))
         with contextlib.closing(writer):
-            writer.write(f'GET /?{number} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n'.encode())
+            writer.write(f'{client.target}?{number} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n'.encode())
             head, _, body = (await reader.read()).decode().partition('\r\n\r\n')
             return int(head[9:12] or 0), body
     try:
-        status, body = await asyncio.wait_for(exchange(), start + arrival + CLIENT_TIMEOUT - time.monotonic())
+        status, body = await asyncio.wait_for(exchange(), start + arrival + client.timeout - time.monotonic())
     except (asyncio.TimeoutError, ConnectionError):
         status, body = 0, ''
     return Sample(arrival, time.monotonic() - start, status, body)
 
 
-async def open_loop(host, ports, arrivals):
+async def open_loop(host, ports, arrivals, client=Client()):
     rng, start, requests, lag = random.Random(2), time.monotonic(), [], 0
     for number, arrival in enumerate(arrivals):
         await asyncio.sleep(start + arrival - time.monotonic())
         lag = max(lag, time.monotonic() - start - arrival)
-        requests.append(asyncio.create_task(request(host, rng.choice(ports), number, start, arrival)))
+        requests.append(asyncio.create_task(request(host, rng.choice(ports), number, start, arrival, client)))
     if lag > 0.25:
         print(f'warning: the load generator fell {lag:.1f} s behind; the machine is too busy', flush=True)
     return await asyncio.gather(*requests)
+
+
+async def replay(host, ports, site):
+    streams = (open_loop(host, ports, [start + arrival for arrival in poisson(rate, seconds)], client)
+               for client, rate, start, seconds in site.streams)
+    return list(itertools.chain(*await asyncio.gather(*streams)))
+
+
+async def until_up(host, port):
+    async def is_up():
+        return (await open_loop(host, [port], [0], Client('GET /sleep/0')))[0].ok
+    await until(is_up, 90, f'{host} responds on port {port}')
 
 
 async def measure_capacity(host, ports, workload):
@@ -136,10 +193,19 @@ async def measure_capacity(host, ports, workload):
 
 # ---- scenarios ----
 
+class SizedCluster(Cluster):
+    def __init__(self, processes, size):
+        super().__init__(processes)
+        self.ports = [self.first + 3 * n for n in range(size)]
+
+    async def start_node(self, n):
+        if n < len(self.ports):
+            await super().start_node(n)
+
+
 class Bench:
     def __init__(self, cluster, options):
-        self.cluster, self.options = cluster, options
-        self.ports = [cluster.first + 3 * n for n in range(NODES)]
+        self.cluster, self.options, self.ports = cluster, options, cluster.ports
         self.names = (f'app{n}' for n in itertools.count())
         self.verdicts = []
 
@@ -224,10 +290,7 @@ class Bench:
             servers = ''.join(f'    server s{n} {address}\n' for n, address in enumerate(instances))
             config.write_text(HAPROXY.format(port=cluster.port) + servers)
             await cluster.processes.start('haproxy', shutil.which('haproxy') or '/usr/sbin/haproxy', '-db', '-f', config)
-
-            async def is_up():
-                return (await open_loop(host, [cluster.port], [0]))[0].ok
-            await until(is_up, 30, 'HAProxy responds')
+            await until_up(host, cluster.port)
             # HAProxy goes first, so that it cannot inherit a backlog.
             haproxy = await open_loop(host, [cluster.port], arrivals)
             if not all(sample.ok for sample in haproxy):
@@ -261,6 +324,87 @@ class Bench:
                    share < MAX_OUTLIER_SHARE)
         return share
 
+    @contextlib.asynccontextmanager
+    async def alerts(self):
+        """Yields a list that receives the time and the body of each notification."""
+        received = []
+
+        async def receive(reader, writer):
+            with contextlib.closing(writer):
+                head = await reader.readuntil(b'\r\n\r\n')
+                body = await reader.readexactly(int(re.search(rb'(?i)content-length: *(\d+)', head)[1]))
+                received.append((time.monotonic(), body.decode()))
+                writer.write(b'HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n')
+        async with await asyncio.start_server(receive, '127.0.0.1', 0) as server:
+            await self.cluster.ctl('alert', 'put', 'bench', f'http://127.0.0.1:{server.sockets[0].getsockname()[1]}/')
+            # Otherwise, a broken receiver would look like silence.
+            await self.cluster.ctl('alert', 'test', 'bench')
+            await until(lambda: received, 10, 'the test notification arrives')
+            received.clear()
+            yield received
+
+    async def put_site(self, name, site):
+        is_function = '--kind' in site.flags
+        command = [] if is_function else ['--command', gunicorn_command(site.server)]
+        await self.cluster.ctl('comp', 'put', name, '--cwd', self.cluster.folder, '--env', 'SERVICE_TIME=0',
+                               '--env', f'START_TIME={site.start_time}', *command, *site.flags)
+        await self.cluster.publish(name)
+        if not is_function:
+            await until(lambda: self.cluster.ready(name), 90, f'{name} is ready')
+            await asyncio.gather(*(until_up(f'{name}.localhost', port) for port in self.ports))
+
+    async def start_behind_nginx(self, name, site, port):
+        cluster, folder, backend = self.cluster, self.cluster.folder / f'nginx-{name}', f'127.0.0.1:{port + 1}'
+        await cluster.processes.start(f'gunicorn-{name}', *gunicorn_command(f'{site.server} --bind {backend}').split(),
+                                      cwd=cluster.folder)
+        folder.mkdir()
+        (folder / 'nginx.conf').write_text(NGINX.format(folder=folder, port=port, servers=f'server {backend};'))
+        await cluster.processes.start(folder.name, shutil.which('nginx') or '/usr/sbin/nginx',
+                                      '-c', folder / 'nginx.conf', '-p', folder, '-e', 'stderr')
+        await until_up(name, port)
+
+    async def healthy(self):
+        """All sites at once, each with the same arrivals through nginx and through Maelstrom."""
+        nginx_ports = dict(zip(SITES, itertools.count(free_ports(2 * len(SITES)), 2)))
+
+        async def compare(name, site):
+            theirs, ours = await asyncio.gather(replay(name, [nginx_ports[name]], site),
+                                                replay(f'{name}.localhost', self.ports, site))
+            # The scanner's 404 and 500 are the application's own responses.
+            served = [(one, other) for one, other in zip(ours, theirs) if other.status in (200, 404, 500)]
+            failed = Counter(one.status for one, other in served if one.status != other.status)
+            slowest, slowest_nginx = (max(sample.end - sample.arrival for sample in run) for run in (ours, theirs))
+            self.check(f'{len(self.ports)}-node {name}', f'nginx served {len(served)} of {len(theirs)}, of which '
+                       f'Maelstrom failed {dict(failed) or 0}; slowest {slowest:.1f} s, nginx {slowest_nginx:.1f} s',
+                       not failed and len(served) >= 0.99 * len(theirs))
+            return {'sent': len(theirs), 'nginx_served': len(served), 'failed': sum(failed.values()),
+                    'slowest': slowest, 'nginx_slowest': slowest_nginx}
+        async with self.alerts() as alerts:
+            for name, site in SITES.items():
+                await asyncio.gather(self.put_site(name, site), self.start_behind_nginx(name, site, nginx_ports[name]))
+            results = dict(zip(SITES, await asyncio.gather(*itertools.starmap(compare, SITES.items()))))
+            await asyncio.sleep(ALERT_WINDOW)
+        self.check('false alerts', '\n'.join([str(len(alerts)), *(body for _, body in alerts)]), not alerts)
+        return {**results, 'alerts': len(alerts)}
+
+    healthy1 = healthy3 = healthy
+
+    async def outages(self):
+        async with self.alerts() as alerts:
+            # One after the other, so that an alert cannot join the notification of an earlier one.
+            return {name: await self.time_to_alert(name, Client(target), alerts)
+                    for name, target in (('all-500', 'GET /status/500'), ('all-hang', 'GET /sleep/600'))}
+
+    async def time_to_alert(self, name, client, alerts):
+        await self.put_site(name, Site(UNLIMITED, ['--min', 1], []))
+        start = time.monotonic()
+        samples = await open_loop(f'{name}.localhost', self.ports, poisson(3, MAX_TIME_TO_ALERT + 10), client)
+        first_failure = start + min(sample.end for sample in samples if not sample.ok)
+        delay = next((at - first_failure for at, body in alerts if name in body), None)
+        self.check(name, 'no alert' if delay is None else f'alert {delay:.0f} s after the first failed request',
+                   delay is not None and 0 <= delay <= MAX_TIME_TO_ALERT)
+        return delay
+
 
 # ---- output ----
 
@@ -285,13 +429,13 @@ def plot(results, baseline):
     return svg(640, 290, parts)
 
 
-async def measure(options, folder):
+async def measure(scenario, options, folder):
     processes = Processes(folder)
-    bench = Bench(Cluster(processes), options)
+    bench = Bench(SizedCluster(processes, 1 if scenario == 'healthy1' else NODES), options)
     shutil.copy(Path(__file__).with_name('overload_app.py'), folder)
     try:
         await bench.cluster.start_nodes()
-        return {name: await getattr(bench, name)() for name in options.scenarios or SCENARIOS}, all(bench.verdicts)
+        return await getattr(bench, scenario)(), all(bench.verdicts)
     finally:
         await processes.stop()
 
@@ -311,15 +455,17 @@ def main():
     baseline = json.loads(options.baseline.read_text()) if options.baseline else {}
     Path(options.output).parent.mkdir(parents=True, exist_ok=True)
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with tempfile.TemporaryDirectory(prefix='maelstrom-bench-') as folder:
-        results, is_met = asyncio.run(measure(options, Path(folder)))
+    results, is_met = {}, {}
+    for scenario in options.scenarios or SCENARIOS:
+        with tempfile.TemporaryDirectory(prefix='maelstrom-bench-') as folder:
+            results[scenario], is_met[scenario] = asyncio.run(measure(scenario, options, Path(folder)))
     Path(f'{options.output}.json').write_text(json.dumps(results, indent=2) + '\n')
     if image := plot(results, baseline):
         Path(f'{options.output}.svg').write_text(image)
         table(['Workload', 'Capacity, requests/s', *(f'Goodput at {load:g}x' for load in options.loads), 'Recovery, s'],
               [[name, f'{run["capacity"]:.1f}', *(f'{point["steady_goodput"]:.0%}' for point in run['points']),
                 f'{run["points"][-1]["recovery"]:.1f}'] for name, run in results.items() if 'points' in run])
-    return not is_met
+    return not all(is_met.values())
 
 
 if __name__ == '__main__':
