@@ -1,7 +1,8 @@
 //! Compares our SQS source with the simplest working consumer: a loop that receives ten messages,
 //! sends each to the component by POST and deletes them. Both use the same SDK, server, component
-//! process and concurrency, in alternating rounds. Also measures what an idle queue costs in a
-//! cluster. Run by `./scripts/bench sqs [--messages N] [--rounds N] [--concurrency N] [--work MS]`.
+//! process and concurrency, in alternating rounds. Also compares batches with single messages for
+//! a slow handler, and measures what an idle queue costs in a cluster. Run by
+//! `./scripts/bench sqs [--messages N] [--rounds N] [--concurrency N] [--work MS]`.
 //!
 //! All calls pass through the proxy of the fault tests, which counts them.
 
@@ -49,6 +50,10 @@ const CONCURRENCY: u64 = 20;
 const HANDLER_LATENCY_MS: u64 = 5;
 /// The number of messages per receive and per delete.
 const BATCH_SIZE: i32 = 10;
+/// Time per message of the slow handler, in milliseconds.
+const SLOW_HANDLER_MS: u64 = 100;
+/// Number of messages for the slow handler: ten seconds of work at the default concurrency.
+const SLOW_MESSAGES: u64 = 1_000;
 /// Measurement window for an idle queue: three long polls.
 const IDLE: Duration = Duration::from_secs(60);
 /// Timeout per round.
@@ -74,6 +79,7 @@ fn main() -> ExitCode {
     let mut lines = MetricLines::default();
     runtime.block_on(async {
         rate(&setup, rounds, &server, &mut lines).await;
+        batches(&server, &mut lines).await;
         idle(&server, &mut lines).await;
     });
     lines.print();
@@ -153,7 +159,7 @@ async fn rate(setup: &BenchConfig, rounds: u64, server: &Server, lines: &mut Met
                     ))
                 });
                 let loops: Vec<_> = loops.collect();
-                let done = finished(setup, &proxy, || None).await;
+                let done = finished(setup.messages, &proxy, || None).await;
                 stop.store(true, Ordering::Relaxed);
                 // Do not wait for long polls that will receive nothing.
                 loops.iter().for_each(tokio::task::JoinHandle::abort);
@@ -165,7 +171,10 @@ async fn rate(setup: &BenchConfig, rounds: u64, server: &Server, lines: &mut Met
                 }});
                 let cpu = cpu_seconds(node.pid());
                 node.put("sources", "queue", &source.to_string());
-                let done = finished(setup, &proxy, || Some(cpu_seconds(node.pid()) - cpu)).await;
+                let done = finished(setup.messages, &proxy, || {
+                    Some(cpu_seconds(node.pid()) - cpu)
+                })
+                .await;
                 let (status, _) = node.api("DELETE", "/v1/sources/queue", "");
                 assert_eq!(status, 200);
                 done
@@ -228,6 +237,37 @@ async fn rate(setup: &BenchConfig, rounds: u64, server: &Server, lines: &mut Met
     );
 }
 
+/// Compares batches with single messages at the default concurrency. The handler's time per message
+/// is the same, so the rates are equal if batches keep as many handlers busy.
+async fn batches(server: &Server, lines: &mut MetricLines) {
+    let cluster = Cluster::start_with("sqs-batches", 1, &["--log", "info"]);
+    put_component(&cluster);
+    let direct = queue::clients(server.address).await.calls;
+    let bodies: Vec<String> = (0..SLOW_MESSAGES)
+        .map(|number| format!("message {number}"))
+        .collect();
+    let mut rates = Vec::new();
+    for batch in [1_u64, 10] {
+        let name = format!("batch-{batch}");
+        let url = queue::create(&direct, &name, &[]).await;
+        queue::send(&direct, &url, &bodies, |_| None).await;
+        let proxy = Proxy::start(server.address);
+        // The backend does not read the body, so a partial batch takes as long as a full one.
+        let path = format!("/once?id=1&ms={}", SLOW_HANDLER_MS * batch);
+        let source = json!({"component": "worker", "sqs": {
+            "queue": name, "path": path, "batch": batch,
+            "region": queue::REGION, "endpoint": format!("http://{}", proxy.address),
+        }});
+        cluster.nodes[0].put("sources", &name, &source.to_string());
+        let rate = finished(SLOW_MESSAGES, &proxy, || None).await.rate;
+        let (status, _) = cluster.nodes[0].api("DELETE", &format!("/v1/sources/{name}"), "");
+        assert_eq!(status, 200);
+        lines.put(&format!("sqs.rate_slow_handler_batch_{batch}"), rate, 0);
+        rates.push(rate);
+    }
+    lines.put("sqs.rate_ratio_batch_10_vs_1", rates[1] / rates[0], 3);
+}
+
 fn put_component(cluster: &Cluster) {
     let this = std::env::current_exe()
         .expect("a path")
@@ -241,22 +281,18 @@ fn put_component(cluster: &Cluster) {
 
 /// Waits until all messages are deleted. The rate counts from the first receive with messages to
 /// the last delete.
-async fn finished(
-    setup: &BenchConfig,
-    proxy: &Proxy,
-    cpu: impl Fn() -> Option<f64>,
-) -> RoundResult {
+async fn finished(messages: u64, proxy: &Proxy, cpu: impl Fn() -> Option<f64>) -> RoundResult {
     let end = Instant::now() + ROUND_TIMEOUT;
     loop {
         let deleted =
             proxy.count("DeleteMessage").entries + proxy.count("DeleteMessageBatch").entries;
-        if deleted >= setup.messages {
+        if deleted >= messages {
             let (started_at, now, calls) = (
                 proxy.began().expect("messages"),
                 Instant::now(),
                 proxy.calls(),
             );
-            let messages = setup.messages as f64;
+            let messages = messages as f64;
             let rate = messages / now.duration_since(started_at).as_secs_f64();
             return RoundResult {
                 rate,
@@ -266,8 +302,7 @@ async fn finished(
         }
         assert!(
             Instant::now() < end,
-            "{deleted} of {} after {ROUND_TIMEOUT:?}: {:?}",
-            setup.messages,
+            "{deleted} of {messages} after {ROUND_TIMEOUT:?}: {:?}",
             proxy.counts()
         );
         tokio::time::sleep(Duration::from_millis(2)).await;
