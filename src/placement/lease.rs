@@ -88,6 +88,7 @@ struct LeaseClaim {
 /// A peer's response to this node while it is joining.
 #[derive(Debug, Clone, Copy)]
 struct JoinAck {
+    known: usize,
     is_newcomer: bool,
     is_counted: bool,
 }
@@ -352,6 +353,7 @@ impl SingletonLeases {
             return;
         };
         let join_ack = JoinAck {
+            known: response.known as usize,
             is_newcomer: response.is_newcomer,
             is_counted: response.is_counted,
         };
@@ -367,20 +369,25 @@ impl SingletonLeases {
         // Nodes that have not responded must be assumed to be established voters.
         let others = self.known.iter().filter(|node| **node != self.me);
         let others = others.map(|node| join_acks.get(node));
+        let largest = others.clone().flatten().map(|one| one.known).max();
         let established: Vec<_> = others
             .filter(|one| !one.is_some_and(|one| one.is_newcomer))
             .collect();
+        // So must nodes that only a peer knows: after a restart, it does not gossip those that are
+        // down.
+        let unknown = largest.filter(|_| !self.has_left).unwrap_or(0);
+        let voters = established.len() + unknown.saturating_sub(self.known.len());
         let counted = established.iter().flatten().filter(|one| one.is_counted);
-        let needed = if (self.has_left || self.is_only_one_away) && established.is_empty() {
+        let needed = if (self.has_left || self.is_only_one_away) && voters == 0 {
             // No acknowledgment is needed if all voters had left or were removed, because none can
             // have continued with a smaller quorum.
             0
         } else if self.has_left && self.is_only_one_away {
             // Half of the voters suffice to readmit this node: the rest cannot form a majority, and
             // no other departed node could rejoin to give them one.
-            established.len().div_ceil(2)
+            voters.div_ceil(2)
         } else {
-            established.len() / 2 + 1
+            voters / 2 + 1
         };
         if counted.count() >= needed {
             self.join_acks = None;
@@ -891,5 +898,25 @@ mod tests {
         assert!(is_joining(&[], false), "it has not found the cluster yet");
         assert!(is_joining(&[2], true), "a silent node may be a voter");
         assert!(!is_joining(&[], true));
+    }
+
+    #[test]
+    fn a_newcomer_waits_for_voters_that_only_its_peer_knows() {
+        for is_newcomer in [false, true] {
+            let mut leases =
+                SingletonLeases::new(NodeId(1), 1, false, Mono(0)).joining(false, Mono(0));
+            leases.handle_known([NodeId(2)].into());
+            leases.set_only_one_away(true);
+            for (known, is_joining) in [(3, true), (2, false)] {
+                let response = LeaseResponse {
+                    known,
+                    is_newcomer,
+                    is_counted: true,
+                    ..LeaseResponse::default()
+                };
+                leases.handle_response(NodeId(2), 1, &response, Mono(0));
+                assert_eq!(leases.is_joining(), is_joining);
+            }
+        }
     }
 }
