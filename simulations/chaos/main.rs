@@ -109,7 +109,7 @@ enum Command {
         #[arg(long, default_value = "world.json")]
         out: PathBuf,
     },
-    /// Checks that each mutant's scenario passes unmutated and violates its safety property when
+    /// Checks that each mutant's scenario passes unmutated and violates its property when
     /// mutated. Needs `--features mutants`.
     Mutants {
         /// Only these mutants.

@@ -1,5 +1,5 @@
 //! Mutation testing of the simulator's oracles. Each mutant has a directed scenario in `mutants/`,
-//! which must pass unmutated and violate a named safety property when mutated.
+//! which must pass unmutated and violate a named property when mutated.
 
 use std::path::Path;
 

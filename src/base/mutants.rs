@@ -94,6 +94,11 @@ bugs! {
     MoveBeatsRestore = "move-beats-restore";
     /// A restore commits although another one has superseded it.
     SupersededRestore = "superseded-restore";
+
+    // Mutants that violate recovery.
+
+    /// New nodes wait to be admitted by a voter even after all voters were removed.
+    NewcomersWait = "newcomers-wait";
 }
 
 impl fmt::Display for Mutant {

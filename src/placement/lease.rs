@@ -378,6 +378,9 @@ impl SingletonLeases {
         let unknown = largest.filter(|_| !self.has_left).unwrap_or(0);
         let voters = established.len() + unknown.saturating_sub(self.known.len());
         let counted = established.iter().flatten().filter(|one| one.is_counted);
+        if mutants::is(Mutant::NewcomersWait) {
+            self.is_only_one_away &= self.has_left;
+        }
         let needed = if (self.has_left || self.is_only_one_away) && voters == 0 {
             // No acknowledgment is needed if all voters had left or were removed, because none can
             // have continued with a smaller quorum.

@@ -16,7 +16,6 @@ use maelstrom::source::cron::runs::SchedulePolicy;
 
 use super::coverage::Coverage;
 use super::faults::{FUTURE_KIND, component};
-use super::machine::NodeRow;
 use super::oracle::OWNERSHIP_OVERLAP_MAX;
 use super::process::Process;
 use super::request::{CLIENT_TIMEOUT, RequestKind, RequestOutcome};
@@ -277,6 +276,7 @@ impl Simulation {
             self.check_partitions();
             self.start_first();
             self.activate();
+            self.remove_departed();
             self.repair_revision();
             self.visit_erring_revision();
             match self.check_converged() {
@@ -326,6 +326,15 @@ impl Simulation {
         }
     }
 
+    /// Removes the nodes that will never return, the latest first. From then on, strict singletons
+    /// and at-most-once schedules must work. Repeated, because the first host may refuse changes for
+    /// a while.
+    fn remove_departed(&mut self) {
+        for node in self.removed.clone().into_iter().rev() {
+            self.remove(0, node);
+        }
+    }
+
     fn calm(&mut self) {
         self.is_fault_free = true;
         self.healed_at = self.net.now();
@@ -344,8 +353,7 @@ impl Simulation {
             self.later(host, now, SimTask::Retry);
         }
         self.queues.iter_mut().for_each(|queue| queue.calm(now));
-        // Do what an operator would: set all nodes to active, and remove nodes that will never
-        // return.
+        // Do what an operator would: set all nodes to active.
         let live_host = self
             .machines
             .iter()
@@ -356,17 +364,6 @@ impl Simulation {
         for host in 0..self.machines.len() {
             self.set_mode(live_host, host, NodeMode::Active);
         }
-        for node in std::mem::take(&mut self.removed) {
-            self.write_node(
-                live_host,
-                node,
-                &NodeRow {
-                    removed: true,
-                    ..NodeRow::default()
-                },
-            );
-        }
-        self.tick(live_host);
     }
 
     fn check_converged(&self) -> Result<(), String> {

@@ -176,6 +176,16 @@ impl Simulation {
                 }
             }
             ScriptAction::Wipe { host } => self.wipe(host),
+            ScriptAction::Replace {
+                host,
+                is_graceful,
+                back_ms,
+            } => self.replace(host, is_graceful, back_ms),
+            ScriptAction::Remove { host, nth } => {
+                if let Some(nth) = nth.checked_rem(self.removed.len()) {
+                    self.remove(host, self.removed[nth]);
+                }
+            }
             ScriptAction::Rollback { host } => self.roll_back(host),
             ScriptAction::Rename { host, other } => {
                 self.machines[host].named = self.machines[other].named;
@@ -433,6 +443,9 @@ impl Simulation {
             self.oracle.gone(&request);
         }
         self.finish_jobs(host);
+        if std::mem::take(&mut self.machines[host].is_retiring) {
+            self.retire(host);
+        }
     }
 
     /// Lets running jobs complete without the daemon.
@@ -502,13 +515,62 @@ impl Simulation {
         }
         self.coverage.note("disk replaced");
         self.end_process(host);
+        self.discard_node(host);
+        self.boot(host);
+    }
+
+    /// Leaves the host with an empty disk and a new ID.
+    fn discard_node(&mut self, host: Host) {
         self.machines[host].instances.clear();
         let old = self.machines[host].id;
         self.removed.push(old);
         self.machines[host].disk = Default::default();
         self.machines[host].id = self.new_id(host);
         self.forget_writes();
-        self.boot(host);
+    }
+
+    /// Ends a node for good, unless that would end the cluster: a member that stays must have its
+    /// components and sources.
+    fn replace(&mut self, host: Host, is_graceful: bool, back_ms: u64) {
+        let machine = &self.machines[host];
+        let is_heir = |other: &Machine| {
+            let mut rows = machine.disk.rows.rows.iter();
+            let has_all = rows.all(|(key, register)| {
+                ![Kind::COMPONENT, Kind::SOURCE, Kind::RUNS].contains(&key.kind())
+                    || register.is_tombstone()
+                    || other.disk.rows.rows.contains_key(key)
+            });
+            other.id != machine.id && !other.is_retiring && !other.disk.known.is_joining && has_all
+        };
+        if machine.process.is_none() || !self.machines.iter().any(is_heir) {
+            return;
+        }
+        self.machines[host].is_retiring = true;
+        if is_graceful {
+            self.stop(host, back_ms);
+        } else {
+            self.power_off(host, back_ms);
+        }
+    }
+
+    /// Switches a machine off. Its next boot is that of a new node.
+    fn retire(&mut self, host: Host) {
+        self.discard_node(host);
+        let machine = &mut self.machines[host];
+        machine.is_powered_off = true;
+        // Even on the first host, the new node does not create a cluster.
+        (
+            machine.disk.known.is_joining,
+            machine.disk.known.is_newcomer,
+        ) = (true, true);
+        self.coverage.note("node replaced");
+        let hosts = self.removed.iter().map(|node| self.at[node]);
+        if hosts.collect::<BTreeSet<_>>().len() == self.machines.len() {
+            self.coverage.note("none of the first nodes was left");
+        }
+        if self.machines.iter().all(|one| one.disk.known.is_newcomer) {
+            self.coverage.note("no voter was left");
+        }
     }
 
     fn roll_back(&mut self, host: Host) {
@@ -629,6 +691,8 @@ impl Simulation {
             "idle": {"stop": "6s"},
             "stop": {"grace": "2s"},
             "queue": 500,
+            // The default is longer than clients wait, so nothing would ever be shed.
+            "queue_timeout": "15s",
         });
         if profile.kind == ComponentKind::Service {
             doc["idle"]["freeze"] = "2s".into();
@@ -770,7 +834,22 @@ impl Simulation {
         self.tick(host);
     }
 
-    pub fn write_node(&mut self, host: Host, node: NodeId, of: &NodeRow) -> bool {
+    /// Removes a node that is gone for good. A host that is still joining refuses the change.
+    pub fn remove(&mut self, host: Host, node: NodeId) {
+        let may_remove = self.process(host).is_some_and(|process| {
+            !process.node.known().is_joining && !process.node.membership().is_banned(node)
+        });
+        let removed = NodeRow {
+            removed: true,
+            ..NodeRow::default()
+        };
+        if may_remove && self.write_node(host, node, &removed) {
+            self.coverage.note("node removed");
+            self.tick(host);
+        }
+    }
+
+    fn write_node(&mut self, host: Host, node: NodeId, of: &NodeRow) -> bool {
         let key = Key::new(Kind::NODE, &node.to_string()).expect("a name");
         self.write(
             host,

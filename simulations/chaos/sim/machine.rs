@@ -9,7 +9,7 @@ use maelstrom::activation::ActivationInput;
 use maelstrom::base::hash::hash64;
 use maelstrom::base::id::{ComponentName, InstanceId, NodeId, SourceName};
 use maelstrom::base::time::{Mono, Wall};
-use maelstrom::crdt::{Key, Kind, Register};
+use maelstrom::crdt::{Key, Kind, Register, Row};
 use maelstrom::gossip::Peer;
 use maelstrom::model::component::{Kind as ComponentKind, NodeBinding};
 use maelstrom::model::node_mode::NodeMode;
@@ -217,10 +217,12 @@ impl Simulation {
                 let Ok(node) = name.parse::<NodeId>() else {
                     return;
                 };
-                let row: NodeRow = row
-                    .and_then(|row| serde_json::from_slice(&row.bytes).ok())
-                    .unwrap_or_default();
-                if row.removed {
+                let parse = |row: &Row| serde_json::from_slice::<NodeRow>(&row.bytes).ok();
+                let row = row.as_ref().and_then(parse).unwrap_or_default();
+                // A removal wins over a concurrent change of the mode.
+                let siblings = register.iter().flat_map(Register::siblings);
+                let mut rows = siblings.filter_map(|sibling| parse(sibling.row.as_ref()?));
+                if rows.any(|row| row.removed) {
                     process.node.handle_removed(&[node].into(), now);
                 } else if node == process.id && !process.stops {
                     process.node.set_mode(row.mode, row.keeps_bound);

@@ -190,6 +190,17 @@ pub enum ScriptAction {
     Wipe {
         host: usize,
     },
+    /// The node is gone for good, shut down or lost. After `back_ms`, a new one joins from its host.
+    Replace {
+        host: usize,
+        is_graceful: bool,
+        back_ms: u64,
+    },
+    /// An operator removes one of the nodes that are gone for good, counted from the first to go.
+    Remove {
+        host: usize,
+        nth: usize,
+    },
     /// The disk is restored from a copy that is some seconds old.
     Rollback {
         host: usize,
@@ -417,7 +428,8 @@ impl Script {
             steps.retain(|step| !matches!(step.act, ScriptAction::Wipe { .. }));
         }
         let mut rng = root.child("quiet");
-        if rng.below(4) == 0 && !is_short {
+        let is_quiet = rng.below(4) == 0 && !is_short;
+        if is_quiet {
             steps.extend(draw_quiet(hosts, end, &mut rng));
         }
         let mut rng = root.child("visits");
@@ -443,6 +455,18 @@ impl Script {
         let mut rng = root.child("restores");
         if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
             steps.extend(draw_restores(&config, hosts, end, &mut rng));
+        }
+        let mut rng = root.child("turnover");
+        // A volume would be lost with its node, and hosts behind NAT need the seed nodes. The other
+        // two kinds of scenario need a cluster that is left alone after the faults.
+        let has_data = config.components.iter().any(|one| one.home.is_some());
+        let needs_nodes = has_data || !config.behind_routers.is_empty() || is_short || is_quiet;
+        if rng.below(3) == 0 && !needs_nodes {
+            // These nodes would vote again without being removed; see `draw_fault`.
+            steps.retain(|step| {
+                !is_rollback(step) && !matches!(step.act, ScriptAction::Wipe { .. })
+            });
+            steps.extend(draw_turnover(&mut config, hosts, end, &mut rng));
         }
         steps.sort_by_key(|step| step.at_ms);
         Self {
@@ -1013,6 +1037,78 @@ fn draw_quiet(hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
         };
         steps.push(step(2 * QUIET_MS + host as u64 * 3_000, restart));
     }
+    steps
+}
+
+/// Adds a strict singleton and an at-most-once schedule, and replaces every node once or twice,
+/// during the other faults and after them. Some operators remove nothing until the end, by when no
+/// voter may be left.
+fn draw_turnover(
+    config: &mut ScenarioConfig,
+    hosts: usize,
+    end_ms: u64,
+    rng: &mut Rng,
+) -> Vec<Step> {
+    let component = config.components.len();
+    config.components.push(ComponentProfile {
+        kind: Kind::Service,
+        min: 1,
+        max: 1,
+        slots: 10,
+        memory_mib: 16,
+        strict: true,
+        bad_starts: 0,
+        home: None,
+        rolls_back: false,
+    });
+    config.schedules.push(ScheduleProfile {
+        every_s: 1 + rng.below(4),
+        at_most_once: true,
+    });
+    let mut steps = Vec::new();
+    let mut add = |at_ms, act| steps.push(Step { at_ms, act });
+    add(2_000, ScriptAction::Put { host: 0, component });
+    let mut at_ms = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
+    // Each is a number of thirds.
+    let [graceful, removed, disturbed] = [4, 3, 3].map(|bound| rng.below(bound));
+    let first = rng.below(hosts as u64) as usize;
+    for nth in 0..hosts * (1 + rng.below(2) as usize) {
+        let host = (first + nth) % hosts;
+        let other = (host + 1 + rng.below(hosts as u64 - 1) as usize) % hosts;
+        let (is_graceful, back_ms) = (rng.below(3) < graceful, 50 + rng.below(8_000));
+        if is_graceful && rng.below(2) == 0 {
+            add(at_ms, ScriptAction::Drain { host, of: host });
+            at_ms += rng.below(3_000);
+        }
+        let replace = ScriptAction::Replace {
+            host,
+            is_graceful,
+            back_ms,
+        };
+        add(at_ms, replace);
+        if rng.below(3) < removed {
+            let nth = rng.below(nth as u64 + 1) as usize;
+            let remove = ScriptAction::Remove { host: other, nth };
+            add(at_ms + rng.below(15_000), remove);
+        }
+        if rng.below(3) < disturbed {
+            let from_ms = at_ms + rng.below(5_000);
+            let side = (0..hosts).filter(|_| rng.below(2) == 0).collect();
+            let one_way = false;
+            add(from_ms, ScriptAction::Split { side, one_way });
+            add(from_ms + rng.below(25_000), ScriptAction::Heal);
+        }
+        if rng.below(6) < disturbed {
+            let host = other;
+            add(
+                at_ms + rng.below(5_000),
+                ScriptAction::Kill { host, back_ms },
+            );
+        }
+        at_ms += 500 + rng.below(6_000);
+    }
+    // A partition that is never healed would keep the new nodes from joining.
+    add(end_ms, ScriptAction::Heal);
     steps
 }
 

@@ -109,6 +109,8 @@ pub struct Machine {
     pub process: Option<Process>,
     /// Whether the machine is powered off, so that not even the kernel responds.
     pub is_powered_off: bool,
+    /// Whether the node is gone for good once its daemon exits.
+    pub is_retiring: bool,
     pub paused: Option<Mono>,
     /// End of the process's latest pause.
     pub resumed: Option<Mono>,
@@ -177,7 +179,7 @@ pub struct Simulation {
     /// Start of the recovery phase.
     pub healed_at: Mono,
     pub has_wiped: bool,
-    /// Nodes whose disk was replaced.
+    /// Nodes that are gone for good, which the operator has to remove.
     pub removed: Vec<NodeId>,
     /// Flags for the event sources that have been created; `began` is the creation time.
     pub has_sources: bool,
@@ -308,6 +310,7 @@ impl Simulation {
                 disk: Disk::default(),
                 process: None,
                 is_powered_off: false,
+                is_retiring: false,
                 paused: None,
                 resumed: None,
                 skew,
