@@ -46,6 +46,15 @@ pub(crate) async fn pin(
     let of_registry = before.clone().filter(|before| !before.is_local);
     image.pinned = of_registry.map(|before| before.digest);
     let found = runtime.digest(&image).await;
+    // The node's own copy of an uploaded image is that upload, not a new build.
+    if !found.as_ref().is_ok_and(|found| !found.is_local)
+        && let Some(pinned) = uploaded_before(catalog, name, &image)
+    {
+        set_pin(&mut doc, pinned, Some("cluster"));
+        let note = format!("image {} stays pinned to its last upload", image.reference);
+        let is_kept = false;
+        return (doc, Some(UnresolvedDigest { note, is_kept }));
+    }
     let is_kept = image.pinned.is_some() && found.as_ref().is_err_and(|why| why.unavailable);
     let note = match (&found, &before) {
         (Ok(found), _) if !found.is_local => None,
@@ -55,19 +64,37 @@ pub(crate) async fn pin(
         (Err(why), Some(before)) => Some(format!("stays pinned to {}: {why}", before.digest)),
         (Err(why), None) => Some(format!("is not pinned to a digest: {why}")),
     };
-    if let (Some(pin), Some(fields)) = (found.ok().or(before), doc.as_object_mut()) {
+    if let Some(pin) = found.ok().or(before) {
         let pinned = format!("{}@{}", image.reference, pin.digest);
-        fields.insert("pinned".to_owned(), pinned.into());
-        // An image ID looks like a digest, so the pull policy records which of them this is.
-        if pin.is_local {
-            if let Some(Value::Object(long_form)) = fields.get_mut("image") {
-                long_form.remove("pull");
-            }
-            fields.insert("pull".to_owned(), "local".into());
-        }
+        set_pin(&mut doc, pinned, pin.is_local.then_some("local"));
     }
     let note = note.map(|note| format!("image {} {note}", image.reference));
     (doc, note.map(|note| UnresolvedDigest { note, is_kept }))
+}
+
+/// An image ID or an upload looks like a registry's digest, so `pull` records which of them it is.
+fn set_pin(doc: &mut Value, pinned: String, pull: Option<&str>) {
+    let Some(fields) = doc.as_object_mut() else {
+        return;
+    };
+    fields.insert("pinned".to_owned(), pinned.into());
+    if let Some(pull) = pull {
+        if let Some(Value::Object(long_form)) = fields.get_mut("image") {
+            long_form.remove("pull");
+        }
+        fields.insert("pull".to_owned(), pull.into());
+    }
+}
+
+/// Returns the upload that the current definition has for the same tag.
+fn uploaded_before(catalog: &Catalog, name: &ComponentName, image: &Image) -> Option<String> {
+    let definitions = catalog.read();
+    let Workload::Image(before) = &definitions.component(name)?.value.workload else {
+        return None;
+    };
+    let digest = before.pinned.as_ref()?;
+    (before.pull == PullPolicy::Cluster && before.reference == image.reference)
+        .then(|| format!("{}@{digest}", image.reference))
 }
 
 /// Returns the digest pinned for the same tag in the current definition.
@@ -234,6 +261,20 @@ mod tests {
         let (again, _) = put(Err("no such image"), &catalog(Some(&before)), doc).await;
 
         assert_eq!(again, before);
+    }
+
+    #[tokio::test]
+    async fn an_upload_stays_pinned_until_a_registry_has_the_tag() {
+        let upload = json!({"image": "app:1", "pinned": format!("app:1@{ONE}"), "pull": "cluster"});
+        let before = Component::parse(&name(), &upload).expect("a component");
+        let (catalog, doc) = (catalog(Some(&before)), json!({"image": "app:1"}));
+
+        let (again, note) = put(Err("no such image"), &catalog, doc.clone()).await;
+        assert_eq!(again, before);
+        assert!(note.is_some_and(|note| note.contains("last upload")));
+
+        let (pulled, _) = put(Ok(ONE), &catalog, doc).await;
+        assert_eq!(pulled.to_doc().get("pull"), None);
     }
 
     #[tokio::test]
