@@ -226,7 +226,7 @@ impl Activation {
             id: instance.id.clone(),
             fingerprint: instance.fingerprint.clone(),
             state: instance.shown(),
-            unhealthy: instance.is_unhealthy(),
+            unhealthy: instance.is_failing(),
             address: instance.address,
             handle: instance.handle.clone(),
             started_at: instance.started_at,

@@ -12,7 +12,6 @@ use crate::base::id::check_name;
 
 mod blob;
 mod build_options;
-mod call_graph;
 mod diagnostics;
 mod docker;
 #[cfg(feature = "fuzz")]
@@ -27,11 +26,11 @@ mod package;
 mod permissions;
 mod ports;
 mod preview;
-mod proxy_labels;
 mod service;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+mod topology;
 mod translate;
 mod tree;
 mod variables;
@@ -90,8 +89,6 @@ pub struct ComposeFiles {
     pub dir: PathBuf,
     /// Translation reads nothing outside the project directory that this does not cover.
     pub consent: Consent,
-    /// Traefik configuration files that the caller named.
-    pub traefik_files: Vec<PathBuf>,
     /// The files as written.
     documents: Vec<Node>,
     /// The merged files. Translation resolves `include` and `extends`, which may need consent.
@@ -212,7 +209,6 @@ impl ComposeFiles {
             preview,
             dir,
             consent: Consent::default(),
-            traefik_files: Vec::new(),
             documents,
             root,
             variables,

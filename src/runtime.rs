@@ -478,6 +478,11 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// The Docker networks of projects. `None` if this is not the Docker runtime.
+    fn networks(&self) -> Option<docker::ProjectNetworks> {
+        None
+    }
+
     /// Returns the handle for parking containers. `None` if parking is unsupported.
     fn parked(&self) -> Option<docker::ParkedContainers> {
         None
@@ -608,9 +613,9 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         &[]
     }
 
-    /// Returns the version of an instance that is known to have exited with code 0 without being
+    /// Returns the version and exit code of an instance that is known to have exited without being
     /// signaled.
-    fn completed_version<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<String>> {
+    fn own_exit<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<(String, i32)>> {
         let _ = id;
         Box::pin(async { None })
     }

@@ -38,7 +38,7 @@ impl Activation {
             .instances
             .values()
             .filter(|one| one.state == State::Ready);
-        let (unhealthy, ready): (Vec<_>, Vec<_>) = ready.partition(|one| one.is_unhealthy());
+        let (unhealthy, ready): (Vec<_>, Vec<_>) = ready.partition(|one| one.is_failing());
         let has_other = !ready.is_empty() || self.target.serving_elsewhere > 0;
         for endpoint in unhealthy
             .into_iter()

@@ -63,6 +63,8 @@ pub(super) struct Instance {
     pub(super) is_unreachable: bool,
     /// Consecutive failed health checks.
     pub(super) failures: u32,
+    /// Why the latest of them failed.
+    pub(super) check_failure: String,
     pub(super) checking: bool,
     pub(super) next_check: Mono,
     /// Whether an attempt to freeze the instance failed. If so, it keeps running while idle.
@@ -114,6 +116,7 @@ impl Instance {
             endpoint: None,
             is_unreachable: false,
             failures: 0,
+            check_failure: String::new(),
             checking: false,
             next_check: now.mono,
             unfreezable: false,
@@ -182,8 +185,13 @@ impl Instance {
     }
 
     /// Whether the health check failure threshold has been reached.
-    pub(super) fn is_unhealthy(&self) -> bool {
+    pub(super) fn is_failing(&self) -> bool {
         self.failures >= self.component.health.failures.get()
+    }
+
+    /// Whether the instance is failing, and must therefore be replaced.
+    pub(super) fn is_unhealthy(&self) -> bool {
+        self.is_failing() && self.component.replaces_unhealthy()
     }
 
     pub(super) fn in_flight(&self) -> u32 {

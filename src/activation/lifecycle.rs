@@ -275,7 +275,7 @@ impl Activation {
         if self.is_current(&instance) {
             self.starts.completed(now);
         }
-        let text = "completed: exited with code 0".to_owned();
+        let text = "completed: exited, and its restart policy does not replace it".to_owned();
         out.push(Effect::Log(
             Some(id.clone()),
             Some(EventKind::Stopped),
@@ -449,7 +449,7 @@ impl Activation {
         instance.next_check = now.mono.after(instance.component.health.interval);
         match result {
             Ok(()) => {
-                if instance.is_unhealthy() {
+                if instance.is_failing() {
                     out.push(Effect::Log(
                         Some(id),
                         None,
@@ -461,7 +461,8 @@ impl Activation {
             Err(reason) => {
                 instance.failures = instance.failures.saturating_add(1);
                 let (count, of) = (instance.failures, instance.component.health.failures);
-                // Log failures only up to the threshold, at which the instance is replaced.
+                instance.check_failure.clone_from(&reason.0);
+                // Log failures only up to the threshold, at which the instance is unhealthy.
                 if count <= of.get() {
                     let text = format!(
                         "health check failed (consecutive failures: {count}, threshold: {of}): {reason}"

@@ -76,7 +76,7 @@ pub enum ActivationInput {
         /// Tail of the instance's output.
         log: Vec<String>,
     },
-    /// The instance exited with code 0 and needs no replacement. A definition that counts it follows.
+    /// The instance exited and needs no replacement. A definition that counts it follows.
     Completed(InstanceId),
     /// The result of freezing the instance.
     Frozen(InstanceId, Result<(), EffectError>),

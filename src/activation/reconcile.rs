@@ -258,6 +258,12 @@ impl Activation {
             self.endpoints.set_live(live);
         }
         self.endpoints.set_waiting(self.queue.len());
+        let mut ready = self
+            .instances
+            .values()
+            .filter(|one| one.state == State::Ready);
+        let kept = ready.find(|one| one.is_failing() && !one.is_unhealthy());
+        *self.endpoints.failed_check.lock() = kept.map(|one| one.check_failure.clone());
         let mut sum = Hash64::default();
         for instance in self.instances.values() {
             sum.bytes(instance.id.as_str().as_bytes());

@@ -11,7 +11,7 @@ use std::path::{Component as Part, Path, PathBuf};
 use serde_json::json;
 
 use super::service::{Service, bytes};
-use super::yaml::{Node, read_text};
+use super::yaml::Node;
 use super::{ComposeFiles, Listing, LocalTree, Project};
 use crate::base::hash::hash64;
 use crate::model::cfg::VALUE_MAX;
@@ -23,9 +23,6 @@ pub const LOCAL_SUFFIX: &str = "__local";
 /// Valid mount options in the short syntax.
 const MOUNT_OPTIONS: &str =
     "ro rw z Z cached delegated consistent nocopy shared rshared slave rslave private rprivate";
-
-/// Maximum number of files in a mounted directory to scan for service names.
-const SCANNED_FILES_MAX: usize = 200;
 
 /// One item of `volumes`.
 #[derive(Clone)]
@@ -511,7 +508,7 @@ impl MountTranslator<'_> {
         if may_read {
             // The upload reports unreadable files.
             if let Ok(listing) = tree.list() {
-                self.scan(service, node, path, &listing);
+                Self::scan(service, node, path, &listing);
             }
             self.project.folders.insert(name, tree);
         }
@@ -529,7 +526,7 @@ impl MountTranslator<'_> {
                     json!({"type": "files", "source": blob.digest, "target": target}),
                 );
                 self.project.blobs.push(blob);
-                self.scan(service, node, &tree.path, &listing);
+                Self::scan(service, node, &tree.path, &listing);
             }
             Err(error) => service.diagnostics.error(
                 node,
@@ -538,21 +535,14 @@ impl MountTranslator<'_> {
         }
     }
 
-    /// Looks for secrets and service names in uploaded files.
-    fn scan(&self, service: &mut Service<'_>, node: &Node, path: &Path, listing: &Listing) {
+    /// Looks for secrets in uploaded files.
+    fn scan(service: &Service<'_>, node: &Node, path: &Path, listing: &Listing) {
         let (files, env) = (listing.files(), path.join(".env"));
         if files.contains(env.as_path()) {
             let text = "is uploaded and stored unencrypted, including any secrets in it; if the application does not need this file, add it to .maelignore";
             service
                 .diagnostics
                 .warn(node, format!("{} {text}", env.display()));
-        }
-        // The Compose file names every service.
-        if !self.files.dir.starts_with(path) {
-            let files = files.into_iter().take(SCANNED_FILES_MAX);
-            service
-                .texts
-                .extend(files.filter_map(|file| read_text(file).ok()));
         }
     }
 
@@ -623,7 +613,6 @@ impl MountTranslator<'_> {
                 if !service.diagnostics.charge(text.len()) {
                     return;
                 }
-                service.texts.push(text.to_owned());
                 Ok(text.into())
             }
             // An `external` secret or config refers to an existing setting created with

@@ -18,10 +18,7 @@ impl Service<'_> {
             return;
         }
         self.isolate(top);
-        // The node numbers the instances of a service with several replicas.
-        let replicas = node
-            .get_text("deploy.replicas")
-            .or_else(|| node.get_text("scale"));
+        let replicas = self.replicas().and_then(Node::text);
         let generated = replicas
             .is_none_or(|count| count == "1")
             .then(|| format!("{project}-{}-1", self.name));
@@ -47,6 +44,9 @@ impl Service<'_> {
                 name.or_else(|| one.is_on("external").then_some(key.as_str()))
             });
             let name = name.map_or_else(|| format!("{project}_{key}"), str::to_owned);
+            if network.is_some_and(|one| one.is_on("internal")) {
+                self.push("internal_networks", entry, name.clone());
+            }
             let aliases = entry.list("aliases").iter().filter_map(Node::text);
             let aliases = aliases
                 .chain([self.name])
@@ -63,6 +63,37 @@ impl Service<'_> {
             if let Some(text) = link.text().filter(|text| text.contains(':')) {
                 self.push("network_links", link, text.to_ascii_lowercase());
             }
+        }
+    }
+
+    /// Reports labels and variables that are meant for a reverse proxy, because the ingress ignores
+    /// them.
+    pub(super) fn warn_about_proxy_labels(&self) {
+        let keys = ["labels", "deploy.labels", "environment"].into_iter();
+        let pairs = Vec::from_iter(
+            keys.filter_map(|key| self.node.get(key))
+                .flat_map(Node::pairs),
+        );
+        let find = |is_match: fn(&str) -> bool| pairs.iter().find(|(name, _)| is_match(name));
+        let is_router = |name: &str| {
+            name.starts_with("traefik.http.routers.")
+                || ["caddy", "caddy_0", "VIRTUAL_HOST"].contains(&name)
+        };
+        if !self.has_own_source("http") {
+            if let Some((name, at)) = find(is_router) {
+                let text = format!(
+                    "`{name}` creates no route: only a proxy in this project reads it, and only for a direct service; to serve {} through the ingress, add `x-maelstrom: {{http: {{host: app.example.com, port: 8080}}}}`",
+                    self.name
+                );
+                self.diagnostics.warn(at, text);
+            }
+        } else if let Some((name, at)) =
+            find(|name| name.starts_with("traefik.") && name.ends_with(".middlewares"))
+        {
+            let text = format!(
+                "`{name}` does not apply to the route through the ingress; restrict access with `allow`, `basic_auth` or `forward_auth` in `x-maelstrom.http`"
+            );
+            self.diagnostics.warn(at, text);
         }
     }
 

@@ -75,8 +75,8 @@ impl Service<'_> {
         if mode == "host" {
             let text = format!(
                 "service {} uses the host network: it can reach another service on localhost \
-                 only if Docker publishes that service's port on the same node (ports \
-                 routed as HTTP are not published)",
+                 only if Docker publishes that service's port on the same node (routed ports \
+                 are not published)",
                 self.name
             );
             self.diagnostics.note(at, text);

@@ -1,23 +1,13 @@
-//! Translates `ports`. HTTP ports get a host name, since node ports would collide between projects.
-//! Databases stay private, and Docker publishes the rest.
+//! Translates `ports`. Docker publishes them as written, except those that have a route, belong to a
+//! database, or belong to a service in the mesh.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 
-use serde_json::{Value as Json, json};
-
-use super::call_graph::ServiceRole;
-use super::proxy_labels::is_protected;
 use super::service::{Service, image_name};
-use super::yaml::Node;
-use crate::model::component::{Image, PortMapping};
-
-/// Usual container ports of web applications. Listed in `docs/guides/migrate-from-compose.md`.
-const WEB_PORTS: [u16; 17] = [
-    80, 81, 3000, 3001, 4000, 4200, 5000, 5173, 8000, 8001, 8025, 8080, 8081, 8888, 9000, 9090,
-    15672,
-];
+use super::yaml::{Node, Value};
+use crate::model::component::{Image, Kind, PortMapping};
 
 const HTTPS_PORTS: [u16; 3] = [443, 8443, 9443];
 
@@ -41,10 +31,10 @@ const RANGE_MAX: u16 = 32;
 
 /// One port in `ports`.
 #[derive(Debug, Clone)]
-pub(super) struct PublishedPort {
+struct PublishedPort {
     node: Node,
     /// The container port.
-    pub(super) target: u16,
+    target: u16,
     /// The host port.
     published: Option<u16>,
     /// The host address.
@@ -54,7 +44,7 @@ pub(super) struct PublishedPort {
 
 impl PublishedPort {
     /// The host address, unless it is a wildcard.
-    pub(super) fn bound_address(&self) -> Option<IpAddr> {
+    fn bound_address(&self) -> Option<IpAddr> {
         self.address.filter(|address| !address.is_unspecified())
     }
 
@@ -72,18 +62,6 @@ impl PublishedPort {
             address: self.address,
         })
     }
-}
-
-/// How clients reach a port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Exposure {
-    Route,
-    Publish,
-    /// Published, unless it is the only port that could serve the project's host name.
-    Candidate,
-    Private,
-    /// Configured in `x-maelstrom`.
-    Explicit,
 }
 
 fn is_datastore_image(name: &str) -> bool {
@@ -152,14 +130,6 @@ impl Service<'_> {
         self.node.get("build").is_none() && is_datastore_image(self.image_name())
     }
 
-    /// The TCP ports in `ports`.
-    pub(super) fn published(&self) -> Vec<PublishedPort> {
-        self.ports()
-            .into_iter()
-            .filter(|port| !port.is_udp)
-            .collect()
-    }
-
     fn ports(&self) -> Vec<PublishedPort> {
         let mut all = Vec::new();
         for node in self.node.list("ports") {
@@ -187,149 +157,133 @@ impl Service<'_> {
         all
     }
 
-    /// The TCP ports in `expose`.
-    pub(super) fn exposed(&self) -> impl Iterator<Item = u16> {
+    /// The TCP ports in `ports` and `expose`.
+    pub(super) fn declared_ports(&self) -> BTreeSet<u16> {
         let texts = self.node.list("expose").iter().filter_map(Node::text);
-        texts
-            .filter_map(|text| range(text.trim_end_matches("/tcp")))
-            .flatten()
-    }
-
-    /// The first UDP entry of `expose` or `ports`.
-    pub(super) fn udp_port(&self) -> Option<Node> {
-        let mut exposed = self.node.list("expose").iter();
-        let exposed = exposed.find(|node| node.text().is_some_and(|text| text.ends_with("/udp")));
+        let exposed = texts.filter_map(|text| range(text.trim_end_matches("/tcp")));
+        let published = self.ports().into_iter().filter(|port| !port.is_udp);
         exposed
-            .cloned()
-            .or_else(|| Some(self.ports().into_iter().find(|port| port.is_udp)?.node))
-    }
-
-    fn extension_text(&self, key: &str) -> Option<&str> {
-        self.extension(key)?.text()
-    }
-
-    /// The entry for port 80 of a reverse proxy, which publishes both 80 and 443. It serves host
-    /// names that only its own configuration knows, so a route for one host would break it.
-    fn proxy_port(&self) -> Option<PublishedPort> {
-        let find = |number| {
-            self.published()
-                .into_iter()
-                .find(|port| port.published == Some(number) && port.bound_address().is_none())
-        };
-        let has_route = self.extension("http").is_some() || self.has_own_source("http");
-        let is_on_host =
-            self.extension_text("network") == Some("host") || self.doc.get("image").is_none();
-        find(443).and_then(|_| find(80)).filter(|port| {
-            !has_route && !is_on_host && port.app_protocol().is_none_or(|name| name != "http")
-        })
-    }
-
-    /// Decides how each port in `ports` is reached.
-    fn classify_ports(&self, role: ServiceRole) -> Vec<(PublishedPort, Exposure)> {
-        let number = |text: Option<&str>| text?.parse::<u16>().ok();
-        let is_database = |port: &PublishedPort| is_datastore_port(port.target, self.is_store());
-        // `None` if the protocol is unknown.
-        let speaks_http = |port: &PublishedPort| match port.app_protocol() {
-            _ if port.is_udp || role == ServiceRole::Worker => Some(false),
-            Some(name) => Some(name == "http" || name == "https"),
-            None if is_database(port) || NON_HTTP_PORTS.contains(&port.target) => Some(false),
-            None => WEB_PORTS.contains(&port.target).then_some(true),
-        };
-        let (ports, sources) = (self.ports(), self.own_sources());
-        let first = |answer| {
-            ports
-                .iter()
-                .find(|port| speaks_http(port) == answer)
-                .map(|port| port.target)
-        };
-        let main = number(self.extension_text("port"))
-            .or_else(|| [Some(true), None].into_iter().find_map(first));
-        let is_on_demand =
-            role == ServiceRole::Job || self.extension_text("kind") == Some("function");
-        let is_main_http = is_on_demand || self.extension_text("protocol") == Some("http");
-        let has_route = self.extension("http").is_some() || self.has_own_source("http");
-        let is_on_host = self.extension_text("network") == Some("host");
-        let is_process = self.doc.get("image").is_none() && self.extension("image").is_none();
-        let explicit = self
-            .extension("publish")
-            .map(Node::items)
-            .unwrap_or_default();
-        let classify = |port: &PublishedPort| {
-            let is_target_of = |kind: &str, default: Option<u16>| {
-                let sections = sources.iter().filter_map(|(_, source)| source.get(kind));
-                let mut sections = sections.filter(|one| one.get("redirect").is_none());
-                !port.is_udp
-                    && sections
-                        .any(|one| number(one.get_text("port")).or(default) == Some(port.target))
-            };
-            let mut mappings = explicit
-                .iter()
-                .filter_map(|one| PortMapping::parse(one.text()?));
-            let is_http = speaks_http(port) == Some(true)
-                || (is_main_http && !port.is_udp && main == Some(port.target));
-            let is_public = port.bound_address().is_none();
-            if mappings
-                .any(|one| (one.container_port.get(), one.is_udp) == (port.target, port.is_udp))
-            {
-                Exposure::Explicit
-            } else if is_target_of("http", main) || (is_http && (is_public || is_on_host)) {
-                Exposure::Route
-            } else if is_target_of("tcp", main.or_else(|| first(Some(false)))) || is_on_host {
-                Exposure::Explicit
-            } else if is_process && is_public && speaks_http(port).is_none() {
-                // A process binds its own port, so a route is all that can be added.
-                Exposure::Route
-            } else if is_database(port)
-                || is_on_demand
-                || is_process
-                // Publishing the same site over TLS would bypass the route's access policy.
-                || (has_route && is_public && HTTPS_PORTS.contains(&port.target))
-            {
-                Exposure::Private
-            } else if speaks_http(port) != Some(false) {
-                Exposure::Candidate
-            } else {
-                Exposure::Publish
-            }
-        };
-        ports
-            .iter()
-            .map(|port| (port.clone(), classify(port)))
+            .flatten()
+            .chain(published.map(|port| port.target))
             .collect()
     }
 
-    fn publish(&mut self, port: &PublishedPort) {
-        let Some(mapping) = port.mapping() else {
-            return self.keep_private(port);
-        };
-        self.push("publish", &port.node, mapping.to_string());
-        if self.doc["update_order"] == "start-first" {
-            // Two instances cannot bind one port. Docker Compose ignores the order too.
-            self.set("update_order", &port.node, "stop-first");
-        }
-        let (target, listen) = (port.target, mapping.host_port);
-        let mut text = format!(
-            "Docker publishes {mapping} only on the node that runs {} (choose the node with the placement constraint `node.hostname==NAME`)",
-            self.name
-        );
-        if !port.is_udp {
-            text += &format!(
-                "; to expose the port on all nodes instead, add `http: {{host: HOST, port: \
-                 {target}}}` or `tcp: {{listen: {listen}, port: {target}}}` to `x-maelstrom`"
-            );
-        }
-        self.diagnostics.note(&port.node, text);
+    /// The entries of `ports` that could serve HTTP, one for each container port.
+    fn http_candidates(&self) -> Vec<PublishedPort> {
+        let (mut ports, mut seen) = (self.ports(), BTreeSet::new());
+        ports.retain(|port| {
+            let may_be_http = match port.app_protocol() {
+                Some(name) => name == "http" || name == "https",
+                None => {
+                    !is_datastore_port(port.target, self.is_store())
+                        && !NON_HTTP_PORTS.contains(&port.target)
+                }
+            };
+            may_be_http && !port.is_udp && seen.insert(port.target)
+        });
+        ports
     }
 
-    fn keep_private(&self, port: &PublishedPort) {
+    /// Sets the main port, if the service has an event source and the file says which port gets its
+    /// events. Returns the ports that the ingress serves.
+    fn read_routed_ports(&mut self) -> BTreeSet<u16> {
+        let number = |node: Option<&Node>| node?.text()?.parse::<u16>().ok();
+        let (mut main, declared) = (number(self.extension("port")), self.declared_ports());
+        let mut routed = BTreeSet::new();
+        for (_, source) in self.own_sources() {
+            let section = source.get("http").or_else(|| source.get("tcp"));
+            if source.get("http.redirect").is_some() {
+                continue;
+            }
+            let given = number(section.and_then(|one| one.get("port")));
+            let port = given.or(main).or_else(|| self.only_port(&source));
+            routed.extend(port.filter(|_| section.is_some()));
+            let Some(port) = port.filter(|port| declared.contains(port)) else {
+                continue;
+            };
+            self.set("port", &source, *main.get_or_insert(port));
+            // Docker's published ports have no limit on the size of a request body.
+            self.set("max_body", &source, "unlimited");
+        }
+        routed
+    }
+
+    /// The port for a source that names none. Asks the user if there are several. With none, the node
+    /// detects the port when the service starts.
+    fn only_port(&self, source: &Node) -> Option<u16> {
+        let mut ports = Vec::new();
+        if source.get("tcp").is_none() {
+            ports.extend(
+                preferred(self.http_candidates(), |port| port)
+                    .iter()
+                    .map(|port| port.target),
+            );
+        }
+        if ports.is_empty() {
+            ports.extend(self.declared_ports());
+        }
+        if ports.len() > 1 {
+            let ports = Vec::from_iter(ports.iter().map(u16::to_string)).join(", ");
+            let text = format!(
+                "which port of {} gets these events: {ports}? Add `port: PORT` to its `x-maelstrom`",
+                self.name
+            );
+            self.diagnostics.error(source, text);
+        }
+        ports.first().copied()
+    }
+
+    /// Publishes the entries of `ports` that need it.
+    pub(super) fn read_ports(&mut self, kind: Kind, is_direct: bool) {
+        let routed = self.read_routed_ports();
+        if self.extension("network").and_then(Node::text) == Some("host") {
+            return;
+        }
+        let explicit = self.node.list("x-maelstrom.publish").iter();
+        let explicit = Vec::from_iter(explicit.filter_map(|one| PortMapping::parse(one.text()?)));
+        for port in self.ports() {
+            let is_same = |one: &PortMapping| {
+                (one.container_port.get(), one.is_udp) == (port.target, port.is_udp)
+            };
+            if explicit.iter().any(is_same) || (!port.is_udp && routed.contains(&port.target)) {
+                continue;
+            }
+            let reason = if is_datastore_port(port.target, self.is_store()) {
+                "it belongs to a database"
+            } else if kind == Kind::Job {
+                "it belongs to a job"
+            } else if !is_direct {
+                "the service is in the service mesh"
+            } else if self.has_own_source("http")
+                && port.bound_address().is_none()
+                && HTTPS_PORTS.contains(&port.target)
+            {
+                "it would bypass the access policy of the service's route"
+            } else if let Some(mapping) = port.mapping() {
+                self.push("publish", &port.node, mapping.to_string());
+                continue;
+            } else {
+                "it names no host port"
+            };
+            self.keep_private(&port, reason);
+        }
+    }
+
+    fn keep_private(&self, port: &PublishedPort, reason: &str) {
         let (component, target) = (&self.component, port.target);
         let protocol = if port.is_udp { "/udp" } else { "" };
         let mapping = port.mapping().map_or_else(
             || format!("{target}:{target}{protocol}"),
             |one| one.to_string(),
         );
-        let mut text = format!("port {target}{protocol} is not published");
-        if !port.is_udp {
+        let mut text = format!("port {target}{protocol} is not published, because {reason}");
+        if self
+            .http_candidates()
+            .iter()
+            .any(|one| one.target == target)
+        {
+            text += "; to route it, add `--host HOST` or `x-maelstrom: {http: {host: HOST}}`";
+        } else if !port.is_udp {
             text += &format!("; to connect, run `maelctl port-forward {component} {target}`");
         }
         if self.doc.get("image").is_some() {
@@ -338,165 +292,66 @@ impl Service<'_> {
         }
         self.diagnostics.note(&port.node, text);
     }
-
-    /// Returns the event source for an HTTP port, unless `x-maelstrom` replaces it.
-    fn route(&mut self, port: &PublishedPort, host: &str, is_main: bool) -> Option<(String, Json)> {
-        let (component, node, target) = (self.component.clone(), &port.node, port.target);
-        let (name, mut http) = if is_main {
-            self.set("port", node, target);
-            // Docker's published ports have no limit on the size of a request body.
-            self.set("max_body", node, "unlimited");
-            (component.clone(), json!({"host": host}))
-        } else {
-            (
-                format!("{component}-{target}"),
-                json!({"host": format!("{target}.{host}"), "port": target}),
-            )
-        };
-        if self.has_own_source("http") || self.extension_text("network") == Some("host") {
-            return None;
-        }
-        if port
-            .app_protocol()
-            .map_or_else(|| HTTPS_PORTS.contains(&target), |name| name == "https")
-        {
-            http["upstream_tls"] = true.into();
-        }
-        let change = "to publish a plain TCP port instead, set `app_protocol: tcp` on the port";
-        if let Some(address) = port.bound_address() {
-            let text = format!(
-                "bind address {address} is ignored: port {target} is routed as HTTP for {host} on every node; {change}"
-            );
-            self.diagnostics.warn(node, text);
-        } else if port.app_protocol().is_none() {
-            self.diagnostics
-                .note(node, format!("port {target} is routed as HTTP; {change}"));
-        }
-        Some((name, json!({"component": component, "http": http})))
-    }
 }
 
-/// Routes or publishes the services' ports, and adds the routes to those of the labels in
-/// `sources`. `host` is the project's host name,
-/// and `is_host_given` is whether the user chose it.
-pub(super) fn route(
-    services: &mut [Service<'_>],
-    roles: &[ServiceRole],
-    host: &str,
-    is_host_given: bool,
-    sources: &mut BTreeMap<String, Json>,
-) {
-    warn_about_udp(services);
-    let mut ports = Vec::from_iter(
-        services
-            .iter()
-            .zip(roles)
-            .map(|(one, role)| one.classify_ports(*role)),
-    );
-    let mut is_host_taken = sources.values().any(|one| one["http"]["host"] == host);
-    for (service, ports) in services.iter_mut().zip(&mut ports) {
-        let labeled = Vec::from_iter(
-            sources
-                .values()
-                .filter(|one| one["component"] == *service.component),
-        );
-        let proxy_port = service.proxy_port().filter(|_| labeled.is_empty());
-        // A second route would bypass the access policy of the labels.
-        let has_policy = labeled.into_iter().any(is_protected);
-        for (port, exposure) in ports.iter_mut().filter(|one| one.1 == Exposure::Route) {
-            if has_policy && service.extension_text("network") == Some("host") {
-                *exposure = Exposure::Explicit;
-            } else if has_policy
-                || (proxy_port.is_some() && matches!(port.published, Some(80 | 443)))
-            {
-                *exposure = Exposure::Publish;
-            }
-        }
-        if let Some(port) = proxy_port {
-            // For the route that replaces port 80 if the ingress has it.
-            service.set("max_body", &port.node, "unlimited");
-            is_host_taken = true;
-        }
-    }
-    let has_route =
-        |ports: &[(PublishedPort, Exposure)]| ports.iter().any(|one| one.1 == Exposure::Route);
-    let routed_services =
-        ports.iter().filter(|ports| has_route(ports)).count() + usize::from(is_host_taken);
-    if is_host_given
-        && routed_services == 0
-        && sources.is_empty()
-        && !services.iter().any(|one| one.has_own_source("http"))
-    {
-        let mut candidates = Vec::from_iter(
-            ports
-                .iter_mut()
-                .flatten()
-                .filter(|one| one.1 == Exposure::Candidate),
-        );
-        if candidates.iter().any(|one| one.0.bound_address().is_none()) {
-            candidates.retain(|one| one.0.bound_address().is_none());
-        }
-        // A sole loopback port is meant for a reverse proxy, which the ingress replaces.
-        if let [only] = &mut candidates[..]
-            && only
-                .0
-                .bound_address()
-                .is_none_or(|address| address.is_loopback())
-        {
-            only.1 = Exposure::Route;
-        } else if let (Some(first), Some(service)) = (candidates.first(), services.first()) {
-            let text = format!(
-                "cannot determine the HTTP port for host {host}; set the port with `x-maelstrom: {{http: {{host: {host}, port: PORT}}}}`"
-            );
-            service.diagnostics.warn(&first.0.node, text);
-        }
-    }
-    for (service, ports) in services.iter_mut().zip(ports) {
-        let label = service.name.to_ascii_lowercase().replace(['_', '.'], "-");
-        let host = if routed_services > 1 {
-            format!("{label}.{host}")
-        } else {
-            host.to_owned()
-        };
-        let mut routed = BTreeSet::new();
-        for (port, exposure) in ports {
-            match exposure {
-                Exposure::Route if routed.insert(port.target) => {
-                    let route = service.route(&port, &host, routed.len() == 1);
-                    let is_free = |(_, new): &(String, Json)| {
-                        sources.values().all(|one| {
-                            one["http"]["host"] != new["http"]["host"]
-                                || one["http"]["path"].is_null()
-                        })
-                    };
-                    let route = route.filter(is_free);
-                    sources.extend(route);
-                }
-                Exposure::Publish | Exposure::Candidate => service.publish(&port),
-                Exposure::Private => service.keep_private(&port),
-                Exposure::Route | Exposure::Explicit => {}
-            }
-        }
-    }
+/// Keeps the entries that are open to all, or else those on the loopback interface, which are meant
+/// for a reverse proxy. A port on another address, such as that of a VPN, must not become public.
+fn preferred<T>(mut all: Vec<T>, port: impl Fn(&T) -> &PublishedPort) -> Vec<T> {
+    let has_public = all.iter().any(|one| port(one).bound_address().is_none());
+    all.retain(|one| {
+        let address = port(one).bound_address();
+        address.is_none_or(|address| address.is_loopback() && !has_public)
+    });
+    all
 }
 
-/// The service mesh carries only TCP.
-fn warn_about_udp(services: &[Service<'_>]) {
-    let texts = services
-        .iter()
-        .flat_map(|one| one.texts.iter().chain(one.environment.values()));
-    let urls = texts.flat_map(|text| text.split("udp://").skip(1));
-    let hosts = BTreeSet::from_iter(urls.filter_map(|url| url.split(':').next()));
-    for service in services.iter().filter(|_| services.len() > 1) {
-        let (name, port) = (service.name, service.udp_port());
-        if port.is_some() || hosts.contains(name) {
-            let text = format!(
-                "UDP between services is not supported, so packets sent to hostname {name} are \
-                 dropped; use TCP, or publish the UDP port and use the node's IP address"
+/// Gives the project's `host` to the only port that could serve it, unless the file has its own routes.
+pub(super) fn route_host(services: &mut [Service<'_>], kinds: &[Kind], host: &str) {
+    if services.iter().any(|one| one.has_own_source("http")) {
+        return;
+    }
+    let servers = (0..services.len()).filter(|index| kinds[*index] != Kind::Worker);
+    let candidates = servers.flat_map(|index| {
+        let ports = services[index].http_candidates().into_iter();
+        ports.map(move |port| (index, port))
+    });
+    let candidates = preferred(Vec::from_iter(candidates), |(_, port)| port);
+    let remedy = "add `x-maelstrom: {http: {port: PORT}}` to the service that gets the requests";
+    match (&candidates[..], services.first()) {
+        ([(index, port)], _) => {
+            let field =
+                |name: &str, text: String| (name.to_owned(), port.node.with(Value::Text(text)));
+            let mut http = vec![field("port", port.target.to_string())];
+            let is_https = (port.app_protocol()).map_or_else(
+                || HTTPS_PORTS.contains(&port.target),
+                |name| name == "https",
             );
-            service
-                .diagnostics
-                .warn(port.as_ref().unwrap_or(&service.node), text);
+            http.extend(is_https.then(|| field("upstream_tls", true.to_string())));
+            let http = ("http".to_owned(), port.node.with(Value::Map(http)));
+            let service = &mut services[*index];
+            service.host_route = Some(port.node.with(Value::Map(vec![http])));
+            let text = format!(
+                "port {} serves {host} through the ingress and is not published; the server finds the client's address in X-Forwarded-For",
+                port.target
+            );
+            service.diagnostics.note(&port.node, text);
         }
+        ([], Some(first)) => {
+            let text = format!(
+                "{host} is not served, because no entry of `ports` could be for HTTP; {remedy}"
+            );
+            first.diagnostics.warn(&first.node, text);
+        }
+        ([(_, first), ..], Some(service)) => {
+            let names = candidates
+                .iter()
+                .map(|(index, port)| format!("{}:{}", services[*index].name, port.target));
+            let text = format!(
+                "which port serves {host}: {}? To choose, {remedy}",
+                Vec::from_iter(names).join(", ")
+            );
+            service.diagnostics.error(&first.node, text);
+        }
+        (_, None) => {}
     }
 }

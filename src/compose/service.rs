@@ -80,8 +80,8 @@ pub(super) struct Service<'a> {
     pub(super) environment: BTreeMap<String, String>,
     /// Secret values by name. `None` keeps the value stored in the cluster.
     pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
-    /// Commands and config file contents, scanned for references to other services.
-    pub(super) texts: Vec<String>,
+    /// The route that the project's host name gives the service, as a source of `x-maelstrom`.
+    pub(super) host_route: Option<Node>,
     pub(super) consent: &'a Consent,
     /// The permissions requested on the caller's machine.
     pub(super) permissions: BTreeSet<Permission>,
@@ -172,12 +172,6 @@ impl Service<'_> {
         self.read_health(&node);
         self.read_environment(&node, files);
         self.read_options(&node);
-        let words = ["command", "entrypoint", "healthcheck.test"]
-            .iter()
-            .map(|key| node.list(key));
-        let lines =
-            words.map(|words| Vec::from_iter(words.iter().filter_map(Node::text)).join(" "));
-        self.texts.extend(lines);
     }
 
     fn read_lists(&mut self, node: &Node) {

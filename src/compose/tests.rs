@@ -51,7 +51,7 @@ fn doc<'a>(project: &'a Project, service: &str) -> &'a Json {
 }
 
 #[test]
-fn route_options_apply_to_published_ports_and_name_services() {
+fn a_route_defaults_to_the_project_host_and_names_services() {
     let file = "services:
   login: {image: login, expose: [9091]}
   web:
@@ -94,7 +94,7 @@ fn listed_routes_default_to_the_project_host_and_keep_their_names() {
 }
 
 #[test]
-fn sqs_endpoint_names_a_service_and_makes_it_a_server() {
+fn sqs_endpoint_names_a_service() {
     let file = "services:
   queue: {image: queue, command: serve}
   consumer:
@@ -106,7 +106,6 @@ fn sqs_endpoint_names_a_service_and_makes_it_a_server() {
         spec.sources["p-consumer-sqs"]["sqs"]["endpoint"],
         "http://p-queue:9324"
     );
-    assert_eq!(spec.components["p-queue"].definition["kind"], "service");
 }
 
 const INTRODUCTION: &str = "# Compose file reference
@@ -143,7 +142,7 @@ const REJECTED: &str = "**Not supported:** `maelctl apply` rejects the Compose f
 /// Workarounds for unsupported keys, by the first key of the table row.
 #[rustfmt::skip]
 const ALTERNATIVES: &[(&str, &str)] = &[
-    ("networks.*.ipv4_address", "Containers have no static addresses, so connect to a service by its name"),
+    ("networks.*.ipv4_address", "Maelstrom assigns the addresses, so connect to a service by its name"),
     ("cpu_rt_period", "To limit CPU and memory usage, use `cpus` and `mem_limit`"),
     ("deploy.placement.max_replicas_per_node", "To limit the replicas per node, set `x-maelstrom: {instances: {per_node: N}}`"),
     ("post_start", "Move lifecycle hook commands into the container's entrypoint script or into a job"),
@@ -283,8 +282,24 @@ fn errors_include_line_numbers() {
             "error: compose.yaml:4: invalid port mapping: expected [[ADDRESS:]",
         ),
         (
-            service("ports: ['10.0.0.1:25:25']"),
-            "note: compose.yaml:4: Docker publishes 10.0.0.1:25:25 on",
+            service("ports: ['5432:5432']"),
+            "note: compose.yaml:4: port 5432 is not published, because it belongs to a database",
+        ),
+        (
+            service("labels: ['traefik.http.routers.a.rule=Host(`a`)']"),
+            "warning: compose.yaml:4: `traefik.http.routers.a.rule` creates no route",
+        ),
+        (
+            service("ports: ['1:1', '2:2']\nx-maelstrom: {host: a.test}"),
+            "error: compose.yaml:4: which port serves a.test: a:1, a:2?",
+        ),
+        (
+            service("ports: ['1:1', '2:2']\n    x-maelstrom: {http: {host: a.test}}"),
+            "error: compose.yaml:5: which port of a gets these events: 1, 2?",
+        ),
+        (
+            service("expose: [1]\nx-maelstrom: {host: a.test}"),
+            "warning: compose.yaml:2: a.test is not served",
         ),
         (
             service("volumes: [./x:/x:/y]"),
@@ -389,125 +404,164 @@ fn a_second_file_and_extends_are_merged_as_by_docker_compose() {
             doc["user"],
             doc["command"],
             doc["env"],
-            doc["port"],
+            doc["publish"],
             sources
         ]),
-        json!(["one", ["three"], {"A": "1", "B": "2"}, 81, ["/y", "/z"]])
+        json!(["one", ["three"], {"A": "1", "B": "2"}, ["81:81"], ["/y", "/z"]])
     );
 }
 
 #[test]
-fn service_role_is_inferred_from_references() {
+fn kind_and_restart_policy_follow_from_what_is_declared() {
     let file = "services:
-  web: {image: app, restart: always, ports: ['80:3000'], depends_on: [queue, search], environment: {API: 'http://api:9000'}}
+  web: {image: app, restart: always, ports: ['80:3000'], environment: {API: 'http://api:9000'}}
   api: {image: api, command: serve}
-  queue: {image: app, command: work queue}
-  redis: {image: 'docker.io/library/redis:7', command: --save 60 1, restart: 'no'}
-  once: {image: app, restart: 'no', command: go}
-  create-buckets: {image: mc, entrypoint: mb}
-  search: {image: search}
+  redis: {image: redis, expose: [6379], restart: 'no'}
+  statsd: {image: statsd, expose: [8125/udp]}
+  sleepy: {image: app, x-maelstrom: {min: 0}}
 ";
     let project = good(&[("compose.yaml", file)]);
-    let kinds = [
-        "web",
-        "api",
-        "queue",
-        "redis",
-        "once",
-        "create-buckets",
-        "search",
-    ]
-    .map(|name| &doc(&project, name)["kind"]);
+    let of = |name| {
+        let doc = doc(&project, name);
+        assert_eq!(doc.get("uses"), None);
+        json!([doc["kind"], doc["restart_policy"]])
+    };
     assert_eq!(
-        json!(kinds),
+        json!(["web", "api", "redis", "statsd", "sleepy"].map(of)),
         json!([
-            "service", "service", "worker", "service", "worker", "worker", null
+            ["service", "always"],
+            ["worker", "on-failure"],
+            ["service", "no"],
+            ["worker", "on-failure"],
+            ["service", null]
         ])
     );
-    assert_eq!(doc(&project, "once")["restart_policy"], "on-failure");
-    assert_eq!(doc(&project, "web").get("restart_policy"), None);
-    assert_eq!(
-        doc(&project, "web")["uses"],
-        json!(["api=p-api", "redis=p-redis", "search=p-search"])
-    );
-    assert_eq!(doc(&project, "api")["expose"], json!([9000]));
-    assert_eq!(
-        doc(&project, "redis").get("uses"),
-        None,
-        "a store depends only on what it references"
-    );
 }
 
 #[test]
-fn http_gets_host_names_other_protocols_a_port_and_a_database_nothing() {
+fn a_service_is_direct_unless_it_asks_for_the_mesh() {
+    for (keys, is_direct) in [
+        ("deploy: {replicas: 1}", true),
+        ("network_mode: host", true),
+        ("x-maelstrom: {kind: job}", true),
+        ("deploy: {update_config: {order: stop-first}}", true),
+        ("deploy: {replicas: 2}", false),
+        ("deploy: {mode: global}", false),
+        ("deploy: {update_config: {order: start-first}}", false),
+        (
+            "deploy: {placement: {constraints: [node.labels.a==b]}}",
+            false,
+        ),
+        ("x-maelstrom: {max: 5}", false),
+        ("x-maelstrom: {instances: {min: 0}}", false),
+        ("x-maelstrom: {idle: {freeze: 1m}}", false),
+        ("x-maelstrom: {kind: function}", false),
+    ] {
+        let file = format!("services: {{a: {{image: x, {keys}}}, b: {{image: x}}}}");
+        let project = good(&[("compose.yaml", &file)]);
+        assert_eq!(doc(&project, "a")["project"] == "p", is_direct, "{keys}");
+        assert_eq!(doc(&project, "b")["project"], "p", "{keys}");
+    }
     let file = "services:
-  git: {image: git, ports: ['3000:3000', '2222:22', '9000:9000']}
-  my_ui: {image: ui, ports: [{target: 80, published: 8080}]}
-  admin: {image: adminer, ports: ['127.0.0.1:8081:8080']}
-  db: {image: own, ports: ['5432:5432']}
+  a: {image: x, deploy: {placement: {constraints: [node.labels.zone==eu]}}}
+  b: {image: x, x-maelstrom: {constraints: [zone=eu]}}
+  elsewhere: {image: x, scale: 2}
 ";
     let project = good(&[("compose.yaml", file)]);
-    let published = ["git", "my_ui", "admin", "db"].map(|name| &doc(&project, name)["publish"]);
     assert_eq!(
-        json!(published),
-        json!([["2222:22"], null, ["127.0.0.1:8081:8080"], null])
-    );
-    assert_eq!(
-        json!(project.spec.sources),
-        json!({
-            "p-git": {"component": "p-git", "http": {"host": "git.p.localhost"}},
-            "p-git-9000": {"component": "p-git", "http": {"host": "9000.git.p.localhost", "port": 9000}},
-            "p-my_ui": {"component": "p-my_ui", "http": {"host": "my-ui.p.localhost"}},
-        })
+        ["a", "b"].map(|name| &doc(&project, name)["project"]),
+        ["p"; 2]
     );
 }
 
 #[test]
-fn port_is_routed_only_if_it_is_known_as_http_or_the_only_candidate() {
+fn a_host_process_uses_the_services_that_it_depends_on() {
+    let file = "services:
+  web: {command: web, depends_on: {db: {condition: service_started}, init: {condition: service_completed_successfully}}}
+  db: {command: db, expose: [5432]}
+  init: {command: init}
+  other: {command: other, expose: [80]}
+";
+    let project = good(&[("compose.yaml", file)]);
+    assert_eq!(doc(&project, "web")["uses"], json!(["db=p-db"]));
+}
+
+#[test]
+fn ports_are_published_as_written_except_for_databases_and_the_mesh() {
+    let file = "services:
+  git: {image: git, ports: ['3000:3000', '2222:22', '53:53/udp']}
+  admin: {image: adminer, ports: ['127.0.0.1:8081:8080']}
+  db: {image: own, ports: ['5432:5432']}
+  web: {image: web, ports: ['80:80'], scale: 2}
+";
+    let project = good(&[("compose.yaml", file)]);
+    let published = ["git", "admin", "db", "web"].map(|name| &doc(&project, name)["publish"]);
+    assert_eq!(
+        json!(published),
+        json!([
+            ["3000:3000", "2222:22", "53:53/udp"],
+            ["127.0.0.1:8081:8080"],
+            null,
+            null
+        ])
+    );
+    assert!(project.spec.sources.is_empty());
+}
+
+#[test]
+fn a_host_takes_the_only_candidate_port_and_a_routed_port_is_not_published() {
     let host = "x-maelstrom: {host: a.test}";
-    for (top, ports, routes, published) in [
-        ("", "['80:80', '22:2022']", 1, json!(["22:2022"])),
+    for (top, ports, routed, published) in [
+        ("", "['80:80']", Json::Null, json!(["80:80"])),
         (
             "",
             "['1:22'], x-maelstrom: {http: {host: b}}",
-            1,
-            json!(["1:22"]),
+            json!(22),
+            Json::Null,
         ),
-        ("", "['1:2368']", 0, json!(["1:2368"])),
-        (host, "['1:2368', '25:25']", 1, json!(["25:25"])),
-        (host, "['1:1', '2:2']", 0, json!(["1:1", "2:2"])),
-        ("", "['127.0.0.1:1:80']", 0, json!(["127.0.0.1:1:80"])),
-        (host, "['127.0.0.1:1:80']", 1, Json::Null),
-        (host, "['10.0.0.1:1:80']", 0, json!(["10.0.0.1:1:80"])),
-        (host, "['1:1', '[::1]:2:80']", 1, json!(["[::1]:2:80"])),
-        ("", "[{target: 1, app_protocol: http}]", 1, Json::Null),
+        (host, "['1:2368', '25:25']", json!(2368), json!(["25:25"])),
+        (host, "['127.0.0.1:1:80']", json!(80), Json::Null),
+        (
+            host,
+            "['10.0.0.1:1:80']",
+            Json::Null,
+            json!(["10.0.0.1:1:80"]),
+        ),
+        (
+            host,
+            "['1:1', '[::1]:2:80']",
+            json!(1),
+            json!(["[::1]:2:80"]),
+        ),
         (
             host,
             "[{target: 80, published: 1, app_protocol: tcp}]",
-            0,
+            Json::Null,
             json!(["1:80"]),
         ),
         (
+            host,
+            "['1:1', '2:2'], x-maelstrom: {http: {port: 2}}",
+            json!(2),
+            json!(["1:1"]),
+        ),
+        (
             "",
-            "['1:1', '443:443'], x-maelstrom: {http: {host: b}}",
-            1,
+            "['1:1', '443:443'], x-maelstrom: {http: {port: 1}}",
+            json!(1),
             Json::Null,
         ),
         (
             "",
             "['1:22'], x-maelstrom: {tcp: {listen: 1}}",
-            0,
+            json!(22),
             Json::Null,
         ),
     ] {
         let file = format!("{top}\nservices: {{a: {{image: x, ports: {ports}}}}}");
         let project = good(&[("compose.yaml", &file)]);
-        let sources = project.spec.sources.values();
-        assert_eq!(
-            sources.filter(|one| one["http"].is_object()).count(),
-            routes,
-            "{file}"
-        );
+        assert_eq!(project.spec.sources.is_empty(), routed.is_null(), "{file}");
+        assert_eq!(doc(&project, "a")["port"], routed, "{file}");
         assert_eq!(doc(&project, "a")["publish"], published, "{file}");
     }
 }
@@ -519,20 +573,6 @@ fn publishing_a_database_port_needs_consent() {
     let project = good(&[("compose.yaml", file)]);
     let permissions = Vec::from_iter(project.permissions.iter().map(ToString::to_string));
     assert_eq!(permissions, ["p-db requires database-ports=1:5432"]);
-}
-
-#[test]
-fn udp_is_published_and_warned_about_between_services() {
-    let file = "services:
-  dns: {image: x, ports: ['53:53/udp']}
-  statsd: {image: x, expose: [8125/udp], environment: {LOG: 'udp://syslog:514'}}
-  syslog: {image: x}
-";
-    let (project, text) = read(&[("compose.yaml", file)]);
-    let project = project.expect(&text);
-    assert_eq!(text.matches("UDP between services").count(), 3, "{text}");
-    assert_eq!(doc(&project, "dns")["publish"], json!(["53:53/udp"]));
-    assert_eq!(doc(&project, "dns")["kind"], "worker");
 }
 
 /// A service's mounts as `VOLUME:TARGET[:ro]`, with the type in place of other sources.
@@ -820,7 +860,7 @@ fn x_maelstrom_accepts_the_deprecated_name_of_update_order() {
 #[test]
 fn ignored_restart_limits_and_file_modes_are_reported() {
     for (keys, is_reported) in [
-        ("restart: 'no'", true),
+        ("restart: 'no'", false),
         ("restart: 'on-failure:3'", true),
         ("deploy: {restart_policy: {max_attempts: 3}}", true),
         ("configs: [{source: c, uid: '7'}]", true),

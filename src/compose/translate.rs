@@ -1,22 +1,21 @@
 //! Translates services to components and event sources in three passes: per-service keys,
-//! cross-service inference, and `x-maelstrom` overrides.
+//! those that depend on other services, and `x-maelstrom` overrides.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value as Json, json};
 
-use super::call_graph::{CallGraph, ServiceRole};
 use super::diagnostics::Diagnostics;
-use super::proxy_labels::Proxies;
 use super::service::Service;
+use super::topology::Topology;
 use super::yaml::{Node, Value};
 use super::{ComposeFiles, Permission, Project, keys, loader, mounts, ports, snapshots};
 use crate::admin::api::ComponentSpec;
 use crate::base::hash::hash64;
 use crate::deploy::release::find_cycle;
 use crate::model::address::parse_host;
-use crate::model::component::merge;
+use crate::model::component::{Kind, merge};
 use crate::model::source::{Segment, Trigger};
 use crate::model::{Component, Source, ValidationErrors};
 
@@ -89,10 +88,6 @@ impl ComposeFiles {
         if let Some(preview) = &self.preview {
             project.withheld = preview.isolate(self, &mut top, &services);
         }
-        let mut proxies = Proxies::extract(&mut services, &self.dir);
-        for path in &self.traefik_files {
-            proxies.read_traefik_file(path, diagnostics);
-        }
         for service in &mut services {
             let build = service.read_image(self, &top, builds);
             if builds && build.is_some() {
@@ -101,72 +96,49 @@ impl ComposeFiles {
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
             project.builds.extend(build.map(|build| (image, build)));
             service.read(self);
-            for (_, source) in service.own_sources() {
-                service
-                    .texts
-                    .extend(source.get_text("sqs.endpoint").map(str::to_owned));
-            }
             project
                 .blobs
                 .extend(service.read_packages(self, &project.withheld));
         }
         mounts::translate(&mut services, self, &top, &mut project);
         project.spec.snapshot_policies = snapshots::policies(&self.name, &top, diagnostics);
-        let infers = top.get("x-maelstrom.infer").is_none_or(Node::is_true);
-        if infers {
-            services
-                .iter_mut()
-                .for_each(|service| service.join_networks(&self.name, &top));
-            project.spec.sources = proxies.sources(&mut services, project.spec.host.as_deref());
-        }
-        let calls = CallGraph {
+        let topology = Topology {
             services: &services,
+            is_preview: self.preview.is_some(),
         };
-        let roles = Vec::from_iter(services.iter().map(|service| {
-            if service.extension("kind").is_none() && service.receives_from(&project.spec.sources) {
-                ServiceRole::Server
-            } else {
-                calls.role(service)
-            }
-        }));
-        let runs = |(service, role): (&Service<'_>, &ServiceRole)| match service.extension("run") {
+        let kinds = Vec::from_iter(services.iter().map(|one| topology.kind(one)));
+        let runs = |(service, kind): (&Service<'_>, &Kind)| match service.extension("run") {
             Some(run) => run.is_true(),
             None => {
-                *role == ServiceRole::Job
-                    && (calls.must_complete(service) || service.own_sources().is_empty())
+                *kind == Kind::Job
+                    && (topology.must_complete(service) || service.own_sources().is_empty())
             }
         };
-        let runs = Vec::from_iter(services.iter().zip(&roles).map(runs));
+        let runs = Vec::from_iter(services.iter().zip(&kinds).map(runs));
         let host = self.host_or_default(&project);
-        if infers {
-            let host = parse_host(&host)
+        if top.get("x-maelstrom.infer").is_none_or(Node::is_true) {
+            parse_host(&host)
                 .map_err(|error| diagnostics.fail(format!("the hostname {error}")))
                 .ok()?;
-            let found = services
-                .iter()
-                .map(|one| (calls.uses(one, &roles), calls.called_ports(one)));
-            let found = Vec::from_iter(found);
-            let peers = Vec::from_iter(services.iter().map(|one| calls.peers(one)));
-            for ((service, mut peers), (uses, _)) in services.iter_mut().zip(peers).zip(&found) {
-                // An alias that a server shares with a worker refers to the server.
-                peers.extend(uses.clone());
-                service.set_peers(&peers);
+            let direct = topology.direct(&kinds);
+            let peers = Vec::from_iter(services.iter().map(|one| topology.peers(one)));
+            if project.spec.host.is_some() {
+                ports::route_host(&mut services, &kinds, &host);
             }
-            ports::route(
-                &mut services,
-                &roles,
-                &host,
-                project.spec.host.is_some(),
-                &mut project.spec.sources,
-            );
-            for ((service, role), (uses, ports)) in services.iter_mut().zip(&roles).zip(found) {
-                service.infer(*role, uses, ports);
+            for (index, service) in services.iter_mut().enumerate() {
+                service.join_networks(&self.name, &top);
+                service.set_peers(&peers[index]);
+                service.read_ports(kinds[index], direct[index]);
+                service.apply_defaults(kinds[index]);
+                service.warn_about_proxy_labels();
+                if direct[index] {
+                    service.set("project", &service.node.clone(), self.name.as_str());
+                }
             }
         }
         let after = self.order(&services, diagnostics);
         for service in &services {
-            let sources =
-                service.checked_sources(&self.name, &host, &services, &project.spec.sources);
+            let sources = service.checked_sources(&self.name, &host, &services);
             project.spec.sources.extend(sources);
         }
         for (service, runs) in services.into_iter().zip(runs) {
@@ -253,7 +225,7 @@ impl ComposeFiles {
                     origins: BTreeMap::new(),
                     environment: BTreeMap::new(),
                     secrets: BTreeMap::new(),
-                    texts: Vec::new(),
+                    host_route: None,
                     consent: &self.consent,
                     permissions: BTreeSet::new(),
                 });
@@ -304,10 +276,8 @@ impl ComposeFiles {
             let members =
                 Vec::from_iter(services.iter().filter(|one| names.contains(&one.component)));
             let names = Vec::from_iter(members.iter().map(|one| one.name)).join(", ");
-            let text = format!(
-                "dependency cycle between {names}; remove one of the `depends_on` entries \
-                 (startup order rarely matters: connections to a service wait until it is ready)"
-            );
+            let text =
+                format!("dependency cycle between {names}; remove one of the `depends_on` entries");
             members
                 .iter()
                 .take(1)
@@ -318,82 +288,63 @@ impl ComposeFiles {
 }
 
 impl Service<'_> {
+    /// A container resolves all names on its networks. A host process gets only those that it
+    /// depends on, because each takes a listener per port.
     fn set_peers(&mut self, peers: &BTreeMap<String, String>) {
+        let entry = |(name, component): (&String, &String)| format!("{name}={component}");
         if self.doc.get("image").is_some() {
             let node = self.node.clone();
-            let peers = peers
-                .iter()
-                .map(|(name, component)| format!("{name}={component}"));
-            self.set("peers", &node, Json::from_iter(peers));
+            return self.set("peers", &node, Json::from_iter(peers.iter().map(entry)));
+        }
+        let dependencies = BTreeMap::from_iter(self.dependencies());
+        for (name, node) in dependencies {
+            // A request would run such a job again.
+            if node.get_text("condition") != Some("service_completed_successfully")
+                && let Some(peer) = peers.get_key_value(&name)
+            {
+                self.push("uses", &node, entry(peer));
+            }
         }
     }
 
     /// Applies Docker Compose's implicit defaults where Maelstrom's differ.
-    fn infer(&mut self, role: ServiceRole, uses: BTreeMap<String, String>, called: BTreeSet<u16>) {
+    fn apply_defaults(&mut self, kind: Kind) {
         let node = self.node.clone();
-        let is_function = self.extension("kind").and_then(Node::text) == Some("function");
         let is_container = self.doc.get("image").is_some();
-        for (name, component) in uses {
-            self.push("uses", &node, format!("{name}={component}"));
+        let unsupported: &[&str] = match kind {
+            Kind::Service => &[],
+            Kind::Worker | Kind::Function => &["port"],
+            Kind::Job => &["port", "health"],
+        };
+        if let Some(doc) = self.doc.as_object_mut() {
+            doc.retain(|field, _| !unsupported.contains(&field.as_str()));
         }
-        match role {
-            _ if is_function => {
-                return drop(self.doc.as_object_mut().map(|doc| doc.remove("port")));
-            }
-            ServiceRole::Server => self.set("kind", &node, "service"),
-            ServiceRole::Worker => {
-                self.set("kind", &node, "worker");
-                if node.get("stop_grace_period").is_none() {
-                    self.set("stop.grace", &node, "10s");
-                }
-            }
-            ServiceRole::Job => self.set("kind", &node, "job"),
-            ServiceRole::Unknown { .. } if self.doc.get("start_timeout").is_some() => {}
-            ServiceRole::Unknown { is_awaited } => {
-                let time = if is_awaited { "2m" } else { "30s" };
-                self.set("start_timeout", &node, time);
-                let text = format!(
-                    "service {} declares no port and will be treated as a worker unless it \
-                     listens on a port within {time}; set `expose` or `x-maelstrom: {{kind: \
-                     worker}}` to skip port detection",
-                    self.name
-                );
-                self.diagnostics.note(&node, text);
-            }
-        }
-        if is_container {
-            self.set("port_variable", &node, false);
-        }
-        match role {
-            ServiceRole::Server => {
-                let published = self.published().into_iter().map(|port| port.target);
-                let mut ports = BTreeSet::from_iter(published.chain(self.exposed()).chain(called));
+        match kind {
+            Kind::Function => return,
+            Kind::Service => {
+                let mut ports = self.declared_ports();
                 ports.retain(|port| self.doc["port"] != *port);
                 self.set("expose", &node, Json::from_iter(ports.into_iter().take(32)));
             }
-            ServiceRole::Job | ServiceRole::Worker => {
-                let fields = self.doc.as_object_mut().into_iter();
-                fields.for_each(|doc| {
-                    doc.retain(|field, _| {
-                        field != "port" && (field != "health" || role == ServiceRole::Worker)
-                    })
-                });
+            Kind::Worker if node.get("stop_grace_period").is_none() => {
+                self.set("stop.grace", &node, "10s");
             }
-            ServiceRole::Unknown { .. } => {}
+            Kind::Worker | Kind::Job => {}
         }
-        let replicas = self.infer_scale(role);
+        self.set("kind", &node, json!(kind));
+        if is_container {
+            self.set("port_variable", &node, false);
+        }
+        let replicas = self.read_scale(kind);
         // A service that scales on demand must start again for the next event.
         let is_static = replicas.is_some() && self.doc["instances"].get("min").is_some();
-        if is_container && is_static && !self.is_always_restarted() {
-            self.set("restart_policy", &node, "on-failure");
-        }
-        if role != ServiceRole::Job {
-            self.warn_about_restart_limit();
+        if is_container && is_static {
+            self.set("restart_policy", &node, self.restart_policy());
         }
         // Use the service name as host name, which Docker resolves to the container's own address.
         if is_container
             && replicas == Some(1)
-            && role != ServiceRole::Job
+            && kind != Kind::Job
             && self.doc.get("hostname").is_none()
             && self.doc["network"] != "host"
             && self.extension("network").and_then(Node::text) != Some("host")
@@ -405,14 +356,9 @@ impl Service<'_> {
 
     /// Sets instance limits to match Docker Compose's static replica count. Returns the count if it
     /// is fixed.
-    fn infer_scale(&mut self, role: ServiceRole) -> Option<u32> {
+    fn read_scale(&mut self, kind: Kind) -> Option<u32> {
         let node = self.node.clone();
-        let own = |field: &str| {
-            self.extension(field)
-                .or_else(|| self.extension(&format!("instances.{field}")))
-                .cloned()
-        };
-        let (min, max) = (own("min"), own("max"));
+        let [min, max, global] = ["min", "max", "global"].map(|key| self.instances(key).cloned());
         if let Some(mode) = node
             .get("deploy.mode")
             .filter(|mode| mode.text() == Some("global"))
@@ -420,14 +366,15 @@ impl Service<'_> {
             self.set("instances.global", mode, true);
             return None;
         }
-        if own("global").is_some_and(|global| global.is_true()) {
+        if global.is_some_and(|global| global.is_true()) {
             return None;
         }
-        let given = node.get("deploy.replicas").or_else(|| node.get("scale"));
-        let (replicas, at) =
-            given.map_or_else(|| (json!("1"), &node), |given| (given.json(), given));
+        let given = self.replicas().cloned();
+        let (replicas, at) = given
+            .as_ref()
+            .map_or_else(|| (json!("1"), &node), |given| (given.json(), given));
         let count = |value: &Json| value.as_str()?.parse::<u32>().ok();
-        if role != ServiceRole::Job && min.is_none() {
+        if kind != Kind::Job && min.is_none() {
             self.set("instances.min", at, replicas.clone());
         }
         let is_fixed =
@@ -470,6 +417,7 @@ impl Service<'_> {
             .zip(1..)
             .map(|(source, number)| (format!("{number}"), source.clone()));
         direct
+            .chain(self.host_route.clone().map(|route| (String::new(), route)))
             .chain(routes.unwrap_or_default().iter().map(listed_route))
             .chain(listed)
             .chain(
@@ -481,26 +429,14 @@ impl Service<'_> {
             .collect()
     }
 
-    /// Whether `x-maelstrom` replaces the sources of this kind that `ports` would create.
+    /// Whether the service receives events of this kind.
     pub(super) fn has_own_source(&self, kind: &str) -> bool {
-        self.own_sources().iter().any(|(_, source)| {
-            source.get(kind).is_some()
-                && source.get("http.redirect").is_none()
-                && !has_only_route_options(source)
-        })
+        let mut sources = self.own_sources().into_iter();
+        sources
+            .any(|(_, source)| source.get(kind).is_some() && source.get("http.redirect").is_none())
     }
 
-    fn checked_sources(
-        &self,
-        project: &str,
-        host: &str,
-        services: &[Self],
-        inferred: &BTreeMap<String, Json>,
-    ) -> Vec<(String, Json)> {
-        let routes = inferred
-            .iter()
-            .filter(|(_, doc)| doc["component"] == *self.component && doc["http"].is_object());
-        let routes = Vec::from_iter(routes);
+    fn checked_sources(&self, project: &str, host: &str, services: &[Self]) -> Vec<(String, Json)> {
         let mut all = Vec::new();
         let mut listed = BTreeSet::new();
         for route in self.route_list().unwrap_or_default() {
@@ -512,29 +448,23 @@ impl Service<'_> {
             }
         }
         for (name, node) in self.own_sources() {
-            if listed.contains(&name) {
-                all.push((
-                    format!("{}-{name}", self.component),
-                    json!({"http": {"host": host}}),
-                    node,
-                ));
-                continue;
-            }
-            if name.is_empty() && has_only_route_options(&node) && !routes.is_empty() {
-                all.extend(
-                    routes
-                        .iter()
-                        .map(|&(name, doc)| (name.clone(), doc.clone(), node.clone())),
-                );
-                continue;
-            }
+            // A route with only a path is for all hosts, unless it is in a list.
+            let has_host = listed.contains(&name)
+                || node
+                    .get("http")
+                    .is_some_and(|http| http.get("path").is_none());
+            let defaults = if has_host {
+                json!({"http": {"host": host}})
+            } else {
+                json!({})
+            };
             let name = match &*name {
                 "" if node.get("http.redirect").is_some() => format!("{}-redirect", self.component),
                 "" => self.component.clone(),
                 name if name.starts_with(&format!("{project}-")) => name.to_owned(),
                 name => format!("{}-{name}", self.component),
             };
-            all.push((name, json!({}), node));
+            all.push((name, defaults, node));
         }
         let source = |(name, mut doc, node): (String, Json, Node)| {
             merge(&mut doc, &node.json());
@@ -670,12 +600,4 @@ fn listed_route(route: &Node) -> (String, Node) {
         name,
         route.with(Value::Map(vec![("http".to_owned(), http)])),
     )
-}
-
-/// Whether the source is an `http` section without a host or path, which configures the routes of
-/// the service's published ports.
-fn has_only_route_options(source: &Node) -> bool {
-    source
-        .get("http")
-        .is_some_and(|http| http.get("host").is_none() && http.get("path").is_none())
 }

@@ -85,6 +85,8 @@ impl Kind {
     pub const BAKE: Self = Self(41);
     /// An event of the embedded queue.
     pub const QUEUED_EVENT: Self = Self(45);
+    /// The node of a project's direct services.
+    pub const PROJECT_NODE: Self = Self(47);
 }
 
 impl fmt::Display for Kind {
@@ -114,6 +116,7 @@ impl fmt::Display for Kind {
             Self::DEMAND => f.pad("demand"),
             Self::BAKE => f.pad("bake"),
             Self::QUEUED_EVENT => f.pad("queued event"),
+            Self::PROJECT_NODE => f.pad("project node"),
             Self(other) => write!(f, "kind-{other}"),
         }
     }

@@ -13,6 +13,7 @@ use clap::builder::{ArgPredicate, ValueParser};
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
+use ipnet::Ipv4Net;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
@@ -24,6 +25,7 @@ use crate::model::constraint::is_word;
 use crate::model::{ValueError, suggest, units};
 use crate::pki::certificates::CaId;
 use crate::proxy::TrustedProxies;
+use crate::runtime::docker::DEFAULT_POOL;
 use crate::transport::join::AnyToken;
 
 /// The runtime that runs components.
@@ -176,6 +178,10 @@ pub struct Config {
     /// Address of the Docker daemon [default: `$DOCKER_HOST`, otherwise the standard socket]
     #[arg(long, env = docker_variable(), value_name = "HOST")]
     pub docker_host: Option<String>,
+    /// Private IPv4 range from which each Docker network of a project gets a /24 subnet
+    #[arg(long, env = "MAEL_SUBNET_POOL", value_name = "CIDR")]
+    #[arg(default_value_t = DEFAULT_POOL, value_parser = subnet_pool)]
+    pub subnet_pool: Ipv4Net,
     /// Total memory that instances can reserve on this node. This is a budget for placement, and
     /// does not limit what instances use [default: 80% of system memory]
     #[arg(long, env = "MAEL_MEMORY", value_name = "SIZE")]
@@ -464,6 +470,14 @@ pub fn host_port(text: &str) -> Result<String, ValueError> {
     is_valid
         .then(|| text.to_owned())
         .ok_or_else(|| ValueError::new("is not a valid address", allowed))
+}
+
+fn subnet_pool(text: &str) -> Result<Ipv4Net, ValueError> {
+    // Bridges are named after the 12 bits that precede the last byte.
+    let pool = text.parse::<Ipv4Net>().ok();
+    let pool = pool.filter(|pool| (12..=24).contains(&pool.prefix_len()));
+    let allowed = "an IPv4 range from /12 to /24, such as 10.200.0.0/16";
+    pool.ok_or_else(|| ValueError::new("is not a valid subnet pool", allowed))
 }
 
 fn memory(text: &str) -> Result<u64, ValueError> {

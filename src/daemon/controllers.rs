@@ -35,6 +35,7 @@ mod labels;
 mod offsite;
 mod parking;
 mod previews;
+mod project_nodes;
 mod release;
 mod rollout;
 mod rotation;
@@ -68,6 +69,7 @@ pub(crate) fn start(
     runner.spawn(previews::PreviewController(Arc::clone(services)));
     runner.spawn(labels::LabelController::new(services));
     runner.spawn(volumes::binding::BindingController::new(services));
+    runner.spawn(project_nodes::ProjectNodeController::new(services));
     runner.spawn(volumes::boot_gate::BootGateController(Arc::clone(services)));
     runner.spawn(volumes::moves::MoveController::new(services));
     runner.spawn(volumes::seeds::SeedController(Arc::clone(services)));
@@ -92,6 +94,9 @@ pub(crate) fn start(
     runner.spawn(blobs::BlobController::new(services));
     runner.spawn(gc::images::ImageController::new(services));
     runner.spawn(gc::logs::LogController::new(services, config));
+    if let Some(networks) = gc::networks::NetworkController::new(services) {
+        runner.spawn(networks);
+    }
     runner.spawn(gc::orphans::OrphanController::new(services));
 }
 

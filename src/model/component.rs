@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
-use crate::base::id::ComponentName;
+use crate::base::id::{ComponentName, ProjectName};
 use crate::model::blob::Digest;
 use crate::model::cfg::SettingRef;
 use crate::model::constraint::Constraint;
@@ -18,6 +18,7 @@ use crate::model::seed::Seed;
 use crate::model::volume_move::VolumeMove;
 
 mod container;
+mod direct;
 mod document;
 mod engine;
 mod fields;
@@ -35,6 +36,7 @@ mod warnings;
 mod workload;
 
 pub use container::{ContainerOptions, ENGINE_SOCKET_PATHS, PID_MAX, ulimit};
+pub use direct::HOST_NUMBERS;
 pub use document::merge;
 pub use engine::{DeviceRequest, GPU_LABEL, VolumeDriver, runtime_label};
 pub(in crate::model) use fields::REQUEST_TIMEOUTS;
@@ -109,6 +111,13 @@ pub struct Component {
     /// The component's names on cluster-wide networks, whose members are peers of each other.
     pub network_aliases: Vec<NetworkAlias>,
     pub network_links: Vec<NetworkLink>,
+    /// The project whose node and Docker networks the component uses while it has one static
+    /// instance; see [`Component::direct_project`].
+    pub project: Option<ProjectName>,
+    /// See [`Component::fixed_host_number`].
+    pub host_number: Option<u32>,
+    /// The networks of `network_aliases` that have no outbound connectivity.
+    pub internal_networks: Vec<String>,
     /// Environment variables. The `MAELSTROM_` prefix is reserved.
     pub env: BTreeMap<String, String>,
     /// The settings that each instance gets. The component's own settings are given to it without
@@ -218,9 +227,9 @@ impl Component {
         !self.port_variable && (!self.peers.is_empty() || self.network.is_some())
     }
 
-    /// Whether an instance that exits with code 0 has completed, and is not replaced.
+    /// Whether an instance that exits may have completed, and is then not replaced.
     pub fn can_complete(&self) -> bool {
-        self.restart_policy == RestartPolicy::OnFailure
+        self.restart_policy != RestartPolicy::Always
             && matches!(self.kind, Kind::Service | Kind::Worker)
             && !self.is_global
     }
@@ -413,7 +422,8 @@ pub struct HealthCheckConfig {
     pub interval: Duration,
     /// Timeout per check.
     pub timeout: Duration,
-    /// Consecutive failures after which the instance is replaced.
+    /// Consecutive failures after which the instance is unhealthy; see
+    /// [`Component::replaces_unhealthy`].
     pub failures: NonZeroU32,
 }
 
@@ -454,6 +464,8 @@ pub enum RestartPolicy {
     Always,
     /// Only if its exit code is not 0.
     OnFailure,
+    /// Never.
+    No,
 }
 
 /// Session affinity: whether a client sticks to one instance for that instance's lifetime.

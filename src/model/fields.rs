@@ -21,7 +21,7 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 use strum::VariantArray;
 
-use crate::base::id::ComponentName;
+use crate::base::id::{ComponentName, ProjectName};
 use crate::model::schema::FieldType;
 use crate::model::units::{format_bytes, format_duration};
 
@@ -252,6 +252,7 @@ as_json!(
     NonZeroU32,
     String,
     ComponentName,
+    ProjectName,
     BTreeMap<String, String>
 );
 

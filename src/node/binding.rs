@@ -9,9 +9,11 @@ use crate::base::id::NodeId;
 use crate::model::Component;
 use crate::model::component::NodeBinding;
 
+mod direct;
 mod project;
 mod shared;
 
+pub use direct::relocate;
 pub use project::{DataLocations, ProjectPlacement, combined_needs};
 pub use shared::{SharedVolumeUsers, VolumeNodeConflict};
 
@@ -31,6 +33,14 @@ impl NodeDirectory<'_> {
     /// Data on a removed node exists nowhere else. The component therefore waits until the same
     /// machine rejoins or an operator rebinds it.
     pub fn new_binding(&self, component: &Component) -> Option<NodeBinding> {
+        if let (Some(binding), None) = (&component.home, component.named_node())
+            && component.is_stateful()
+            && component.direct_project().is_some()
+            && !binding.locates_data()
+        {
+            // The data of a direct service is created on the node of its project.
+            return Some(self.binding_for(component, binding.node));
+        }
         if component.home.is_some() || component.named_node().is_some() {
             return self.initial_binding(component);
         }
@@ -344,6 +354,7 @@ mod tests {
             &components,
             &data,
             preferred.map(NodeId),
+            None,
             &placement,
         )?;
         Ok(placed.bindings.values().map(|one| one.node.0).collect())

@@ -139,6 +139,17 @@ impl PlacementSnapshot {
         )
     }
 
+    /// Whether running instances can stay on a node, as they do on a cordoned one; `None` for an
+    /// unknown node.
+    pub fn keeps(&self, node: NodeId, needs: &NodeRequirements<'_>) -> Option<bool> {
+        let node = &self.nodes.get(&node)?.node;
+        Some(
+            node.presence.keeps_instances()
+                && node.mode != NodeMode::Draining
+                && needs.unmet_requirement(node).is_none(),
+        )
+    }
+
     /// Whether a node is known to lack the engine or the labels, regardless of its mode and size.
     pub fn violates_constraints(&self, node: NodeId, needs: &NodeRequirements<'_>) -> bool {
         let needs = NodeRequirements {

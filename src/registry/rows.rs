@@ -35,6 +35,7 @@ pub(crate) mod offsite;
 pub(crate) mod overrides;
 pub(crate) mod owners;
 pub(crate) mod previews;
+pub(crate) mod project_nodes;
 pub(crate) mod projects;
 pub(crate) mod queued_events;
 pub(crate) mod releases;
@@ -194,6 +195,7 @@ kinds! {
     snapshot_policies: SnapshotPolicyRows,
     previews: PreviewRows,
     projects: ProjectRows,
+    project_nodes: ProjectNodeRows,
     releases: ReleaseRows,
     alerts: AlertRows,
     notification_logs: NotificationLogRows,

@@ -47,6 +47,7 @@ mod login;
 mod marker;
 mod network;
 mod parking;
+mod project_networks;
 mod pull;
 mod quiesce;
 mod retry;
@@ -64,6 +65,7 @@ pub use create::{
     LABEL_CLUSTER, LABEL_COMPONENT, LABEL_INSTANCE, LABEL_NODE, LABEL_PORT, LABEL_VERSION,
 };
 pub use parking::ParkedContainers;
+pub use project_networks::{DEFAULT_POOL, NetworkOwner, ProjectNetworks};
 pub use quiesce::run_thaw_watchdog;
 
 use client::{CallError, Client, LONG_TIMEOUT};
@@ -340,6 +342,10 @@ impl Runtime for DockerRuntime {
         Some(VolumeCopier(Arc::clone(&self.0)))
     }
 
+    fn networks(&self) -> Option<ProjectNetworks> {
+        Some(ProjectNetworks(Arc::clone(&self.0)))
+    }
+
     fn parked(&self) -> Option<ParkedContainers> {
         self.0
             .client
@@ -520,8 +526,8 @@ impl Runtime for DockerRuntime {
             .map_or(&[], Vec::as_slice)
     }
 
-    fn completed_version<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<String>> {
-        Box::pin(events::completed_version(&self.0, id))
+    fn own_exit<'a>(&'a self, id: &'a InstanceId) -> BoxFuture<'a, Option<(String, i32)>> {
+        Box::pin(events::own_exit(&self.0, id))
     }
 
     fn run_by_other_nodes(&self) -> BoxFuture<'_, Result<Vec<String>, RuntimeError>> {

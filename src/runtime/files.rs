@@ -111,8 +111,7 @@ impl InstanceFiles {
         entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
     }
 
-    /// Writes an instance's files, replacing existing ones. `own_ports` are ports that the instance
-    /// listens on but its definition does not declare.
+    /// Writes an instance's files, replacing existing ones.
     ///
     /// # Errors
     /// No tmpfs is available, or it is full. No files are left behind.
@@ -120,7 +119,7 @@ impl InstanceFiles {
         &self,
         spec: &InstanceSpec,
         reader: FileAccess,
-        own_ports: &[u16],
+        names: Option<MeshNames>,
     ) -> Result<SettingsFiles, RuntimeError> {
         let has_files =
             (spec.cfg.iter()).any(|given| matches!(given.to, InjectionMode::File { .. }));
@@ -135,14 +134,12 @@ impl InstanceFiles {
                 TMPFS_MOUNTS.join(" or ")
             )));
         };
-        let names = MeshNames::of(spec);
         if !has_files && names.is_none() {
             return Ok(SettingsFiles::default());
         }
         let placed = self.write(root, spec, reader).and_then(|mut placed| {
-            if let Some(mut names) = names {
+            if let Some(names) = names {
                 let dir = root.join(spec.id.as_str()).join(MESH_DIR);
-                names.own_ports.extend(own_ports);
                 names.write(spec, &dir)?;
                 placed.calls = Some((names, dir));
                 self.has_new_caller.notify_one();
@@ -394,7 +391,7 @@ mod tests {
             (FileAccess::Anyone, 0o755, 0o444),
         ] {
             let spec = spec(given());
-            let placed = files.write_files(&spec, reader, &[]).expect("placed");
+            let placed = files.write_files(&spec, reader, None).expect("placed");
             let named = placed.dir.expect("a named one");
             assert_eq!(fs::read(named.join("a.key")).expect("there"), b"one");
             let read: Vec<_> = placed
@@ -423,7 +420,7 @@ mod tests {
         let variable =
             SettingValue::new(InjectionMode::Variable("A".into()), b"x").expect("a text");
         files(dir.path())
-            .write_files(&spec(vec![variable]), FileAccess::Daemon, &[])
+            .write_files(&spec(vec![variable]), FileAccess::Daemon, None)
             .expect("nothing to do");
         assert!(!dir.path().join("root").exists());
         let none = InstanceFiles {
@@ -432,7 +429,7 @@ mod tests {
             has_new_caller: Notify::new(),
         };
         let error = none
-            .write_files(&spec(vec![file("a", "hush")]), FileAccess::Daemon, &[])
+            .write_files(&spec(vec![file("a", "hush")]), FileAccess::Daemon, None)
             .expect_err("no place");
         assert!(
             error.reason.contains("component api") && error.reason.contains("tmpfs"),
@@ -448,7 +445,7 @@ mod tests {
         fs::create_dir(&elsewhere).expect("a directory");
         std::os::unix::fs::symlink(&elsewhere, &root).expect("a link");
         let error = files
-            .write_files(&spec(vec![file("a", "hush")]), FileAccess::Daemon, &[])
+            .write_files(&spec(vec![file("a", "hush")]), FileAccess::Daemon, None)
             .expect_err("a link");
         assert!(
             error.reason.contains("other users can access") && !error.reason.contains("hush"),
@@ -460,7 +457,7 @@ mod tests {
         fs::set_permissions(&root, fs::Permissions::from_mode(0o755)).expect("ours");
         assert!(
             files
-                .write_files(&spec(vec![file("a", "hush")]), FileAccess::Daemon, &[])
+                .write_files(&spec(vec![file("a", "hush")]), FileAccess::Daemon, None)
                 .is_err()
         );
     }
@@ -478,7 +475,7 @@ mod tests {
         });
         for spec in [&one, &other] {
             files
-                .write_files(spec, FileAccess::Daemon, &[])
+                .write_files(spec, FileAccess::Daemon, None)
                 .expect("placed");
         }
         files.sweep(|id| *id == other.id);

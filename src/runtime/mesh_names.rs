@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::InstanceSpec;
 use crate::base::atomic_file::{self, Durability};
 use crate::base::hash::hash64;
-use crate::base::id::ComponentName;
+use crate::base::id::{ComponentName, ProjectName};
 use crate::model::component::{Component, Kind, ServiceDependency, Workload};
 use crate::supervisor::dns::{DnsTable, TABLE_FILE};
 
@@ -59,6 +59,10 @@ pub struct MeshNames {
     pub callees: Vec<Callee>,
     /// The component's `peers` when the instance started.
     pub peers: BTreeMap<String, ComponentName>,
+    /// The project of a direct service.
+    pub project: Option<ProjectName>,
+    /// The first address of each project network that the instance is on, by network name.
+    pub subnets: BTreeMap<String, Ipv4Addr>,
     /// The hostname to restore, if Docker was given only its first label.
     pub hostname: Option<String>,
     /// Whether only an admin may define the instance.
@@ -102,6 +106,11 @@ pub fn dynamic_address(name: &str, taken: &mut BTreeSet<Ipv4Addr>) -> Ipv4Addr {
     }
 }
 
+/// The address with this last byte in a project network.
+pub fn host_address(subnet: Ipv4Addr, number: u8) -> Ipv4Addr {
+    subnet | Ipv4Addr::from_bits(number.into())
+}
+
 /// Replaces the DNS table in an instance's directory.
 ///
 /// # Errors
@@ -125,7 +134,11 @@ pub(super) fn qualified_hostname(component: &Component) -> Option<&str> {
     let hostname = image.container.hostname.as_deref();
     // In the node's UTS namespace, restoring the hostname would rename the node.
     let hostname = hostname.filter(|_| image.container.uts.is_none());
-    hostname.filter(|name| name.contains('.') && component.network.is_none())
+    hostname.filter(|name| name.contains('.') && is_on_shared_network(component))
+}
+
+fn is_on_shared_network(component: &Component) -> bool {
+    component.network.is_none() && component.project_networks().is_empty()
 }
 
 impl MeshNames {
@@ -171,6 +184,8 @@ impl MeshNames {
         let names = Self {
             callees: callees.collect(),
             peers: component.peer_names(),
+            project: component.direct_project().cloned(),
+            subnets: BTreeMap::new(),
             hostname: qualified_hostname(component).map(str::to_owned),
             is_privileged: component.privilege().is_some(),
             invoke_api: invokes.then(|| {
@@ -258,7 +273,7 @@ impl MeshNames {
             fs::set_permissions(dir.join(HOSTS), readable)?;
         }
         if self.has_names() && !self.is_on_host {
-            let is_shared = spec.component.network.is_none();
+            let is_shared = is_on_shared_network(&spec.component);
             let network = match &spec.component.workload {
                 Workload::Image(image) if image.container.internal => INTERNAL_NETWORK,
                 Workload::Image(_) | Workload::Command(_) => SHARED_NETWORK,

@@ -34,6 +34,7 @@ use super::exec::Pipes;
 use super::files::{FileAccess, InstanceFiles, SettingsFiles};
 use super::freezer;
 use super::logs::LogStore;
+use super::mesh_names::MeshNames;
 use super::{
     AdoptedInstance, BlobFetcher, BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, Progress,
     ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, listening, supervisor,
@@ -278,7 +279,9 @@ impl Inner {
             .create(wanted.cwd.is_none(), files)
             .inspect_err(|_| instance_dir.clear())
             .map_err(io)?;
-        let settings_files = self.files.write_files(spec, FileAccess::Daemon, &[]);
+        let settings_files = self
+            .files
+            .write_files(spec, FileAccess::Daemon, MeshNames::of(spec));
         let started = settings_files.and_then(|settings_files| {
             self.spawn(spec, (address, listener), &instance_dir, &settings_files)
         });

@@ -9,6 +9,7 @@ use crate::support::daemon::Daemon;
 use crate::support::machines::DockerHosts;
 use crate::support::workstation::{Workstation, assert_has, outcome};
 
+mod direct;
 mod mounts;
 
 /// Creates a client machine with the sample projects and their images.
@@ -55,10 +56,9 @@ impl SampleProject<'_> {
     }
 
     fn apply(&self, code: i32, more: &str) -> String {
-        self.run(
-            code,
-            format!("apply -f {} -p {} {more}", self.file, self.name).trim(),
-        )
+        let Self { file, name, .. } = self;
+        let line = format!("apply -f {file} -p {name} --host {name}.localhost {more}");
+        self.run(code, line.trim())
     }
 
     /// Fetches a page from the last node, waiting for the route to replicate.
@@ -163,8 +163,8 @@ fn healthy_first(sample: &SampleProject<'_>) {
 
 fn workers(sample: &SampleProject<'_>) {
     assert_has(
-        &sample.apply(0, "--host chat.localhost"),
-        &["starts 1 worker", "maelctl port-forward chat-db 5432"],
+        &sample.apply(0, ""),
+        &["starts 1 instance", "maelctl port-forward chat-db 5432"],
     );
     let done = || {
         sample
@@ -264,7 +264,7 @@ fn not_as_it_is(sample: &SampleProject<'_>) {
             .split(':')
             .next()
     });
-    assert_eq!(Vec::from_iter(lines), ["10", "17", "20"], "{output}");
+    assert_eq!(Vec::from_iter(lines), ["5", "10", "17", "20"], "{output}");
     sample.run(5, "project show refused");
 }
 
@@ -437,7 +437,11 @@ services:
     deploy: {placement: {constraints: [node.hostname == n0]}}
 ",
     );
-    laptop.expect(0, &cluster.nodes[0], "apply --allow devices");
+    laptop.expect(
+        0,
+        &cluster.nodes[0],
+        "apply --allow devices --host site.localhost",
+    );
     let facts = laptop.expect(
         0,
         &cluster.nodes[0],

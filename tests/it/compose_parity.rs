@@ -1,6 +1,8 @@
 //! Differential test: runs the project shapes in `tests/differential` under Docker Compose and on a
 //! three-node cluster, and compares what they observe. `SHAPE=NAME` runs a single shape.
 
+#![expect(clippy::print_stdout, reason = "shows what was compared")]
+
 use std::net::TcpListener;
 use std::ops::Range;
 use std::path::{Path, PathBuf};

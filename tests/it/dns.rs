@@ -13,7 +13,7 @@ use crate::support::image::TestImage;
 use crate::support::maelctl::code_and_text;
 use crate::support::workstation::{Workstation, assert_has, outcome};
 
-/// All servers are classified as workers, and run on another node than the client.
+/// The servers declare no port. All services are in the mesh, and the client runs on a node of its own.
 const PROJECT: &str = "name: dns
 networks: {back: {}}
 x-box: &box
@@ -186,7 +186,7 @@ fn services_resolve_exactly_the_names_on_their_networks() {
 
 #[test]
 #[ignore = "requires root and Docker"]
-fn projects_share_an_external_network_and_labels_become_routes() {
+fn projects_that_share_a_network_name_meet_in_the_mesh() {
     let (image, laptop) = (TestImage::get(), Workstation::new());
     let cluster = Cluster::start_of("dns-shared", 1, "docker");
     let node = &cluster.nodes[0];
@@ -198,26 +198,16 @@ fn projects_share_an_external_network_and_labels_become_routes() {
         let networks = json!({"default": {"external": true, "name": "proxy"}});
         let file = json!({"name": project, "services": {name: service}, "networks": networks});
         laptop.write("compose.yaml", &file.to_string());
-        laptop.expect(0, node, "apply --traefik-config dynamic.yml");
+        laptop.expect(0, node, "apply");
         instances(node, project).remove(0)
     };
-    laptop.write(
-        "dynamic.yml",
-        "http: {middlewares: {default: {compress: {}}}}",
-    );
-    let labels = [
-        "traefik.http.routers.web.middlewares=default@file",
-        "traefik.http.routers.web.rule=Host(`wiki.test`)",
-        "traefik.http.services.web.loadbalancer.server.port=8080",
-    ];
     let web = apply(
         "first",
         "web",
-        json!({"labels": labels, "external_links": ["second-db-1:sql"]}),
+        json!({"expose": [8080], "external_links": ["second-db-1:sql"]}),
     );
     let db = apply("second", "db", json!({"expose": [8080]}));
 
-    assert_has(&node.ask("wiki.test", "/hostname").1, &["web"]);
     let fetch = |from: &str, host: &str| {
         output(
             from,

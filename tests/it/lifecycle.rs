@@ -1,5 +1,6 @@
 //! Completion and readiness of Compose services.
 
+use std::net::TcpStream;
 use std::time::Duration;
 
 use crate::compose::laptop;
@@ -147,18 +148,15 @@ fn idle_port_fails_a_release_only_if_it_was_open_before() {
     let node = &cluster.nodes[0];
     let file = "name: p
 services:
-  web: {image: 'sample-web:1', command: httpd -f -p 8080 -h /etc, ports: ['3000:3000', '8080:8080'], init: true}
+  web: {image: 'sample-web:1', command: httpd -f -p 8080 -h /etc, ports: ['3000:3000', '8081:8080'], init: true, x-maelstrom: {http: {port: 3000}}}
 ";
     laptop.write("compose.yaml", file);
     laptop.expect(0, node, "apply");
-    assert_eq!(node.ask("8080.p.localhost", "/passwd").0, 200);
-    assert_eq!(node.ask("p.localhost", "/passwd").0, 502);
 
-    laptop.edit(
-        "compose.yaml",
-        "-p 8080 -h /etc",
-        "-p 3000, x-maelstrom: {start_timeout: 2s}",
-    );
+    assert!(TcpStream::connect((machines.hosts.site(0).host, 8081)).is_ok());
+    assert_eq!(node.ask("p.localhost", "/passwd").0, 502);
+    laptop.edit("compose.yaml", "-p 8080", "-p 3000");
+    laptop.edit("compose.yaml", "{http:", "{start_timeout: 2s, http:");
     assert_has(
         &laptop.expect(1, node, "apply"),
         &["nothing is listening on port 8080"],
@@ -178,7 +176,7 @@ services:
 ";
     laptop.write("compose.yaml", file);
     laptop.write(".env", "PASSWORD=hunter2hunter2");
-    laptop.expect(0, node, "apply --detach");
+    laptop.expect(0, node, "apply --detach --host p.test");
     node.until("both causes are shown", || {
         let (_, text) = laptop.run(node, "project show p");
         assert!(

@@ -73,9 +73,9 @@ fn remote_client_appears_as_localhost_only_with_consent() {
 
 #[test]
 #[ignore = "requires root and dockerd"]
-fn published_ports_keep_client_addresses_their_node_and_their_bind_address() {
+fn published_ports_keep_client_addresses_and_their_bind_address() {
     let machines = DockerHosts::start("publish", 2);
-    let (mut cluster, laptop) = (machines.cluster(), Workstation::new());
+    let (cluster, laptop) = (machines.cluster(), Workstation::new());
     let (node, hosts) = (&cluster.nodes[0], &machines.hosts);
     let apply = |code, port: u16| {
         let mail = json!({
@@ -92,8 +92,14 @@ fn published_ports_keep_client_addresses_their_node_and_their_bind_address() {
         laptop.expect(code, node, "apply -p p")
     };
     let plan = apply(0, 25);
-    assert_has(&plan, &["pinned to node n", "stop-first"]);
-    let index = usize::from(plan.contains("pinned to node n1"));
+    assert_has(
+        &plan,
+        &[
+            "open to other machines and projects on node n",
+            "stop-first",
+        ],
+    );
+    let index = usize::from(plan.contains("on node n1"));
     let (host, client) = (hosts.site(index).host, SWITCH.to_string());
     assert_eq!(ping(host, 25).expect("a response"), client);
     let (udp, mut buffer) = (UdpSocket::bind((SWITCH, 0)).expect("a socket"), [0; 64]);
@@ -120,14 +126,7 @@ fn published_ports_keep_client_addresses_their_node_and_their_bind_address() {
     assert_has(&apply(1, 27), &["address already in use"]);
     node.until("the release is rolled back", || ping(host, 25).is_ok());
 
-    let drain = laptop.expect(0, node, &format!("node drain n{index}"));
-    assert_has(&drain, &["maelctl comp set p-mail --constraint node=OTHER"]);
-
-    let _data = cluster.nodes.remove(index).kill_9();
-    let node = &cluster.nodes[0];
-    node.until("the node is removed", || {
-        laptop.run(node, &format!("node rm n{index}")).0 == 0
-    });
+    laptop.expect(0, node, &format!("node drain n{index}"));
     node.until("the other node takes over", || {
         ping(hosts.site(1 - index).host, 25).is_ok()
     });
@@ -150,7 +149,7 @@ fn tcp_source_on_a_taken_port_is_a_problem_until_the_port_is_free() {
 fn plan_rejects_a_tcp_source_on_a_port_that_the_release_publishes() {
     let (node, laptop) = (Daemon::start("process"), Workstation::new());
     let file = "services:
-  a: {image: a, ports: ['2222:22'], x-maelstrom: {pull: never, instances: {global: true}}}
+  a: {image: a, ports: ['2222:22'], x-maelstrom: {pull: never, instances: {global: true}, publish: ['2222:22']}}
   b: {image: b, x-maelstrom: {pull: never, tcp: {listen: 2222, port: 22}}}
 ";
     laptop.write("compose.yaml", file);
@@ -162,7 +161,7 @@ fn plan_rejects_a_tcp_source_on_a_port_that_the_release_publishes() {
 
 #[test]
 #[ignore = "requires root and dockerd"]
-fn own_proxy_gets_ports_80_and_443_or_the_unclaimed_hosts() {
+fn own_proxy_gets_ports_80_and_443_unless_the_node_listens_on_them() {
     let (machines, laptop) = (DockerHosts::start("own-proxy", 1), Workstation::new());
     let proxy =
         json!({"image": IMAGE, "ports": ["80:80", "443:443"], "x-maelstrom": {"pull": "never"}});
@@ -172,7 +171,7 @@ fn own_proxy_gets_ports_80_and_443_or_the_unclaimed_hosts() {
     );
     for (listener, code, expected) in [
         ("0.0.0.0:81", 3, &["publishes 80:80, 443:443"][..]),
-        ("0.0.0.0:80", 3, &["publishes 443:443", "http://*/"]),
+        ("0.0.0.0:80", 6, &["80 is already used", "--host HOST"]),
         ("0.0.0.0:443", 6, &["443 is already used", "upstream_tls"]),
     ] {
         let cluster = machines.cluster_with(1, &["--metrics", listener]);

@@ -105,10 +105,6 @@ struct PlanArgs {
     /// Time from this deployment until the preview is deleted with its volumes
     #[arg(long, value_name = "DURATION", requires = "preview", default_value = "48h", value_parser = cli::duration)]
     ttl: Duration,
-    /// YAML configuration file of a Traefik outside the project, which defines the middlewares and
-    /// entry points that labels refer to (repeatable)
-    #[arg(long, value_name = "FILE")]
-    traefik_config: Vec<PathBuf>,
     /// Remove components that are no longer in the Compose file, but keep their volumes
     #[arg(long)]
     prune: bool,
@@ -241,7 +237,6 @@ impl PlanArgs {
                     .and_then(|view| view.host);
             }
         }
-        files.traefik_files = self.traefik_config;
         files.consent = Consent {
             rules: with_environment(self.allow)?,
             granted: consent::load().remove(&files.dir).unwrap_or_default(),

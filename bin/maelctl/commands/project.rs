@@ -171,10 +171,19 @@ pub(super) fn plan_text(plan: &ProjectPlan) -> String {
         lines.extend(change.fields.iter().map(|field| format!("      {field}")));
     }
     lines.extend(plan.volumes.iter().map(volume_line));
-    if let Some(node) = &plan.image_volume_node {
+    if !plan.direct.is_empty() {
+        let node = plan.node.as_ref();
+        let node = node.map_or_else(|| "one node".to_owned(), |name| format!("node {name}"));
+        let names = plan.direct.join(", ");
         lines.push(format!(
-            "  anonymous volumes (Dockerfile VOLUME) will be placed on node {node} by default"
+            "  direct, on {node} and the project's networks: {names}"
         ));
+        if !plan.mesh.is_empty() {
+            lines.push(format!(
+                "  through the service mesh: {}",
+                plan.mesh.join(", ")
+            ));
+        }
     }
     Vec::from_iter(lines.iter().map(|line| sanitized(line))).join("\n")
 }

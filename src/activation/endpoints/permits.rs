@@ -405,6 +405,8 @@ pub struct EndpointSet {
     pub outcomes: OutcomeTracker,
     /// Per-path metrics of the requests that entered the cluster at this node.
     pub paths: PathMeter,
+    /// Why an instance fails its health checks, if that does not get it replaced.
+    pub failed_check: Mutex<Option<String>>,
     /// Whether other nodes have ready instances.
     has_peers: AtomicBool,
     outliers: ArcSwap<Vec<Outlier>>,
@@ -420,6 +422,7 @@ impl EndpointSet {
             meters: Mutex::default(),
             outcomes: OutcomeTracker::default(),
             paths: PathMeter::default(),
+            failed_check: Mutex::default(),
             has_peers: AtomicBool::new(false),
             outliers: ArcSwap::default(),
         }

@@ -100,10 +100,15 @@ pub struct ProjectPlan {
     /// The volumes and host paths that pin the project's components, with their nodes.
     #[serde(default)]
     pub volumes: Vec<PlannedVolume>,
-    /// The name of the default node for volumes that the images of new components declare, which
-    /// are unknown until the images are pulled. Absent in a single-node cluster.
+    /// The direct services, which run together on the project's Docker networks.
+    #[serde(default)]
+    pub direct: Vec<String>,
+    /// The name of their node. Absent if no node can run them now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image_volume_node: Option<String>,
+    pub node: Option<String>,
+    /// The other components, which are reached through the service mesh.
+    #[serde(default)]
+    pub mesh: Vec<String>,
     pub warnings: Vec<String>,
     /// Images not found in any image registry.
     pub unresolved: Vec<String>,

@@ -20,7 +20,7 @@ services:
   admin:
     image: registry.example/live:latest
     expose: [80]
-    labels: ['traefik.http.routers.a.rule=Host(`backoffice.example`)']
+    x-maelstrom: {http: {host: backoffice.example}}
 ";
 
 #[test]
@@ -103,7 +103,8 @@ fn preview_inherits_no_local_secret_or_name() {
 
 #[test]
 fn preview_is_a_subdomain_of_the_default_host_and_does_not_upload_its_env_file() {
-    let file = "services: {web: {image: web, ports: ['80:80'], volumes: ['./app:/app']}}";
+    let file =
+        "services: {web: {image: web, x-maelstrom: {http: {port: 80}}, volumes: ['./app:/app']}}";
     let options = Options {
         preview: Some("pr".to_owned()),
         env_files: vec!["app/vars".into()],

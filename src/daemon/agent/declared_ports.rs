@@ -131,7 +131,7 @@ impl DeclaredPorts<'_> {
 
     /// Whether the revision has yet to become healthy. A rollback does not count, because nothing
     /// would replace it if it failed.
-    fn is_new_revision(&self) -> bool {
+    pub(super) fn is_new_revision(&self) -> bool {
         revisions::current_revision(&self.context.catalog.read(), &self.component.name)
             .is_some_and(|one| one.why == ChangeReason::Put && !one.is_healthy())
     }

@@ -406,6 +406,7 @@ impl InstanceWorker {
             id,
             worker_context,
             abandoned: abandoned.clone(),
+            is_adopted: false,
         };
         let task = telemetry::spawn_supervised("instance worker", work.run(receiver));
         Self {
@@ -438,10 +439,12 @@ struct InstanceTask {
     id: InstanceId,
     worker_context: Arc<WorkerContext>,
     abandoned: CancellationToken,
+    /// Whether an earlier daemon process started the instance.
+    is_adopted: bool,
 }
 
 impl InstanceTask {
-    async fn run(self, mut commands: mpsc::Receiver<WorkerCommand>) {
+    async fn run(mut self, mut commands: mpsc::Receiver<WorkerCommand>) {
         while let Some(command) = commands.recv().await {
             match command {
                 WorkerCommand::Start {
@@ -459,6 +462,7 @@ impl InstanceTask {
                     self.report(ActivationInput::Ready(self.id.clone())).await;
                 }
                 WorkerCommand::Watch { component, address } => {
+                    self.is_adopted = true;
                     self.watch(&component, address, component.start_timeout)
                         .await
                 }
@@ -734,7 +738,7 @@ impl InstanceTask {
         if is_server && self.worker_context.has_ready_instance(&component.name) {
             self.until_accepting(address, &left).await?;
         }
-        self.until_passing(left(), || self.last_checks(component, address))
+        self.until_passing(component, left(), || self.last_checks(component, address))
             .await?;
         let context = &self.worker_context;
         if is_server
@@ -748,8 +752,12 @@ impl InstanceTask {
     }
 
     /// Repeats a check for up to `limit`, and meanwhile reports why it fails.
+    ///
+    /// The check of a Compose service gates only its release. A later start, such as after a reboot,
+    /// waits as long as Docker takes to report it unhealthy, unless another instance serves.
     async fn until_passing<F>(
         &self,
+        component: &Component,
         limit: Duration,
         check: impl Fn() -> F,
     ) -> Result<(), HealthError>
@@ -759,6 +767,15 @@ impl InstanceTask {
         let (clock, mut failures, mut report_after) = (Clock::new(), 0, CHECK_REPORT_DELAY);
         while let Err(problem) = check().await {
             let elapsed = clock.mono().since(Mono(0));
+            let (context, health) = (&self.worker_context, &component.health);
+            let is_overdue = elapsed >= health.interval * health.failures.get()
+                && !context.has_ready_instance(&component.name);
+            if !component.replaces_unhealthy()
+                && (self.is_adopted || is_overdue || elapsed >= limit)
+                && !context.ports(&self.id, component).is_new_revision()
+            {
+                return Ok(());
+            }
             if elapsed >= limit {
                 return Err(problem);
             }
@@ -810,14 +827,17 @@ impl InstanceTask {
     ) -> Result<(), HealthError> {
         if !component.health.has_command() {
             tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
-            return Ok(());
         }
         let context = &self.worker_context;
         let check = || async move {
+            if component.health.command.is_empty() && component.is_compose_service() {
+                // `condition: service_healthy` can refer to the check of the image.
+                return Ok(context.runtime.check(&self.id).await.unwrap_or(Ok(()))?);
+            }
             let target = context.subject(component, address);
             context.run_check(&self.id, component, &target).await
         };
-        self.until_passing(limit, check).await
+        self.until_passing(component, limit, check).await
     }
 
     /// Waits until the component's kind changes to worker.

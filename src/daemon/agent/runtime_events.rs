@@ -17,10 +17,12 @@ use crate::base::time::Mono;
 use crate::daemon::DaemonError;
 use crate::daemon::config::{Config, RuntimeChoice};
 use crate::daemon::lifecycle::standalone;
+use crate::deploy::Outcome;
+use crate::model::component::RestartPolicy;
 use crate::model::event_kind::EventKind;
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::Catalog;
-use crate::registry::rows::observations;
+use crate::registry::rows::{components, observations, revisions};
 use crate::registry::writer::RegistryWriter;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::logs::{LogStore, Retention};
@@ -58,7 +60,8 @@ impl OpenRuntime {
         let record = async {
             for id in self.runtime.exited_before_adoption() {
                 if can_complete(catalog, id)
-                    && let Some(version) = self.runtime.completed_version(id).await
+                    && let Some((version, code)) = self.runtime.own_exit(id).await
+                    && is_final(catalog, id, code)
                 {
                     record_completion(writer, id, version).await;
                 }
@@ -85,6 +88,9 @@ pub(crate) async fn open_runtime(
     let logs = Arc::new(logs.map_err(DaemonError::io("open the log files in the data directory"))?);
     let (sender, events) = mpsc::channel(EVENT_CHANNEL_CAPACITY);
     let runtime = connect(config, owner, &logs, sender).await?;
+    if let Some(networks) = runtime.networks() {
+        networks.set_pool(config.subnet_pool);
+    }
     if config.isolated {
         standalone::check_machine(&*runtime).await?;
     }
@@ -150,13 +156,12 @@ pub(crate) async fn follow_runtime(
     while let Some(event) = events.recv().await {
         match event {
             RuntimeEvent::Exited(id, exit) => {
-                if exit.code == Some(0)
-                    && !exit.is_graceful_stop
-                    && can_complete(&worker_context.catalog, &id)
+                if !exit.is_graceful_stop
+                    && (exit.code).is_some_and(|code| is_final(&worker_context.catalog, &id, code))
                 {
                     // Waiting for Docker and the disk must not delay other events.
                     let context = Arc::clone(&worker_context);
-                    telemetry::spawn("completion", report_clean_exit(context, id, exit));
+                    telemetry::spawn("completion", report_final_exit(context, id, exit));
                 } else {
                     report_exit(&worker_context, id, &exit).await;
                 }
@@ -205,13 +210,17 @@ async fn report_exit(context: &WorkerContext, id: InstanceId, exit: &InstanceExi
     context.report(&id, input).await;
 }
 
-/// Reports an exit with code 0, as a completion if the runtime confirms it.
-async fn report_clean_exit(context: Arc<WorkerContext>, id: InstanceId, exit: InstanceExit) {
-    let (name, version) = (id.component(), context.runtime.completed_version(&id).await);
-    let Some(version) = version.filter(|one| context.catalog.read().awaits_completion(&name, one))
+/// Reports an exit as a completion, if the runtime confirms that nobody stopped the instance.
+async fn report_final_exit(context: Arc<WorkerContext>, id: InstanceId, exit: InstanceExit) {
+    let (name, own_exit) = (id.component(), context.runtime.own_exit(&id).await);
+    let Some((version, code)) =
+        own_exit.filter(|(version, _)| context.catalog.read().awaits_completion(&name, version))
     else {
         return report_exit(&context, id, &exit).await;
     };
+    if code != 0 {
+        report_final_failure(&context, &id, &exit).await;
+    }
     if let Some((component, _)) = context.catalog.live(&name) {
         // A quick exit cancels the claim that follows the start.
         let claim = context
@@ -223,6 +232,32 @@ async fn report_clean_exit(context: Arc<WorkerContext>, id: InstanceId, exit: In
         .report(&id, ActivationInput::Completed(id.clone()))
         .await;
     record_completion(&context.registry_writer, &id, version).await;
+}
+
+/// Raises a crash for an instance that is not restarted, and fails its release if that is in progress.
+async fn report_final_failure(context: &WorkerContext, id: &InstanceId, exit: &InstanceExit) {
+    let text = format!("{exit}, and is not restarted because of `restart: \"no\"`");
+    context
+        .event_log
+        .record_instance_event(EventKind::Crashed, id, &text);
+    let name = id.component();
+    let revision = revisions::current_revision(&context.catalog.read(), &name);
+    if let Some(revision) = revision {
+        let problem = format!("the instance {text}");
+        let edit =
+            components::record_outcome(name, revision.number, Outcome::Failed { problem }, None);
+        if let Err(error) = context.audited_writer.edit(edit).await {
+            tracing::warn!(instance = %id, %error, "cannot record that a revision failed");
+        }
+    }
+}
+
+/// Whether the restart policy leaves an instance that exited with `code` unreplaced.
+fn is_final(catalog: &Catalog, id: &InstanceId, code: i32) -> bool {
+    let definitions = catalog.read();
+    definitions.component(&id.component()).is_some_and(|entry| {
+        entry.value.can_complete() && (code == 0 || entry.value.restart_policy == RestartPolicy::No)
+    })
 }
 
 fn can_complete(catalog: &Catalog, id: &InstanceId) -> bool {

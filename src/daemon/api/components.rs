@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::IntoResponse;
 use http::HeaderMap;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::projects::check_not_releasing;
 use super::{ApiContext, ApiResult, Context, calls, change};
@@ -22,7 +22,7 @@ use crate::daemon::agent::task::ComponentStatus;
 use crate::deploy::ChangeReason;
 use crate::model::Component;
 use crate::model::alert::ProblemKind;
-use crate::model::component::{Kind, NodeBinding, ServiceDependency};
+use crate::model::component::{Kind, NodeBinding, RESTART_LABEL, ServiceDependency};
 use crate::model::failure::Phase;
 use crate::model::units::format_duration;
 use crate::node::status::StatusView;
@@ -200,7 +200,40 @@ struct ValidatedComponent {
     old: Option<Arc<Entry<Component>>>,
 }
 
+/// Changes a component. If that moves it from a fixed address to the service mesh, as scaling does,
+/// restarts the direct services that depend on it.
 async fn put(
+    context: &Arc<ApiContext>,
+    name: ComponentName,
+    change: ComponentUpdate,
+    precondition: VersionPrecondition,
+    query: PutQuery,
+    headers: &HeaderMap,
+) -> Result<PutResponse, ApiError> {
+    let old = context.current(&name);
+    let mut response = update(context, name.clone(), change, precondition, query, headers).await?;
+    let Some((old, new)) = old.zip(context.current(&name)) else {
+        return Ok(response);
+    };
+    let callers = context.catalog.read().stale_callers(&old.value, &new.value);
+    for caller in callers {
+        let restart =
+            ComponentUpdate::Patch(json!({"labels": {RESTART_LABEL: rfc3339(new.updated)}}));
+        let (any, query, headers) = (
+            VersionPrecondition::Any,
+            PutQuery::default(),
+            HeaderMap::new(),
+        );
+        let restarted = update(context, caller.clone(), restart, any, query, &headers).await;
+        response.notes.push(match restarted {
+            Ok(_) => format!("restarting {caller}, because {name} moves to the service mesh and gets another address"),
+            Err(error) => format!("{name} gets another address, so run `maelctl restart {caller}`: {}", error.message),
+        });
+    }
+    Ok(response)
+}
+
+async fn update(
     context: &Arc<ApiContext>,
     name: ComponentName,
     change: ComponentUpdate,

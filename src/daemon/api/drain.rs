@@ -51,7 +51,7 @@ fn project_group(
     volume: String,
     node: NodeId,
 ) -> (VolumeGroup, BTreeSet<NodeId>) {
-    let (mut group, mut related) = (definitions.group([volume]), BTreeSet::new());
+    let (mut group, mut related) = (definitions.moving_group([volume]), BTreeSet::new());
     while group.nodes().contains(&node) {
         let projects = definitions
             .projects
@@ -78,7 +78,7 @@ fn project_group(
         if volumes == group.volumes {
             break;
         }
-        group = definitions.group(volumes);
+        group = definitions.moving_group(volumes);
     }
     (group, related)
 }

@@ -271,7 +271,10 @@ async fn set_mode(
 fn bound_components(catalog: &Catalog, view: &ClusterView, node: NodeId) -> Vec<String> {
     let (placement, definitions) = (view.placement(), catalog.read());
     let components = definitions.components().map(|entry| &entry.value);
-    let bound = components.filter(|one| placement.is_bound(node, &needs(one)));
+    let bound = components.filter(|one| {
+        placement.is_bound(node, &needs(one))
+            && !definitions.leaves_with_project(one, node, &placement)
+    });
     bound.map(|one| one.name.to_string()).collect()
 }
 

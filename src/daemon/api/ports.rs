@@ -82,15 +82,16 @@ impl ApiContext {
     ) -> Result<Option<String>, ApiError> {
         let mappings = component.workload.published_ports();
         for mapping in mappings {
-            if let Some(owner) = self.port_owner(component, mapping, coming) {
+            let listener = self.listener_on(component, mapping);
+            let is_ingress = listener.is_some();
+            if let Some(owner) = listener.or_else(|| self.port_owner(component, mapping, coming)) {
                 let (name, port) = (&component.name, mapping.host_port);
                 let message =
                     format!("component {name}: published port {port} is already used by {owner}");
-                let hint = if mapping.uses_tcp_port(443) {
+                let hint = if is_ingress {
                     format!(
-                        "free up the port (the ingress uses it on nodes with HTTPS enabled), or expose the service \
-                         through the ingress with `x-maelstrom: {{http: {{host: HOST, port: {}, \
-                         upstream_tls: true}}}}`",
+                        "publish a different port, or serve this one through the ingress: add `--host HOST`, or \
+                         `x-maelstrom: {{http: {{host: HOST, port: {}}}}}` (with `upstream_tls: true` for an HTTPS port)",
                         mapping.container_port
                     )
                 } else {
@@ -100,6 +101,12 @@ impl ApiContext {
             }
         }
         let place = match &component.home {
+            Some(binding) if component.direct_project().is_some() => {
+                format!(
+                    "is open to other machines and projects on node {}",
+                    binding.name
+                )
+            }
             Some(binding) => format!("is pinned to node {}", binding.name),
             None => "is limited to one instance per node".to_owned(),
         };
@@ -107,6 +114,17 @@ impl ApiContext {
         Ok((!mappings.is_empty()).then(|| {
             format!("publishes {ports}, so the component {place} and uses stop-first updates")
         }))
+    }
+
+    /// Names a listener of the daemon that has this port on a node where the component may run.
+    fn listener_on(&self, component: &Component, mapping: &PortMapping) -> Option<String> {
+        let (placement, status) = (self.view.placement(), self.view.status());
+        let (_, info) = status.nodes.iter().find(|(node, info)| {
+            let mut ports = info.ports.iter().copied().chain([CALL_PORT]);
+            ports.any(|port| mapping.uses_tcp_port(port))
+                && !placement.violates_constraints(**node, &needs(component))
+        })?;
+        Some(format!("a listener of node {}", info.name))
     }
 
     fn port_owner(
@@ -118,20 +136,8 @@ impl ApiContext {
         let placement = self.view.placement();
         let may_run =
             |one: &Component, node: NodeId| !placement.violates_constraints(node, &needs(one));
-        let mut nodes = Vec::new();
-        for (node, info) in self
-            .view
-            .status()
-            .nodes
-            .iter()
-            .filter(|(node, _)| may_run(component, **node))
-        {
-            let mut listeners = info.ports.iter().copied().chain([CALL_PORT]);
-            if listeners.any(|port| mapping.uses_tcp_port(port)) {
-                return Some(format!("a listener of node {}", info.name));
-            }
-            nodes.push(*node);
-        }
+        let mut nodes = Vec::from_iter(self.view.status().nodes.keys().copied());
+        nodes.retain(|node| may_run(component, *node));
         let definitions = self.catalog.read();
         if !mapping.is_udp
             && let Some(source) = definitions.sources.tcp().get(&mapping.host_port.get())

@@ -19,7 +19,7 @@ use crate::daemon::rpc::snapshots::GetOperation;
 use crate::deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use crate::model::Component;
 use crate::model::cfg::CfgKey;
-use crate::model::component::Kind;
+use crate::model::component::{Kind, RestartPolicy};
 use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
 use crate::registry::rows::authors::Input;
@@ -153,11 +153,12 @@ pub(super) async fn put_project(
     Query(query): Query<ReleaseQuery>,
     document: JsonBody,
 ) -> ApiResult<ProjectPlan> {
-    let mut spec: ProjectSpec = document.read()?;
+    let spec: ProjectSpec = document.read()?;
     let ttl = spec.preview_ttl_seconds;
-    let mut warnings = context.share_http_port(&mut spec);
+    let mut warnings = Vec::new();
     let (mut target, mut unresolved) = context.check_spec(&name, spec, &mut warnings).await?;
     warnings.extend(context.plan_preview(&name, &mut target, ttl).await?);
+    context.assign_addresses(&name, &mut target)?;
     warnings.extend(context.restrict_names(&mut target)?);
     target.prune = query.prune;
     let denied = context.admit_release(&target, query.dry_run).await?;
@@ -450,6 +451,7 @@ impl ApiContext {
             .as_ref()
             .map(|one| one.members.clone())
             .unwrap_or_default();
+        self.restart_stale_callers(&mut target);
         let (mut plan, before) =
             self.plan(&name, project.as_deref(), &mut target, undo_to.is_some())?;
         self.may_release(&members, &target)?;
@@ -459,7 +461,7 @@ impl ApiContext {
         if let Some(node) = origin {
             plan.warnings.push(format!("after the release, run `docker compose down` on node {} so that a reboot cannot restart the old containers; do not add `-v`, which deletes the volumes", self.cluster.name(node)));
         }
-        self.place_volumes(&mut plan, &mut target, query.base.as_deref(), origin)
+        self.place_project(&name, &mut plan, &mut target, query.base.as_deref(), origin)
             .await?;
         self.plan_ports(&mut plan, &target)?;
         self.plan_seeds(&mut plan, &target);
@@ -619,6 +621,9 @@ impl ApiContext {
         let (ready, starting, old) = (view.ready, view.coming, view.old);
         let problem = view.nodes.iter().find_map(|node| node.problem.as_ref());
         match (component.kind, problem) {
+            _ if component.is_completed() && component.restart_policy == RestartPolicy::No => {
+                "exited".to_owned()
+            }
             _ if component.is_completed() => "completed".to_owned(),
             _ if component.overrides.is_stopped => "stopped".to_owned(),
             (Kind::Job, _) if release.ran.contains(name) => "job completed".to_owned(),

@@ -90,6 +90,9 @@ impl BindingResolver {
                 nodes: Vec::from_iter(named),
             });
         }
+        if new.home.is_none() {
+            new.home = catalog.read().project_nodes.of(&new);
+        }
         Ok((new, binding))
     }
 

@@ -2,4 +2,5 @@
 
 pub(crate) mod images;
 pub(crate) mod logs;
+pub(crate) mod networks;
 pub(crate) mod orphans;

@@ -210,6 +210,14 @@ impl Monitor {
                 }),
         );
         found.extend(outliers);
+        self.catalog.endpoint_sets.for_each(|set| {
+            found.extend(set.failed_check.lock().as_ref().map(|reason| LocalProblem {
+                kind: ProblemKind::Unhealthy,
+                subject: set.component.to_string(),
+                since: Clock::wall(),
+                text: format!("An instance on node {} keeps running: {reason}.", self.name),
+            }));
+        });
         // A source has one problem of a kind, however many of its queues have it.
         let mut keys = BTreeSet::new();
         found.retain(|one| keys.insert((one.kind, one.subject.clone())));

@@ -159,7 +159,15 @@ async fn drain_progress(services: &Services) -> Result<(Vec<String>, Option<u32>
     // responds to this query.
     let statuses = ComponentStatus::query(&services.messages, None).await;
     let statuses = statuses.ok_or(RpcError::Stopping)?;
-    let (kept, others): (Vec<_>, Vec<_>) = statuses.iter().partition(|status| status.is_kept);
+    let (definitions, placement) = (services.catalog.read(), services.view.placement());
+    let (kept, others): (Vec<_>, Vec<_>) = statuses.iter().partition(|status| {
+        // A direct service is placed here until its project's node has been changed.
+        let mut entry = definitions.component(&status.component).into_iter();
+        status.is_kept
+            && !entry.any(|one| {
+                definitions.leaves_with_project(&one.value, services.me.node, &placement)
+            })
+    });
     let leaving: usize = others.iter().map(|status| status.instances.len()).sum();
     let kept = kept.into_iter().map(|status| status.component.to_string());
     Ok((kept.collect(), u32::try_from(leaving).ok()))

@@ -109,7 +109,7 @@ pub(crate) fn move_view(services: &Services, name: &str) -> Option<VolumeMoveVie
     let (last, group) = {
         let definitions = services.catalog.read();
         let last = definitions.volume_moves.get(name)?.clone();
-        (last, definitions.group([name.to_owned()]))
+        (last, definitions.moving_group([name.to_owned()]))
     };
     let bytes = services.moves.sent(name);
     let is_stalled = !services.view.status().nodes.contains_key(&last.from);
@@ -151,7 +151,7 @@ fn view_of(
 /// Returns the group of volumes and components that must move with volume `name`, and their current
 /// node.
 pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, NodeId), ApiError> {
-    let group = services.catalog.read().group([name.to_owned()]);
+    let group = services.catalog.read().moving_group([name.to_owned()]);
     let nodes = Vec::from_iter(group.nodes());
     let (message, hint) = match nodes[..] {
         [node] => return Ok((group, node)),

@@ -305,7 +305,7 @@ fn check_owners(
             [owner] => owner,
             _ => return Err(TakeoverError::Ambiguous(volume.clone())),
         };
-        let group = definitions.group([volume.clone()]);
+        let group = definitions.moving_group([volume.clone()]);
         if owner != to
             && let Some(other) = group.volumes.difference(volumes).next()
         {

@@ -126,6 +126,9 @@ impl Component {
                 "peers",
                 "network_aliases",
                 "network_links",
+                "project",
+                "host_number",
+                "internal_networks",
                 "port_variable",
                 "restart_policy",
             ] {
@@ -206,6 +209,12 @@ impl Component {
                 .filter(|one| self.peers.binary_search(one).is_err());
             doc.insert("uses".to_owned(), fixed.map(|one| one.written()).collect());
             doc.insert("peers".to_owned(), true.into());
+        }
+        let networks = self.project_networks();
+        if !networks.is_empty() {
+            // Docker cannot change a container's addresses or aliases.
+            let endpoints = json!([networks, self.internal_networks, self.fixed_host_number()]);
+            doc.insert("project".to_owned(), endpoints);
         }
         if self.kind == Kind::Worker {
             // Hash workers like services, because a running service may be reclassified as a

@@ -14,9 +14,9 @@ use crate::base::id::ComponentName;
 use crate::model::blob::Digest;
 use crate::model::component::{
     AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, EventFormat,
-    HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RestartPolicy, RolloutOrder,
-    RolloutStrategy, Singleton, StopConfig, UpdateOrder, Volume, VolumeKind, Workload, mesh,
-    settings, values, volumes,
+    HOST_NUMBERS, HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RestartPolicy,
+    RolloutOrder, RolloutStrategy, Singleton, StopConfig, UpdateOrder, Volume, VolumeKind,
+    Workload, container, direct, mesh, settings, values, volumes,
 };
 use crate::model::fields::{NamedEnum, ToDocValue as _, fields};
 use crate::model::{address, source};
@@ -133,6 +133,14 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// Compose (repeatable)
     #[flag(Networking, 21, "NAME:ALIAS", long = "network-link")]
     network_links: live "network_links" with(mesh::read_links) = Vec::new(),
+    /// Project on whose node and Docker networks the component runs as a direct service, unless it
+    /// has replicas, scales to zero or freezes. Set by `maelctl apply`
+    // The fingerprint covers these three fields while they are in effect.
+    project: live "project" parsed(direct::project_name),
+    /// Last byte of a direct service's fixed address on its project's networks. Set by Maelstrom
+    host_number: live "host_number" whole(HOST_NUMBERS),
+    /// Networks of a direct service that have no outbound connectivity. Set by `maelctl apply`
+    internal_networks: live "internal_networks" with(container::words) = Vec::new(),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
     env: "env" pairs(values::variable, |_| Ok(())) = BTreeMap::new(),
@@ -297,17 +305,20 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     before: live "before" parsed(values::component_name),
     /// Update strategy: `start-first` starts the new instance before stopping the old one, and
     /// `stop-first` does the reverse, which causes brief downtime [default: start-first; stop-first
-    /// for a single instance with a writable volume, a fixed host port or --singleton strict]
+    /// for a single instance with a writable volume, a fixed host port, a fixed address or
+    /// --singleton strict]
     #[flag(Rollouts, 2, "ORDER")]
     update_order: live "update_order" choice()
         = default_update_order(
             singleton,
             fixed_port(&workload, named_port(kind, port, &env), &network),
-            writes_to(&volumes, &image_volumes) && max_instances.min(max_per_node).get() == 1,
+            (writes_to(&volumes, &image_volumes) && max_instances.min(max_per_node).get() == 1)
+                || (host_number.is_some()
+                    && direct::is_static(kind, min_instances, max_instances.get(), freeze_after)),
         ),
-    /// When to replace a container that exits: `always` or `on-failure`. With `on-failure`, a
-    /// service or worker that exits with code 0 has completed, and runs again only after a new
-    /// revision or `maelctl start`. Global components are always restarted [default: always]
+    /// When to replace a container that exits: `always`, `on-failure` or `no`. A service or worker
+    /// that is not replaced has completed, and runs again only after a new revision or `maelctl
+    /// start`. Global components are always restarted [default: always]
     #[flag(Rollouts, 9, "POLICY")]
     restart_policy: live "restart_policy" choice() = RestartPolicy::Always,
     /// Placement constraint on node labels, such as zone=a, disk!=hdd or node=NAME (repeatable). A
@@ -404,7 +415,8 @@ fields! { HealthCheckConfig {
     // Defaults to 5 s, because the Kubernetes default of 1 s kills instances that are busy or in a
     // GC pause.
     timeout: live "health.timeout" duration(*TIMEOUT_RANGE.start()..=HOUR) = Duration::from_secs(5),
-    /// Number of consecutive failed health checks before an instance is replaced [default: 3]
+    /// Number of consecutive failed health checks before an instance is replaced. A Compose service
+    /// without --health-path is only reported as unhealthy [default: 3]
     #[flag(Health, 5, "N")]
     // Kubernetes' default. The earlier Maelstrom's default of 1 replaced an instance after a single
     // lost response. With the shortest interval, 1,000 failures still take 100 s.
@@ -483,13 +495,13 @@ fn default_max_instances(kind: Kind, singleton: Singleton, is_pinned: bool) -> u
 }
 
 /// Default update order: start-first, unless overlapping instances could corrupt files or conflict
-/// on a port. Replicas on one node already write concurrently, so they may overlap.
+/// on a port or an address. Replicas on one node already write concurrently, so they may overlap.
 fn default_update_order(
     singleton: Singleton,
     port: Option<NonZeroU16>,
-    is_sole_writer: bool,
+    is_exclusive: bool,
 ) -> UpdateOrder {
-    if singleton == Singleton::Strict || port.is_some() || is_sole_writer {
+    if singleton == Singleton::Strict || port.is_some() || is_exclusive {
         UpdateOrder::StopFirst
     } else {
         UpdateOrder::StartFirst

@@ -148,6 +148,12 @@ impl Component {
         !self.kept_volumes().is_empty() || !self.kept_paths().is_empty()
     }
 
+    /// Whether a direct service keeps its project on its node, by data or a `node=NAME` constraint.
+    pub fn anchors_project(&self) -> bool {
+        let mut bindings = self.home.iter();
+        self.is_stateful() || self.named_node().is_some() || bindings.any(|one| one.locates_data())
+    }
+
     /// Whether the component will be bound to the node on which its first instance becomes ready.
     pub fn awaits_binding(&self) -> bool {
         self.home.is_none() && self.is_stateful() && self.named_node().is_none()

@@ -284,6 +284,10 @@ impl Component {
             peers: _,
             network_aliases: _,
             network_links: _,
+            // The registry writer checks that the component belongs to this project.
+            project: _,
+            host_number: _,
+            internal_networks: _,
             env: _,
             cfg: _,
             memory_reserve: _,

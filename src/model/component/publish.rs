@@ -94,13 +94,14 @@ impl Workload {
 
 impl Component {
     /// Whether published ports are the only reason to keep the component on one node, whose address
-    /// its clients know.
+    /// its clients know. A direct service goes where its project does.
     pub fn is_pinned_by_ports(&self) -> bool {
         // A worker on the host network gets no routed traffic, so clients use the node's address.
         let is_on_host = self.kind == Kind::Worker && self.network.as_deref() == Some("host");
         (self.workload.publishes_ports() || is_on_host)
             && !self.spans_nodes()
             && !self.is_stateful()
+            && self.direct_project().is_none()
             && self.named_node().is_none()
     }
 

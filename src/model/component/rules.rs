@@ -31,6 +31,12 @@ impl Component {
             let problem = "must not refer to the component itself";
             top.get("before").reject(e, problem, "the name of a job");
         }
+        if let Some(project) = &self.project
+            && !self.name.as_str().starts_with(&format!("{project}-"))
+        {
+            let allowed = "PROJECT, for a component named PROJECT-SERVICE";
+            (top.get("project")).reject(e, "does not match the component's name", allowed);
+        }
         let port = fixed_port(&self.workload, self.named_port(), &self.network);
         let order = top.get("update_order");
         if self.update_order == UpdateOrder::StartFirst {
@@ -86,6 +92,7 @@ impl Component {
             ("peers", !self.peers.is_empty()),
             ("network_aliases", !self.network_aliases.is_empty()),
             ("network_links", !self.network_links.is_empty()),
+            ("project", self.project.is_some()),
             ("port_variable", !self.port_variable),
             (
                 "restart_policy",

@@ -1,4 +1,4 @@
-//! Chooses the nodes for a project's data before a release starts.
+//! Chooses the nodes for a project's direct services and data before a release starts.
 //!
 //! An application is unavailable while any of its data is, so by default all of it goes to one node.
 //! Existing bindings, existing data, constraints and memory take precedence.
@@ -11,6 +11,7 @@ use super::{NodeDirectory, VolumeNodeConflict, overlaps};
 use crate::base::id::{ComponentName, NodeId};
 use crate::model::Component;
 use crate::model::component::{NodeBinding, PullPolicy, Workload};
+use crate::placement::scheduler::needs;
 use crate::placement::{Engine, NodeRequirements, PlacementSnapshot};
 
 /// Where data already is, by mount source: a volume name or an absolute host path.
@@ -30,9 +31,11 @@ pub struct ProjectPlacement {
     pub bindings: BTreeMap<ComponentName, NodeBinding>,
     /// The first choice for new volumes.
     pub default_node: Option<NodeId>,
+    /// The node of the direct services. `None` if there are none, or no node can run them now.
+    pub direct_node: Option<NodeId>,
 }
 
-/// Components that share data, and therefore a node.
+/// Components that share a node, because they share data or are direct services.
 struct Group<'a> {
     components: Vec<&'a Component>,
     /// The mount sources that pin them. Empty for a stateless component.
@@ -41,9 +44,22 @@ struct Group<'a> {
     anchors: BTreeSet<NodeId>,
 }
 
+impl Group<'_> {
+    fn has_direct_services(&self) -> bool {
+        self.components
+            .iter()
+            .any(|one| one.direct_project().is_some())
+    }
+
+    /// Whether the components stay where they are placed, unlike those that the scheduler places.
+    fn is_pinned(&self) -> bool {
+        !self.sources.is_empty() || self.has_direct_services()
+    }
+}
+
 impl NodeDirectory<'_> {
     /// Places the data of `components`, whose current bindings must be resolved. `preferred` is the
-    /// default node of an earlier plan.
+    /// default node of an earlier plan, and `direct_node` is where the direct services are now.
     ///
     /// # Errors
     /// Components that must share a node have existing data on different nodes.
@@ -52,6 +68,7 @@ impl NodeDirectory<'_> {
         components: &[Component],
         data: &DataLocations,
         preferred: Option<NodeId>,
+        direct_node: Option<NodeId>,
         placement: &PlacementSnapshot,
     ) -> Result<ProjectPlacement, VolumeNodeConflict> {
         let mut groups = groups(components, data);
@@ -59,13 +76,7 @@ impl NodeDirectory<'_> {
             group.anchors = self.anchors(group, data, placement)?;
         }
         // Groups with the least choice go first, so that the others can follow them.
-        groups.sort_by_key(|one| {
-            (
-                one.sources.is_empty(),
-                one.anchors.is_empty(),
-                one.anchors.len(),
-            )
-        });
+        groups.sort_by_key(|one| (!one.is_pinned(), one.anchors.is_empty(), one.anchors.len()));
         let mut result = ProjectPlacement::default();
         let mut assigned: BTreeMap<NodeId, Vec<&Component>> = BTreeMap::new();
         let everywhere = BTreeSet::from_iter(self.status.nodes.keys().copied());
@@ -88,7 +99,10 @@ impl NodeDirectory<'_> {
                 .iter()
                 .filter(|one| one.workload.publishes_ports());
             let current = publishers.filter_map(|one| self.running(one));
-            let mut favorites = current
+            let mut favorites = direct_node
+                .filter(|_| group.has_direct_services())
+                .into_iter()
+                .chain(current)
                 .chain(used)
                 .chain(result.default_node)
                 .chain(preferred);
@@ -97,7 +111,7 @@ impl NodeDirectory<'_> {
                 let has_images = |node| all.iter().all(|one| self.status.has_image(one)(node));
                 placement.first(&all.first()?.name, &combined_needs(all), &avoid, has_images)
             };
-            let remaining = groups[index..].iter().filter(|one| !one.sources.is_empty());
+            let remaining = groups[index..].iter().filter(|one| one.is_pinned());
             let remaining =
                 Vec::from_iter(remaining.flat_map(|one| one.components.iter().copied()));
             let node = favorites
@@ -109,7 +123,10 @@ impl NodeDirectory<'_> {
             if group.anchors.len() != 1 {
                 result.default_node.get_or_insert(node);
             }
-            if !group.sources.is_empty() {
+            if group.has_direct_services() {
+                result.direct_node = Some(node);
+            }
+            if group.is_pinned() {
                 assigned.entry(node).or_default().extend(&group.components);
             }
             for component in &group.components {
@@ -219,7 +236,7 @@ impl NodeDirectory<'_> {
     }
 }
 
-/// Returns what a node needs to run the minimum instances of all these containers, ignoring their
+/// Returns what a node needs to run the minimum instances of all these components, ignoring their
 /// bindings and `node=NAME` constraints.
 pub fn combined_needs(components: &[&Component]) -> NodeRequirements<'static> {
     let constraints = components.iter().flat_map(|one| &one.constraints);
@@ -228,7 +245,7 @@ pub fn combined_needs(components: &[&Component]) -> NodeRequirements<'static> {
         one.memory_reserve.saturating_mul(count.into())
     });
     NodeRequirements {
-        engine: Engine::Docker,
+        engine: (components.first()).map_or(Engine::Docker, |one| needs(one).engine),
         constraints: Cow::Owned(
             constraints
                 .filter(|one| !one.names_node())
@@ -240,7 +257,8 @@ pub fn combined_needs(components: &[&Component]) -> NodeRequirements<'static> {
     }
 }
 
-/// Partitions the containers that can be pinned by the data that they share.
+/// Partitions the containers that can be pinned by the data that they share. Direct services form one
+/// group.
 fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a>> {
     let mut pinning = BTreeSet::from_iter(data.pinning.iter().map(String::as_str));
     for component in components {
@@ -273,9 +291,10 @@ fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a
         {
             continue;
         }
-        let (joined, others): (Vec<_>, Vec<_>) = groups
-            .into_iter()
-            .partition(|group| sources.iter().any(|source| touches(&group.sources, source)));
+        let (joined, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(|group| {
+            (component.direct_project().is_some() && group.has_direct_services())
+                || sources.iter().any(|source| touches(&group.sources, source))
+        });
         let mut group = Group {
             components: vec![component],
             sources,

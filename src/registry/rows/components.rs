@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use serde::Deserialize;
 
 use super::{Definitions, Entry, Rows, entry};
-use crate::base::id::{ComponentName, NodeId};
+use crate::base::id::{ComponentName, NodeId, ProjectName};
 use crate::crdt::{Kind, Register, Version};
 use crate::model::cfg::CfgName;
 use crate::model::component::NetworkAlias;
@@ -171,7 +171,8 @@ impl LazyComponent {
         let parse = |doc: &serde_json::Value| {
             let mut component = Component::parse_stored(name, doc, all.image_volumes.of(name))?;
             component.overrides = all.overrides.of(name);
-            component.home = all.node_bindings.of(&component);
+            let own = all.node_bindings.of(&component);
+            component.home = own.or_else(|| all.project_nodes.of(&component));
             component.moves = all.volume_moves.of(&component);
             component.overrides.completed = all.completions(&component);
             component.overrides.is_stopped |= component.is_completed();
@@ -245,6 +246,17 @@ impl Definitions {
     /// The names of all components, in order.
     pub(crate) fn names(&self) -> impl ExactSizeIterator<Item = &ComponentName> {
         self.components.0.keys()
+    }
+
+    /// The names of the form `PROJECT-SERVICE`, which include all of a project's direct services.
+    pub(super) fn names_in(&self, project: &ProjectName) -> Vec<ComponentName> {
+        let prefix = format!("{project}-");
+        let Ok(first) = prefix.parse::<ComponentName>() else {
+            return Vec::new();
+        };
+        let names = self.components.0.range(first..).map(|(name, _)| name);
+        let own = names.take_while(|name| name.as_str().starts_with(&prefix));
+        own.cloned().collect()
     }
 
     /// Components with a nonzero minimum instance count.

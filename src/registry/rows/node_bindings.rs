@@ -75,11 +75,11 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, binding: NodeBindi
             _ if binding.volumes.is_empty() => {
                 format!("pinned to node {} by a host path mount", binding.name)
             }
-            Some(from) => format!(
+            Some(from) if from != binding.node => format!(
                 "pinned to node {}, which hosts the component's volume (the host of removed node {from} rejoined as this node)",
                 binding.name
             ),
-            None => format!(
+            Some(_) | None => format!(
                 "pinned to node {}, which hosts the component's volume",
                 binding.name
             ),

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use super::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
 use super::{
-    Definitions, ReleaseRows, Rows, SettingRows, components, json_row, revisions, sources, values,
+    Definitions, ProjectNodeRows, ReleaseRows, Rows, SettingRows, components, json_row,
+    project_nodes, revisions, sources, values,
 };
 use crate::base::id::{ComponentName, NameError, ProjectName};
 use crate::crdt::row::ROW_MAX;
@@ -235,6 +236,18 @@ impl Definitions {
         })
     }
 
+    /// Returns a component's definition, or the one that an in-progress release is about to give it.
+    pub(crate) fn current_or_planned(
+        &self,
+        name: &ComponentName,
+    ) -> Option<Arc<component::Component>> {
+        if let Some(entry) = self.component(name) {
+            return Some(Arc::clone(&entry.value));
+        }
+        let wanted = self.rolling().find_map(|one| one.components.get(name))?;
+        self.wanted(name, wanted).ok().map(Arc::new)
+    }
+
     /// Returns the binding that an in-progress release has planned for a component.
     pub(crate) fn planned_binding(&self, name: &ComponentName) -> Option<&component::NodeBinding> {
         self.rolling()
@@ -306,6 +319,11 @@ impl From<BeginRelease> for Edit {
                 .collect::<Result<Vec<_>, _>>()?;
             if let Some(preview) = &target.preview {
                 writes.push(preview.write(definitions)?);
+            }
+            if let (ReleaseOwner::Project(project), Some((node, node_name))) =
+                (&name, &target.direct_node)
+            {
+                writes.push(project_nodes::write(project, *node, node_name)?);
             }
             for (volume, update) in &target.policies {
                 let old = definitions.snapshot_policies.get(volume);
@@ -537,6 +555,9 @@ pub(super) fn remove_rows(
 ) -> Result<Vec<Write>, EditError> {
     let mut writes = remove_contents(definitions, owner)?;
     writes.push(ProjectRows::write(owner, None)?);
+    if let ReleaseOwner::Project(project) = owner {
+        writes.push(ProjectNodeRows::write(project, None)?);
+    }
     Ok(writes)
 }
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::previews::Preview;
 use super::{Definitions, Rows};
-use crate::base::id::{CallId, ComponentName, SourceName};
+use crate::base::id::{CallId, ComponentName, NodeId, SourceName};
 use crate::crdt::{Kind, Register, Row, Write};
 use crate::deploy::release::ProjectResources;
 use crate::model::Source;
@@ -64,6 +64,10 @@ pub(crate) struct ProjectSnapshot {
     pub(crate) external_volumes: BTreeSet<String>,
     /// The node bindings that the plan chose.
     pub(crate) bindings: BTreeMap<ComponentName, NodeBinding>,
+    /// The node that the plan chose for the direct services, and its name. It is written when the
+    /// release begins.
+    #[serde(skip)]
+    pub(crate) direct_node: Option<(NodeId, String)>,
     /// Snapshot settings by volume name. They are written when the release begins.
     pub(crate) policies: BTreeMap<String, PolicyUpdate>,
     /// Volumes that the plan showed as unprotected, whose failed snapshot does not stop the release.
@@ -224,6 +228,13 @@ impl ReleaseRows {
     pub(super) fn of(&self, owner: &impl Display) -> impl Iterator<Item = &String> {
         let start = format!("{owner}/");
         self.0.keys().filter(move |name| name.starts_with(&start))
+    }
+
+    pub(super) fn snapshots_of(
+        &self,
+        owner: &impl Display,
+    ) -> impl Iterator<Item = &Arc<ProjectSnapshot>> {
+        self.of(owner).filter_map(|name| self.0.get(name))
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ProjectSnapshot>> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::node_bindings::{self, VolumeGroup};
-use super::{Definitions, Rows, json_row, values, volume_claims};
+use super::{Definitions, Rows, json_row, project_nodes, values, volume_claims};
 use crate::base::hash::hash64;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::Wall;
@@ -133,7 +133,7 @@ pub(crate) fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String
         let last = last.ok_or_else(|| {
             refused("another node has already finished or aborted the volume move")
         })?;
-        let group = definitions.group(numbers.keys().cloned());
+        let group = definitions.moving_group(numbers.keys().cloned());
         if !group.volumes.iter().eq(numbers.keys()) || group.nodes() != [last.from].into() {
             return Err(refused(
                 "a component's volumes or assigned node changed during the volume move",
@@ -241,7 +241,9 @@ pub(super) fn rebind(
         };
         node_bindings::write(row, Some(&binding))
     });
-    writes.collect()
+    let projects = group.projects.iter();
+    let projects = projects.map(|project| project_nodes::write(project, node, name));
+    writes.chain(projects).collect()
 }
 
 pub(super) fn write(volume: &String, last: &VolumeMove) -> Result<Write, EditError> {

@@ -105,7 +105,8 @@ pub(crate) fn commit(
         if let Some(volume) = quorum.restored_meanwhile(&epochs(definitions, &volumes)) {
             return Err(EditError::Rejected(Superseded(volume.clone()).to_string()));
         }
-        let mut writes = volume_moves::rebind(&definitions.group(volumes.clone()), me, &name)?;
+        let mut writes =
+            volume_moves::rebind(&definitions.moving_group(volumes.clone()), me, &name)?;
         for volume in &volumes {
             let from = owners(definitions, volume)
                 .into_iter()

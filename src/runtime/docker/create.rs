@@ -1,6 +1,7 @@
 //! Pure conversions from an instance spec to a container create request, and from Docker's response
 //! to an address.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
@@ -180,9 +181,17 @@ pub(super) fn body(
             host_port: Some(mapping.host_port.to_string()),
         });
     }
-    let published = host_config.port_bindings.as_ref();
+    let published = host_config
+        .port_bindings
+        .iter()
+        .flat_map(|ports| ports.keys().cloned());
+    // A project's own proxy finds the port of a container among those that it exposes.
+    let declared = component
+        .declared_ports()
+        .filter(|_| component.direct_project().is_some());
+    let exposed = BTreeSet::from_iter(published.chain(declared.map(|port| format!("{port}/tcp"))));
     Ok(ContainerCreateBody {
-        exposed_ports: published.map(|ports| ports.keys().cloned().collect()),
+        exposed_ports: (!exposed.is_empty()).then(|| Vec::from_iter(exposed)),
         image: Some(image.resolved_reference()),
         cmd: Some(image.command.clone()).filter(|words| !words.is_empty()),
         entrypoint: match &image.entrypoint[..] {

@@ -183,11 +183,11 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
     }
 }
 
-/// Returns the version of an instance if Docker's recent events show exit code 0 and no signal.
+/// Returns an instance's version and exit code if Docker's recent events show no signal.
 ///
 /// The exit code alone proves nothing, because servers exit with 0 on SIGTERM. Docker keeps its
 /// events in memory, so an exit caused by a shutdown of Docker or the host never qualifies.
-pub(super) async fn completed_version(shared: &Shared, id: &InstanceId) -> Option<String> {
+pub(super) async fn own_exit(shared: &Shared, id: &InstanceId) -> Option<(String, i32)> {
     let mut labels = owner_filter(&shared.owner);
     labels.push(format!("{LABEL_INSTANCE}={id}"));
     let filters = [
@@ -213,8 +213,9 @@ pub(super) async fn completed_version(shared: &Shared, id: &InstanceId) -> Optio
     });
     let [event] = <[EventMessage; 1]>::try_from(call.await.ok()?).ok()?;
     let mut attributes = event.actor?.attributes?;
-    let is_success = event.action? == "die" && attributes.get("exitCode")? == "0";
-    attributes.remove(LABEL_VERSION).filter(|_| is_success)
+    (event.action? == "die").then_some(())?;
+    let code = attributes.get("exitCode")?.parse().ok()?;
+    Some((attributes.remove(LABEL_VERSION)?, code))
 }
 
 fn ended(shared: &Arc<Shared>, instance: Arc<Instance>, code: Option<i32>) {

@@ -16,7 +16,7 @@ pub(super) fn can_filter(bridge: &str) -> bool {
         && capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN))
 }
 
-/// Adds the rules unless they exist.
+/// Adds the rules unless they exist. A `+` at the end of `bridge` matches any suffix.
 pub(super) async fn block_metadata(bridge: &str, has_ipv6: bool) -> io::Result<()> {
     let ipv6 = has_ipv6.then_some(("ip6tables", "fd00:ec2::254"));
     for (program, address) in [("iptables", "169.254.169.254")].into_iter().chain(ipv6) {

@@ -3,10 +3,12 @@
 //!
 //! Shared by all nodes and clusters on an engine, and never removed.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bollard::models::NetworkCreateRequest;
+use ipnet::Ipv4Net;
 use tokio::sync::Mutex;
 
 use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
@@ -17,10 +19,15 @@ use crate::runtime::mesh_names::{INTERNAL_NETWORK, SHARED_NETWORK};
 /// The option of the bridge driver that lets containers of one network reach each other.
 const ICC: &str = "com.docker.network.bridge.enable_icc";
 
+pub(super) const BRIDGE_NAME_OPTION: &str = "com.docker.network.bridge.name";
+
+/// The start of the interface name of every bridge that Maelstrom creates.
+pub(super) const BRIDGE_PREFIX: &str = "br-maelstrom";
+
 /// Fixed bridge interface name, which makes duplicate creation fail. Before Docker 25, concurrent
 /// requests could create two networks with one name, leaving both unusable.
-const INTERFACE: (&str, &str) = ("com.docker.network.bridge.name", "br-maelstrom");
-const INTERNAL_INTERFACE: (&str, &str) = (INTERFACE.0, "br-maelstrom-i");
+const INTERFACE: (&str, &str) = (BRIDGE_NAME_OPTION, BRIDGE_PREFIX);
+const INTERNAL_INTERFACE: (&str, &str) = (BRIDGE_NAME_OPTION, "br-maelstrom-i");
 
 /// Attempts and backoff when polling for a network that another node is creating.
 const POLL_POLICY: (u32, Backoff) = (
@@ -30,8 +37,10 @@ const POLL_POLICY: (u32, Backoff) = (
 
 #[derive(Debug, Default)]
 pub(super) struct PrivateNetwork {
-    /// Serializes network creation.
-    creation_lock: Mutex<()>,
+    /// Serializes the creation and removal of networks.
+    pub(super) creation_lock: Mutex<()>,
+    /// The range for the subnets of project networks, if it is configured.
+    pub(super) pool: OnceLock<Ipv4Net>,
     /// Whether the shared network had IPv6 when it was last inspected.
     has_ipv6: AtomicBool,
     has_warned: AtomicBool,
@@ -90,7 +99,7 @@ impl PrivateNetwork {
             Ok(options) if is_same_kind && options.get(ICC).is_some_and(|icc| icc == "false") => {
                 if !is_internal {
                     self.has_ipv6.store(has_ipv6, Ordering::Relaxed);
-                    self.block_metadata().await?;
+                    self.block_metadata(BRIDGE_PREFIX).await?;
                 }
                 return Ok(Some(name.to_owned()));
             }
@@ -118,9 +127,10 @@ impl PrivateNetwork {
         Ok(None)
     }
 
-    /// Runs before every start, because a firewall reload removes the rule.
-    pub(super) async fn block_metadata(&self) -> Result<(), CallError> {
-        if !firewall::can_filter(INTERFACE.1) {
+    /// Runs before every start, because a firewall reload removes the rule. One rule covers `bridge`
+    /// and all others of Maelstrom.
+    pub(super) async fn block_metadata(&self, bridge: &str) -> Result<(), CallError> {
+        if !firewall::can_filter(bridge) {
             if !self.has_warned_of_metadata.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     "containers can reach the cloud metadata service, which may expose this host's cloud credentials; to block access, run maelstromd as root on the Docker host"
@@ -129,7 +139,7 @@ impl PrivateNetwork {
             return Ok(());
         }
         let has_ipv6 = self.has_ipv6.load(Ordering::Relaxed);
-        let blocked = firewall::block_metadata(INTERFACE.1, has_ipv6).await;
+        let blocked = firewall::block_metadata(&format!("{BRIDGE_PREFIX}+"), has_ipv6).await;
         blocked.map_err(|error| CallError {
             status: None,
             message: format!(

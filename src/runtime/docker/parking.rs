@@ -81,6 +81,7 @@ impl ParkedContainers {
             && component.named_volumes().next().is_none()
             && volumes.all(|volume| volume.kind != VolumeKind::Bind || volume.read_only)
             && matches!(component.network.as_deref(), None | Some("bridge"))
+            && component.direct_project().is_none()
             && image.pull != PullPolicy::Always
             && image.container.publish.is_empty()
             && image.container.devices.is_empty()
@@ -242,8 +243,14 @@ impl Parked {
             image.resolved_reference().contains('@')
                 || image_id(shared, image).await == self.image_id
         };
-        let firewall =
-            async { !self.is_on_shared_network || shared.network.block_metadata().await.is_ok() };
+        let firewall = async {
+            !self.is_on_shared_network
+                || shared
+                    .network
+                    .block_metadata(super::network::BRIDGE_PREFIX)
+                    .await
+                    .is_ok()
+        };
         let (is_same_image, inodes, is_filtered) =
             tokio::join!(image, inodes(&self.sources), firewall);
         is_same_image && inodes == self.inodes && is_filtered

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use super::client::{CallError, LONG_TIMEOUT};
 use super::image::ImageMetadata;
 use super::instance::Instance;
+use super::project_networks::Endpoints;
 use super::termination::{find_own, remove, remove_with_retries, report};
 use super::{Shared, VolumeCopier, capture, create, local_image, parking, pull, volumes};
 use crate::base::disk::on_disk;
@@ -21,7 +22,7 @@ use crate::model::blob::{Artifact, Digest};
 use crate::model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
 use crate::model::failure::Phase;
 use crate::runtime::files::{FileAccess, SettingsFiles};
-use crate::runtime::mesh_names::CALL_PORT;
+use crate::runtime::mesh_names::{CALL_PORT, MeshNames};
 use crate::runtime::{
     InstanceSpec, Progress, ProgressCallback, RunningInstance, RuntimeError, supervisor,
 };
@@ -99,8 +100,14 @@ fn write_instance_files(
     shared: &Shared,
     spec: &InstanceSpec,
     ports: &[u16],
+    endpoints: &Endpoints,
 ) -> Result<SettingsFiles, RuntimeError> {
-    let settings_files = shared.files.write_files(spec, FileAccess::Anyone, ports)?;
+    let names = MeshNames::of(spec).map(|mut names| {
+        names.own_ports.extend(ports);
+        names.subnets.clone_from(&endpoints.subnets);
+        names
+    });
+    let settings_files = shared.files.write_files(spec, FileAccess::Anyone, names)?;
     let has_files = settings_files.dir.is_some() || !settings_files.files.is_empty();
     if has_files && !shared.client.is_local() {
         let reason = format!(
@@ -249,6 +256,7 @@ pub(super) struct ContainerPlan {
     pub(super) body: ContainerCreateBody,
     pub(super) metadata: ImageMetadata,
     image: Image,
+    endpoints: Endpoints,
     /// Whether the image has already been fetched for this start.
     fetched: bool,
     port: u16,
@@ -333,7 +341,9 @@ pub(super) async fn prepare(
     {
         claim_port(shared, instance, port)?;
     }
-    if spec.component.network.is_none() {
+    let endpoints = Endpoints::prepare(shared, spec, &mut body).await;
+    let endpoints = endpoints.map_err(|error| error.at(Phase::Start))?;
+    if spec.component.network.is_none() && endpoints.subnets.is_empty() {
         let network = shared
             .network
             .name(&shared.client, image.container.internal)
@@ -346,7 +356,7 @@ pub(super) async fn prepare(
         Kind::Job | Kind::Function => vec![port],
         Kind::Worker => Vec::new(),
     };
-    let mut settings_files = write_instance_files(shared, spec, &own_ports)?;
+    let mut settings_files = write_instance_files(shared, spec, &own_ports, &endpoints)?;
     // A container without dependencies also runs where the supervisor is unavailable.
     settings_files
         .calls
@@ -366,6 +376,7 @@ pub(super) async fn prepare(
         body,
         metadata,
         image,
+        endpoints,
         fetched,
         port,
     })
@@ -384,6 +395,7 @@ pub(super) async fn launch(
         mut body,
         mut image,
         mut fetched,
+        endpoints,
         port,
         ..
     } = plan;
@@ -405,6 +417,8 @@ pub(super) async fn launch(
     };
     _ = instance.container.set(container.clone());
     _ = instance.has_tty.set(image.container.tty);
+    let connected = endpoints.connect(shared, &container).await;
+    connected.map_err(|error| error.at(Phase::Start))?;
     let writable = spec.component.writable_volumes();
     let _no_freeze = shared.freeze_locks.for_start(&writable).await;
     if reply.is_closed() {

@@ -309,9 +309,16 @@ mod tests {
         let all = component.redacted();
         for (field, value) in all.as_object().expect("an object") {
             let parts = value.as_object().into_iter().flat_map(|parts| parts.keys());
-            // These two fields have no flag here: the password is read from stdin, and the pinned
-            // digest comes from the image registry.
-            let is_flag = !["credentials", "pinned"].contains(&field.as_str());
+            // These fields have no flag here: the password is read from stdin, the pinned digest
+            // comes from the image registry, and the others are set by a project's release.
+            let others = [
+                "credentials",
+                "pinned",
+                "project",
+                "host_number",
+                "internal_networks",
+            ];
+            let is_flag = !others.contains(&field.as_str());
             assert!(doc.get(field).is_some() == is_flag, "{field}");
             for part in parts {
                 assert!(

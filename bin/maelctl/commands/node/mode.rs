@@ -218,11 +218,12 @@ async fn warn_bound_components(node: &NodeView, force: bool, context: &Context) 
     }
 }
 
-/// Whether neither data nor a constraint explains the component's node binding.
+/// Whether neither data, a constraint nor a project explains the component's node binding.
 fn is_pinned_by_ports(view: &ComponentView) -> bool {
     let constraints = view.definition["constraints"].as_array();
     let binding = view.home.as_ref();
     constraints.is_none_or(Vec::is_empty)
+        && view.definition["project"].is_null()
         && binding.is_some_and(|one| one.volumes.is_empty() && one.paths.is_empty())
 }
 

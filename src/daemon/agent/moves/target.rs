@@ -61,7 +61,7 @@ impl VolumeMover {
         self.until_known(offer, |last, number| last.number == number)
             .await?;
         self.check_absent(&names).await?;
-        let group = self.catalog.read().group(names.clone());
+        let group = self.catalog.read().moving_group(names.clone());
         for component in group.components.values() {
             if let Workload::Image(image) = &component.workload {
                 let fetched = copier.fetch(image).await;

@@ -1,60 +1,73 @@
-//! Adapts a project's ports and names to the nodes' listeners and to the caller's permissions,
-//! which the client does not know.
+//! Gives a project's direct services their addresses, and adapts its names to the caller's
+//! permissions.
 
-use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
-use crate::admin::api::{ApiError, ProjectSpec};
+use serde_json::json;
+
+use crate::admin::api::{ApiError, rfc3339};
+use crate::base::id::ProjectName;
 use crate::daemon::api::ApiContext;
 use crate::model::Component;
-use crate::model::component::PortMapping;
-use crate::placement::scheduler::needs;
+use crate::model::component::{HOST_NUMBERS, Kind, RESTART_LABEL, UpdateOrder, merge};
 use crate::registry::access::Principal;
 use crate::registry::rows::authors::Input;
 use crate::registry::rows::releases::ProjectSnapshot;
 
 impl ApiContext {
-    /// If the ingress has port 80, gives a project's own reverse proxy a catch-all route instead of
-    /// that port. Returns warnings.
-    pub(super) fn share_http_port(&self, spec: &mut ProjectSpec) -> Vec<String> {
-        let mut warnings = Vec::new();
-        for (name, one) in &mut spec.components {
-            let Ok(Ok(component)) = name
-                .parse()
-                .map(|name| Component::parse(&name, &one.definition))
-            else {
+    /// Gives a fixed address to each direct service, except to one that can roll without downtime:
+    /// it is routed, and nothing keeps two instances from running at once.
+    pub(super) fn assign_addresses(
+        &self,
+        project: &ProjectName,
+        target: &mut ProjectSnapshot,
+    ) -> Result<(), ApiError> {
+        let definitions = self.catalog.read();
+        // A rollback brings back a removed service while its successors still run.
+        let taken = definitions.host_numbers(project);
+        let mut free = HOST_NUMBERS.filter(|number| taken.values().all(|one| one != number));
+        let routes = target.sources.values();
+        let routes = routes.filter(|doc| doc.get("http").or_else(|| doc.get("tcp")).is_some());
+        let routed = BTreeSet::from_iter(routes.filter_map(|doc| doc["component"].as_str()));
+        for (name, wanted) in &mut target.components {
+            merge(&mut wanted.doc, &json!({"host_number": null}));
+            let Ok(new) = Component::parse_stored(name, &wanted.doc, &[]) else {
                 continue;
             };
-            let mappings = component.workload.published_ports();
-            let is_public = |mapping: &PortMapping, port| {
-                mapping.uses_tcp_port(port) && mapping.address.is_none_or(|ip| ip.is_unspecified())
-            };
-            let [Some(http), Some(_)] =
-                [80, 443].map(|port| mappings.iter().find(|one| is_public(one, port)))
-            else {
-                continue;
-            };
-            let (placement, needs) = (self.view.placement(), needs(&component));
-            let is_taken = self.view.status().nodes.iter().any(|(node, info)| {
-                info.ports.contains(&80) && !placement.violates_constraints(*node, &needs)
-            });
-            // A catch-all route would bypass the access policies of the component's own routes.
-            let has_route = spec
-                .sources
-                .values()
-                .any(|source| source["component"] == **name && source["http"].is_object());
-            if !is_taken || has_route || spec.sources.contains_key(name) {
+            let rolls =
+                routed.contains(name.as_str()) && new.update_order == UpdateOrder::StartFirst;
+            if new.direct_project().is_none() || new.kind == Kind::Job || rolls {
                 continue;
             }
-            let kept = mappings.iter().filter(|one| !is_public(one, 80));
-            one.definition["publish"] = Value::from_iter(kept.map(ToString::to_string));
-            let route =
-                json!({"component": name, "http": {"path": "/", "port": http.container_port}});
-            spec.sources.insert(name.clone(), route);
-            warnings.push(format!(
-                "{name}: the ingress listens on port 80 and forwards requests that match no route to this component, with the client's address in X-Forwarded-For"
-            ));
+            let number = taken.get(name).copied().or_else(|| free.next());
+            wanted.doc["host_number"] = json!(number.ok_or_else(|| {
+                let most = HOST_NUMBERS.count();
+                let message = format!("project {project} has more than {most} direct services");
+                ApiError::invalid(message).hint("split the project")
+            })?);
         }
-        warnings
+        Ok(())
+    }
+
+    /// Makes a release restart the services whose dependency gives up its fixed address.
+    pub(super) fn restart_stale_callers(&self, target: &mut ProjectSnapshot) {
+        let (definitions, mut stale) = (self.catalog.read(), Vec::new());
+        for (name, wanted) in &target.components {
+            if let (Some(old), Ok(new)) = (
+                definitions.component(name),
+                definitions.wanted(name, wanted),
+            ) {
+                // Not the current time, because a plan must equal the one that was confirmed.
+                let restart = json!({"labels": {RESTART_LABEL: rfc3339(old.updated)}});
+                let callers = definitions.stale_callers(&old.value, &new).into_iter();
+                stale.extend(callers.map(|caller| (caller, restart.clone())));
+            }
+        }
+        for (caller, restart) in stale {
+            if let Some(wanted) = target.components.get_mut(&caller) {
+                merge(&mut wanted.doc, &restart);
+            }
+        }
     }
 
     /// A new service changes the names of all others, but a token may not change a privileged
@@ -89,7 +102,7 @@ impl ApiContext {
                 && let Some(doc) = wanted.doc.as_object_mut()
             {
                 let old = old.to_doc();
-                for field in ["peers", "uses", "expose"] {
+                for field in ["peers", "uses"] {
                     doc.remove(field);
                     doc.extend(
                         old.get(field)

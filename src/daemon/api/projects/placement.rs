@@ -1,16 +1,17 @@
-//! Finds a project's existing data, and adds the nodes of its volumes to the release plan.
-//! `node::binding` chooses them.
+//! Finds a project's existing data, and adds the nodes of its direct services and volumes to the
+//! release plan. `node::binding` chooses them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::admin::api::{ApiError, PlannedAction, PlannedVolume, ProjectPlan};
+use crate::admin::api::{ApiError, PlannedVolume, ProjectPlan};
 use crate::base::hash::hash64;
-use crate::base::id::NodeId;
+use crate::base::id::{NodeId, ProjectName};
 use crate::daemon::api::ApiContext;
 use crate::daemon::rpc::volumes::FindData;
 use crate::model::Component;
 use crate::model::component::NodeBinding;
-use crate::node::binding::{DataLocations, ProjectPlacement, VolumeNodeConflict};
+use crate::model::units::format_bytes;
+use crate::node::binding::{DataLocations, ProjectPlacement, VolumeNodeConflict, combined_needs};
 use crate::placement::scheduler::needs;
 use crate::registry::rows::releases::ProjectSnapshot;
 
@@ -19,10 +20,11 @@ use crate::registry::rows::releases::ProjectSnapshot;
 const BASE_SEPARATOR: char = '-';
 
 impl ApiContext {
-    /// Records the nodes of the project's data in `plan` and `target`. `confirmed` is the base of
+    /// Records the project's nodes in `plan` and `target`. `confirmed` is the base of
     /// the plan that the user saw. `origin` is the node on which Docker Compose ran the project.
-    pub(super) async fn place_volumes(
+    pub(super) async fn place_project(
         &self,
+        name: &ProjectName,
         plan: &mut ProjectPlan,
         target: &mut ProjectSnapshot,
         confirmed: Option<&str>,
@@ -37,11 +39,21 @@ impl ApiContext {
             .locate_data(&components, &target.external_volumes)
             .await;
         let preferred = confirmed.and_then(|base| base.split_once(BASE_SEPARATOR)?.1.parse().ok());
+        let current = self.catalog.read().project_nodes.node(name);
         let ProjectPlacement {
             bindings,
             default_node,
-        } = self.place(&components, &data, preferred.or(origin))?;
+            direct_node,
+        } = self.place(&components, &data, preferred.or(origin), current)?;
         target.bindings = bindings;
+        target.direct_node = direct_node.map(|node| (node, self.node_bindings.name(node)));
+        plan.node = target.direct_node.as_ref().map(|(_, name)| name.clone());
+        let (direct, mesh): (Vec<_>, Vec<_>) = components
+            .iter()
+            .partition(|one| one.direct_project().is_some());
+        self.check_room(name, &direct, direct_node)?;
+        [plan.direct, plan.mesh] =
+            [direct, mesh].map(|all| all.iter().map(|one| one.name.to_string()).collect());
         for component in &components {
             self.check_external_volumes(component, target, &data)
                 .map_err(|error| self.note_missing(error, &unreachable))?;
@@ -84,13 +96,36 @@ impl ApiContext {
         }
         if let Some(node) = default_node {
             plan.base = format!("{}{BASE_SEPARATOR}{node}", plan.base);
-            let mut changes = plan.changes.iter();
-            let creates =
-                changes.any(|one| one.action == PlannedAction::Create && one.kind == "component");
-            plan.image_volume_node = (creates && !self.view.placement().is_single_node())
-                .then(|| self.node_bindings.name(node));
         }
         Ok(())
+    }
+
+    /// Fails if memory is what keeps the `direct` services from running together: on the node that
+    /// was chosen for them, or else on any.
+    fn check_room(
+        &self,
+        project: &ProjectName,
+        direct: &[&Component],
+        chosen: Option<NodeId>,
+    ) -> Result<(), ApiError> {
+        let (placement, needs) = (self.view.placement(), combined_needs(direct));
+        let status = self.view.status();
+        let sizes = status.nodes.iter().filter(|(node, _)| {
+            chosen.is_none_or(|chosen| chosen == **node)
+                && !placement.violates_constraints(**node, &needs)
+        });
+        match sizes.map(|(_, info)| (info.memory, &info.name)).max() {
+            Some((memory, node)) if memory < needs.reserve => {
+                let (needed, memory) = (format_bytes(needs.reserve), format_bytes(memory));
+                let message = format!(
+                    "project {project} fits no node: its direct services run together and reserve {needed} of memory, but node {node} has {memory}"
+                );
+                Err(ApiError::invalid(message).hint(
+                    "lower `mem_reservation` (default 128m), or spread the project: a service with replicas or a `deploy.placement.constraints` entry of its own can run on another node",
+                ))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Plans the binding of a component that mounts host paths and is deployed on its own.
@@ -98,13 +133,16 @@ impl ApiContext {
         &self,
         component: &Component,
     ) -> Result<Option<NodeBinding>, ApiError> {
-        if component.named_node().is_some() || component.data_mounts().next().is_none() {
+        if component.named_node().is_some()
+            || component.direct_project().is_some()
+            || component.data_mounts().next().is_none()
+        {
             return Ok(None);
         }
         let components = [self.with_current_binding(component.clone())];
         let (data, _) = self.locate_data(&components, &BTreeSet::new()).await;
         Ok(self
-            .place(&components, &data, None)?
+            .place(&components, &data, None, None)?
             .bindings
             .remove(&component.name))
     }
@@ -119,16 +157,17 @@ impl ApiContext {
         components: &[Component],
         data: &DataLocations,
         preferred: Option<NodeId>,
+        direct_node: Option<NodeId>,
     ) -> Result<ProjectPlacement, ApiError> {
         let placement = self.view.placement();
-        let placed = self
-            .node_bindings
-            .with(|directory| directory.place_project(components, data, preferred, &placement));
+        let placed = self.node_bindings.with(|directory| {
+            directory.place_project(components, data, preferred, direct_node, &placement)
+        });
         placed.map_err(|VolumeNodeConflict(nodes)| {
             let names = Vec::from_iter(nodes.into_iter().map(|node| self.node_bindings.name(node)))
                 .join(" and ");
             ApiError::invalid(format!(
-                "volumes that are used together must be on the same node, but are on different nodes: {names}"
+                "volumes that one service or the direct services of one project use must be on the same node, but are on different nodes: {names}"
             ))
             .hint("move the data to one node (see `maelctl volume move`), or use only one node's data by setting the constraint `node=NAME`")
         })

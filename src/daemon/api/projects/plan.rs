@@ -365,8 +365,6 @@ fn starts(component: &Component, runs: bool) -> String {
         _ if component.is_global => "starts one instance on each node".to_owned(),
         (Kind::Worker, 0) => "starts no instances".to_owned(),
         (_, 0) => "starts 1 instance; scales to zero when idle".to_owned(),
-        (Kind::Worker, 1) => "starts 1 worker".to_owned(),
-        (Kind::Worker, count) => format!("starts {count} workers"),
         (_, 1) => "starts 1 instance".to_owned(),
         (_, count) => format!("starts {count} instances"),
     }
@@ -374,8 +372,8 @@ fn starts(component: &Component, runs: bool) -> String {
 
 fn differs_only_in_peers(old: &Component, new: &Component) -> bool {
     let mut rest = new.clone();
-    (rest.peers, rest.uses) = (old.peers.clone(), old.uses.clone());
-    old.peers != new.peers && !new.is_new_version_of(old) && rest.to_doc() == old.to_doc()
+    rest.peers.clone_from(&old.peers);
+    old.peers != new.peers && rest.to_doc() == old.to_doc()
 }
 
 /// The jobs to run: those that changed, and direct dependencies of changed components.

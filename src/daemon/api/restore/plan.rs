@@ -31,7 +31,7 @@ pub(super) async fn plan(
     let mut pending = planner.select()?;
     let mut errors = Vec::new();
     while let Some(first) = pending.first().cloned() {
-        let group = context.catalog.read().group([first]).volumes;
+        let group = context.catalog.read().moving_group([first]).volumes;
         let selected = &pending & &group;
         pending = &pending - &group;
         let warnings = planner.warnings.len();
@@ -561,7 +561,7 @@ impl<'a> Planner<'a> {
             .context
             .catalog
             .read()
-            .group(names.clone())
+            .moving_group(names.clone())
             .host_paths();
         for path in paths {
             self.warnings.push(format!(

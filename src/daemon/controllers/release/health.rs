@@ -61,6 +61,12 @@ impl HealthTracker {
         if is_judged && let Some(Outcome::Errors { problem }) = &revision.outcome {
             return Health::Failed(problem.clone());
         }
+        if is_judged
+            && component.is_completed()
+            && let Some(Outcome::Failed { problem }) = &revision.outcome
+        {
+            return Health::Failed(problem.clone());
+        }
         match component.kind {
             _ if component.overrides.is_stopped => Health::Ready,
             Kind::Job => Health::Ready,

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use super::MeshDestination;
-use crate::base::id::{ComponentName, InstanceId};
+use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::daemon::agent::Services;
 use crate::model::instance::InstanceState;
 use crate::registry::access::visible_names;
+use crate::registry::rows::Definitions;
 use crate::registry::rows::authors::Input;
-use crate::runtime::mesh_names::{MeshNames, dynamic_address};
+use crate::runtime::mesh_names::{MeshNames, dynamic_address, host_address};
 use crate::supervisor::dns::{DnsTable, OWN_ADDRESS};
 
 /// Maximum addressable replicas per component.
@@ -23,6 +24,8 @@ pub(super) type Routes = BTreeMap<Ipv4Addr, MeshDestination>;
 pub(super) struct Directory {
     names: BTreeMap<String, ComponentName>,
     replicas: BTreeMap<ComponentName, BTreeSet<InstanceId>>,
+    /// The callees that the instance reaches without the mesh, at these addresses.
+    direct: BTreeMap<ComponentName, Ipv4Addr>,
 }
 
 impl Directory {
@@ -41,7 +44,6 @@ impl Directory {
         let mut names = current
             .map(|entry| visible_names(&definitions, &entry.value, mesh.is_privileged))
             .unwrap_or_default();
-        drop(definitions);
         if names.is_empty() {
             // The instance is being removed or replaced, and needs its names until it exits.
             names.clone_from(&mesh.peers);
@@ -51,6 +53,12 @@ impl Directory {
             .iter()
             .filter(|one| mesh.peers.get(&one.name) != Some(&one.component));
         names.extend(fixed.map(|one| (one.name.clone(), one.component.clone())));
+        let direct = names.values().filter_map(|callee| {
+            let address = fixed_address(&definitions, services.me.node, mesh, callee)?;
+            Some((callee.clone(), address))
+        });
+        let direct = direct.collect();
+        drop(definitions);
         let status = services.view.status();
         let replicas = BTreeSet::from_iter(names.values())
             .into_iter()
@@ -66,7 +74,11 @@ impl Directory {
                 )
             });
         let replicas = replicas.collect();
-        Self { names, replicas }
+        Self {
+            names,
+            replicas,
+            direct,
+        }
     }
 
     /// Updates `table` and returns the matching routes. A name keeps its address, because clients
@@ -88,7 +100,7 @@ impl Directory {
             Routes::from_iter(mesh.invoke_api.map(|at| (at, MeshDestination::InvokeApi)));
         let mut route = |name: &str, callee: &ComponentName, instance: Option<&InstanceId>| {
             let address = match previous.get(name).map(Vec::as_slice) {
-                Some(&[address]) if address != OWN_ADDRESS && !routes.contains_key(&address) => {
+                Some(&[address]) if address.is_loopback() && !routes.contains_key(&address) => {
                     address
                 }
                 _ => dynamic_address(name, &mut taken),
@@ -106,7 +118,9 @@ impl Directory {
             let address = if callee == caller {
                 OWN_ADDRESS
             } else {
-                route(name, callee, None)
+                // The mesh address stays valid for clients that have cached it.
+                let in_mesh = route(name, callee, None);
+                self.direct.get(callee).copied().unwrap_or(in_mesh)
             };
             table.names.insert(name.clone(), vec![address]);
         }
@@ -119,11 +133,6 @@ impl Directory {
                     .entry(id.to_string())
                     .or_insert_with(|| vec![address]);
                 addresses.push(address);
-                if !mesh.peers.is_empty() {
-                    // The container names of Docker Compose.
-                    let numbered = format!("{callee}-{}", addresses.len());
-                    table.names.entry(numbered).or_insert_with(|| vec![address]);
-                }
             }
             // Skip qualified names: `tasks.example.com` may exist in public DNS.
             for (name, _) in self
@@ -139,4 +148,22 @@ impl Directory {
         }
         routes
     }
+}
+
+/// The fixed address of `callee`, if it is on a Docker network of an instance on the node `me`. It
+/// need not be running: Docker would pass the name of a stopped service to public DNS.
+fn fixed_address(
+    definitions: &Definitions,
+    me: NodeId,
+    mesh: &MeshNames,
+    callee: &ComponentName,
+) -> Option<Ipv4Addr> {
+    let project = mesh.project.as_ref()?;
+    let callee = definitions.current_or_planned(callee)?;
+    let is_neighbor = callee.direct_project() == Some(project)
+        && callee.home.as_ref().is_none_or(|home| home.node == me);
+    let mut networks = callee.project_networks().into_keys();
+    let subnet = networks.find_map(|name| mesh.subnets.get(name))?;
+    let number = callee.fixed_host_number().filter(|_| is_neighbor)?;
+    Some(host_address(*subnet, number))
 }

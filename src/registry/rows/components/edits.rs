@@ -39,6 +39,14 @@ impl From<PutComponent> for Edit {
         Self::new(move |definitions, now| {
             let component = workers::checked(definitions, new.component, new.has_explicit_kind)?;
             let name = &component.name;
+            if let Some(project) = &component.project
+                && !(definitions.projects.get(project))
+                    .is_some_and(|one| one.members.components.contains(name))
+            {
+                return Err(EditError::Rejected(format!(
+                    "project: component {name} is not a service of project {project}, so it cannot join its networks; omit this field"
+                )));
+            }
             let is_undo = matches!(new.why, ChangeReason::Undo { .. });
             let mut writes = put(
                 definitions,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::base::id::{ComponentName, NodeId};
+use crate::base::id::{ComponentName, NodeId, ProjectName};
 use crate::model::Component;
 use crate::model::component::NodeBinding;
 use crate::node::binding::SharedVolumeUsers;
@@ -16,6 +16,8 @@ pub(crate) struct VolumeGroup {
     pub(crate) components: BTreeMap<ComponentName, Arc<Component>>,
     /// Node bindings by row name, including those of removed components.
     pub(crate) node_bindings: BTreeMap<ComponentName, Arc<NodeBinding>>,
+    /// The projects whose direct services are included; see [`Definitions::moving_group`].
+    pub(crate) projects: BTreeSet<ProjectName>,
 }
 
 impl VolumeGroup {
@@ -62,13 +64,9 @@ impl Definitions {
             }
             let mut node_bindings: Vec<_> = self.node_bindings.having(&volume).collect();
             for component in self.mounting(&volume) {
-                let name = &component.name;
                 open.extend(component.named_volumes().map(|one| one.source.clone()));
-                // A binding due only to a constraint lists no volumes.
-                let own = self.node_bindings.all.get(name);
-                let own = own.filter(|own| Some(*own) == component.home.as_ref());
-                node_bindings.extend(own.map(|own| (name.clone(), Arc::clone(own))));
-                group.components.insert(name.clone(), component);
+                node_bindings.extend(self.own_binding(&component));
+                group.components.insert(component.name.clone(), component);
             }
             open.extend(
                 node_bindings
@@ -78,6 +76,42 @@ impl Definitions {
             group.node_bindings.extend(node_bindings);
         }
         group
+    }
+
+    /// Like [`Self::group`], but with all that goes along to another node: the direct services of the
+    /// components' projects, and their volumes.
+    pub(crate) fn moving_group(&self, volumes: impl IntoIterator<Item = String>) -> VolumeGroup {
+        let mut group = self.group(volumes);
+        loop {
+            let members = group.components.values();
+            let projects =
+                BTreeSet::from_iter(members.filter_map(|one| one.direct_project().cloned()));
+            if projects == group.projects {
+                return group;
+            }
+            let nodes = group.nodes();
+            let mut siblings =
+                Vec::from_iter(projects.iter().flat_map(|one| self.direct_services(one)));
+            // Data on another node has nothing to do with this move.
+            siblings.retain(|one| one.home.iter().any(|home| nodes.contains(&home.node)));
+            let bound = siblings
+                .iter()
+                .flat_map(|one| &one.home)
+                .flat_map(|home| &home.volumes);
+            group = self.group(bound.chain(&group.volumes).cloned());
+            group.projects = projects;
+            for sibling in siblings {
+                group.node_bindings.extend(self.own_binding(&sibling));
+                group.components.insert(sibling.name.clone(), sibling);
+            }
+        }
+    }
+
+    /// The row of a component's binding, unless that is inherited. A binding due only to a constraint
+    /// lists no volumes, so the index by volume lacks it.
+    fn own_binding(&self, component: &Component) -> Option<(ComponentName, Arc<NodeBinding>)> {
+        let own = self.node_bindings.all.get(&component.name)?;
+        (Some(own) == component.home.as_ref()).then(|| (component.name.clone(), Arc::clone(own)))
     }
 
     /// Returns the components that share a volume not yet in `component`'s binding.

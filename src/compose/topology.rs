@@ -1,0 +1,249 @@
+//! How a project's services relate: their kinds, their names, and which of them are direct services.
+//! All of it follows from what the file declares.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::service::Service;
+use super::yaml::Node;
+use crate::model::component::{Kind, ServiceDependency};
+
+/// The keys of `x-maelstrom` that only a server has.
+const SERVER_KEYS: &str = "port expose protocol health.path sources http tcp cron sqs";
+
+/// The services of a project.
+pub(super) struct Topology<'a, 'n> {
+    pub(super) services: &'a [Service<'n>],
+    pub(super) is_preview: bool,
+}
+
+impl Service<'_> {
+    /// The names of the services listed in `depends_on` and `links`, each with its YAML node.
+    pub(super) fn dependencies(&self) -> Vec<(String, Node)> {
+        let links = self.node.list("links").iter();
+        let links = links
+            .filter_map(|link| Some((link.text()?.split(':').next()?.to_owned(), link.clone())));
+        self.node
+            .get("depends_on")
+            .map(Node::pairs)
+            .unwrap_or_default()
+            .into_iter()
+            .chain(links)
+            .collect()
+    }
+
+    pub(super) fn networks(&self) -> BTreeMap<String, Option<Node>> {
+        let named = self
+            .node
+            .get("networks")
+            .map(Node::pairs)
+            .unwrap_or_default();
+        let mut all = BTreeMap::from_iter(named.into_iter().map(|(name, node)| (name, Some(node))));
+        if all.is_empty() && !self.is_detached() {
+            // `network_mode: bridge` takes a service off the project's default network.
+            let name = self
+                .node
+                .get_text("network_mode")
+                .filter(|mode| *mode == "bridge");
+            all.insert(name.unwrap_or("default").to_owned(), None);
+        }
+        all
+    }
+
+    /// The host names under which `caller` can reach this service. Empty if they share no network.
+    fn names_for(&self, caller: &Self) -> BTreeSet<String> {
+        let (mut shared, theirs) = (self.networks(), caller.networks());
+        shared.retain(|name, _| theirs.contains_key(name));
+        let aliases = shared
+            .values()
+            .flatten()
+            .flat_map(|network| network.list("aliases"))
+            .filter_map(Node::text);
+        let links = caller
+            .node
+            .list("links")
+            .iter()
+            .filter_map(|link| link.text()?.split_once(':'));
+        let links = links.filter_map(|(service, alias)| (service == self.name).then_some(alias));
+        let own = ["container_name", "hostname"]
+            .iter()
+            .filter_map(|key| self.node.get_text(key));
+        let all = aliases
+            .chain(links)
+            .chain(own)
+            .chain([self.name])
+            .filter(|_| !shared.is_empty());
+        all.map(str::to_ascii_lowercase)
+            .filter(|name| ServiceDependency::is_valid_name(name))
+            .collect()
+    }
+
+    /// A key of `x-maelstrom.instances`, or its short form.
+    pub(super) fn instances(&self, key: &str) -> Option<&Node> {
+        self.extension(key)
+            .or_else(|| self.extension(&format!("instances.{key}")))
+    }
+
+    pub(super) fn replicas(&self) -> Option<&Node> {
+        (self.node.get("deploy.replicas")).or_else(|| self.node.get("scale"))
+    }
+
+    /// The minimum and maximum number of instances. `None` for a global service.
+    fn scale(&self) -> (Option<&str>, Option<&str>) {
+        if self.node.get_text("deploy.mode") == Some("global")
+            || self.instances("global").is_some_and(Node::is_true)
+        {
+            return (None, None);
+        }
+        let replicas = self.replicas().map_or(Some("1"), Node::text);
+        let [min, max] = ["min", "max"].map(|key| self.instances(key).map_or(replicas, Node::text));
+        (min, max)
+    }
+
+    /// Whether traffic starts or thaws instances.
+    fn runs_on_demand(&self) -> bool {
+        let (min, max) = self.scale();
+        let freezes = self.extension("idle.freeze").and_then(Node::text);
+        min == Some("0")
+            || (self.instances("max").is_some() && min != max)
+            || freezes.is_some_and(|after| after != "never")
+    }
+
+    /// Whether the service needs the proxy of the service mesh in front of it, wherever it runs.
+    fn needs_mesh(&self, kind: Kind) -> bool {
+        let orders = [
+            self.extension("update_order"),
+            self.node.get("deploy.update_config.order"),
+        ];
+        let order = orders.into_iter().flatten().next().and_then(Node::text);
+        self.doc.get("image").is_none()
+            || kind == Kind::Function
+            || self.scale() != (Some("1"), Some("1"))
+            || self.runs_on_demand()
+            || order == Some("start-first")
+    }
+
+    fn constraints(&self) -> BTreeSet<String> {
+        let translated = self.doc["constraints"].as_array().into_iter().flatten();
+        let own = self.node.list("x-maelstrom.constraints").iter();
+        let all = translated.filter_map(|one| one.as_str());
+        all.chain(own.filter_map(Node::text))
+            .map(|text| text.replace("==", "="))
+            .collect()
+    }
+
+    /// The `restart_policy` of a service with a fixed number of containers.
+    pub(super) fn restart_policy(&self) -> &'static str {
+        let given =
+            (self.node.get("restart")).or_else(|| self.node.get("deploy.restart_policy.condition"));
+        let limit = given.filter(|at| at.text().is_some_and(|text| text.contains(':')));
+        if let Some(at) = limit.or_else(|| self.node.get("deploy.restart_policy.max_attempts")) {
+            let text = "restarts cannot be limited: a failed service is restarted with backoff, unless it has `restart: \"no\"`";
+            self.diagnostics.warn(at, text);
+        }
+        match given.and_then(Node::text) {
+            Some("always" | "unless-stopped" | "any") => "always",
+            Some("no" | "false" | "none") => "no",
+            Some(_) | None => "on-failure",
+        }
+    }
+}
+
+impl<'n> Topology<'_, 'n> {
+    fn others(&self, service: &Service<'_>) -> impl Iterator<Item = &Service<'n>> {
+        let name = service.name.to_owned();
+        self.services.iter().filter(move |other| other.name != name)
+    }
+
+    /// The dependency entries that point to this service.
+    fn awaited(&self, service: &Service<'_>) -> Vec<Node> {
+        let all = self.others(service).flat_map(Service::dependencies);
+        all.filter_map(|(name, entry)| (name == service.name).then_some(entry))
+            .collect()
+    }
+
+    pub(super) fn must_complete(&self, service: &Service<'_>) -> bool {
+        let mut awaited = self.awaited(service).into_iter();
+        awaited.any(|entry| entry.get_text("condition") == Some("service_completed_successfully"))
+    }
+
+    /// Whether the `sqs.endpoint` of another service names this one.
+    fn is_queue_server(&self, service: &Service<'_>) -> bool {
+        self.others(service).any(|other| {
+            let named = other
+                .extension("sources")
+                .map(Node::entries)
+                .unwrap_or_default();
+            let mut sources = named
+                .iter()
+                .map(|(_, source)| source)
+                .chain(other.node.get("x-maelstrom"));
+            sources.any(|source| {
+                let rest = source
+                    .get_text("sqs.endpoint")
+                    .and_then(|url| url.strip_prefix("http://"));
+                rest.and_then(|rest| rest.split([':', '/']).next()) == Some(service.name)
+            })
+        })
+    }
+
+    /// A service is a worker unless it declares a port or needs traffic to start. Others can connect
+    /// to a worker too, but its readiness does not depend on a port.
+    pub(super) fn kind(&self, service: &Service<'n>) -> Kind {
+        match service.extension("kind").and_then(Node::text) {
+            Some("job") => return Kind::Job,
+            Some("worker") => return Kind::Worker,
+            Some("function") => return Kind::Function,
+            Some(_) => return Kind::Service,
+            None => {}
+        }
+        if self.must_complete(service)
+            || service.node.get_text("deploy.mode") == Some("replicated-job")
+        {
+            return Kind::Job;
+        }
+        let has_port = !service.declared_ports().is_empty()
+            || (SERVER_KEYS.split(' ')).any(|key| service.extension(key).is_some());
+        // All of a preview sleeps, and only a server wakes when it is called.
+        let is_called =
+            self.is_preview && (service.is_store() || !self.awaited(service).is_empty());
+        if has_port || is_called || self.is_queue_server(service) || service.runs_on_demand() {
+            Kind::Service
+        } else {
+            Kind::Worker
+        }
+    }
+
+    /// Whether each service is a direct service, given their `kinds`.
+    pub(super) fn direct(&self, kinds: &[Kind]) -> Vec<bool> {
+        let all = self.services.iter().zip(kinds);
+        let constraints = Vec::from_iter(all.map(|(one, kind)| {
+            (!self.is_preview && !one.needs_mesh(*kind)).then(|| one.constraints())
+        }));
+        let is_shared = |own: &BTreeSet<String>| {
+            constraints
+                .iter()
+                .flatten()
+                .all(|other| own.is_subset(other))
+        };
+        Vec::from_iter(
+            constraints
+                .iter()
+                .map(|own| own.as_ref().is_some_and(is_shared)),
+        )
+    }
+
+    /// Maps all host names on the networks of `caller`, including its own, to their components.
+    pub(super) fn peers(&self, caller: &Service<'n>) -> BTreeMap<String, String> {
+        let mut peers = BTreeMap::new();
+        // An alias that the caller shares with another service refers to the other one.
+        for callee in self.others(caller).chain([caller]) {
+            for name in callee.names_for(caller) {
+                // A service name takes precedence over another service's alias.
+                if name == callee.name || !peers.contains_key(&name) {
+                    peers.insert(name, callee.component.clone());
+                }
+            }
+        }
+        peers
+    }
+}

@@ -1,0 +1,67 @@
+//! Direct services: the services of a project that run together on one node, on the project's own
+//! Docker networks. All other components are reached through the service mesh.
+//!
+//! The definition alone decides which kind a component is, so that it does not change when nodes
+//! join or leave.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use crate::base::id::ProjectName;
+use crate::model::component::{Component, Kind, UpdateOrder};
+use crate::model::validation::ValueError;
+
+/// The last byte of a fixed address. Each network is a /24 whose gateway is 1, and Docker assigns
+/// the upper half.
+pub const HOST_NUMBERS: RangeInclusive<u32> = 2..=127;
+
+impl Component {
+    /// The project of a direct service. `None` if the component is in the service mesh.
+    pub fn direct_project(&self) -> Option<&ProjectName> {
+        let (min, max) = (self.min_instances, self.max_instances.get());
+        let is_direct = is_static(self.kind, min, max, self.freeze_after);
+        self.project.as_ref().filter(|_| is_direct)
+    }
+
+    /// The Docker networks that a direct service joins, each with the service's names on it.
+    pub fn project_networks(&self) -> BTreeMap<&str, BTreeSet<&str>> {
+        let mut networks = BTreeMap::<_, BTreeSet<_>>::new();
+        if self.direct_project().is_some() && self.network.is_none() {
+            for alias in &self.network_aliases {
+                let names = networks.entry(alias.network.as_str()).or_default();
+                names.insert(alias.name.as_str());
+            }
+        }
+        networks
+    }
+
+    /// The last byte of the address that every instance has on each of its project's networks.
+    /// `None` if instances can overlap, in which case callers use the mesh address.
+    pub fn fixed_host_number(&self) -> Option<u8> {
+        let is_fixed =
+            self.update_order == UpdateOrder::StopFirst && !self.project_networks().is_empty();
+        u8::try_from(self.host_number.filter(|_| is_fixed)?).ok()
+    }
+
+    /// Whether failing health checks get an instance replaced. Docker only reports them, so Compose
+    /// files have checks that fail whenever a dependency does.
+    pub fn replaces_unhealthy(&self) -> bool {
+        !self.is_compose_service() || self.health.path.is_some()
+    }
+}
+
+/// Whether a component works without the proxy in front of it, which starts, thaws and balances
+/// instances.
+pub(super) fn is_static(kind: Kind, min: u32, max: u32, freeze_after: Option<Duration>) -> bool {
+    match kind {
+        Kind::Service | Kind::Worker => (min, max, freeze_after) == (1, 1, None),
+        Kind::Job => max == 1,
+        Kind::Function => false,
+    }
+}
+
+pub(super) fn project_name(text: &str) -> Result<ProjectName, ValueError> {
+    text.parse()
+        .map_err(|error| ValueError::new(format!("{error}"), "the name of a project"))
+}

@@ -1,0 +1,41 @@
+//! Keeps a project's direct services on one node that can run them. `project.rs` makes the first
+//! choice.
+
+use std::collections::BTreeSet;
+
+use super::combined_needs;
+use crate::base::id::NodeId;
+use crate::model::Component;
+use crate::placement::PlacementSnapshot;
+
+/// Returns the node to which the direct services `members` must move from `current`, or `None` if
+/// they stay. Their bindings must be resolved. `live` are the live members of the cluster, and
+/// `avoid` the nodes on which a port that they publish is taken.
+///
+/// Each side of a partition may choose a node of its own. Afterwards the later choice wins.
+pub fn relocate(
+    members: &[&Component],
+    current: Option<NodeId>,
+    placement: &PlacementSnapshot,
+    live: &BTreeSet<NodeId>,
+    avoid: &[NodeId],
+) -> Option<NodeId> {
+    if members.iter().any(|one| one.anchors_project()) {
+        let anchored = members.iter().filter(|one| one.anchors_project());
+        let nodes = Vec::from_iter(anchored.filter_map(|one| Some(one.home.as_ref()?.node)));
+        let is_elsewhere = nodes.iter().all(|node| Some(*node) != current);
+        return nodes.first().copied().filter(|_| is_elsewhere);
+    }
+    let needs = combined_needs(members);
+    // A node that has just come up is not in the snapshot until its status arrives.
+    let stays = |node| {
+        placement
+            .keeps(node, &needs)
+            .unwrap_or_else(|| live.contains(&node))
+    };
+    if current.is_some_and(stays) {
+        return None;
+    }
+    let chosen = placement.first(&members.first()?.name, &needs, avoid, |_| true);
+    chosen.filter(|node| Some(*node) != current)
+}

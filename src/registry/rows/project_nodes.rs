@@ -1,0 +1,143 @@
+//! The node of each project's direct services, which inherit it as their node binding.
+//!
+//! `node::binding` selects the node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{Definitions, Rows, json_row};
+use crate::base::id::{ComponentName, NodeId, ProjectName};
+use crate::crdt::{Kind, Register, Write};
+use crate::model::Component;
+use crate::model::component::NodeBinding;
+use crate::model::event_kind::EventKind;
+use crate::node::binding::combined_needs;
+use crate::observe::events::Subject;
+use crate::placement::PlacementSnapshot;
+use crate::registry::audit::AuditEntry;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+
+/// A binding without data for each project that has direct services.
+#[derive(Debug, Default)]
+pub(crate) struct ProjectNodeRows(BTreeMap<ProjectName, Arc<NodeBinding>>);
+
+impl Rows for ProjectNodeRows {
+    const KIND: Kind = Kind::PROJECT_NODE;
+    type Name = ProjectName;
+    type Value = Arc<NodeBinding>;
+
+    fn read(_: &ProjectName, register: &Register) -> Option<Arc<NodeBinding>> {
+        super::decode_winner(register)
+    }
+
+    fn set(definitions: &mut Definitions, project: ProjectName, node: Option<Arc<NodeBinding>>) {
+        for name in definitions.names_in(&project) {
+            definitions.components.invalidate(&name);
+            definitions.node_bindings.note_changed(name);
+        }
+        super::set(&mut definitions.project_nodes.0, project, node);
+    }
+
+    fn announce(catalog: &Catalog, _: ProjectName, changed: &mut Vec<ComponentName>) {
+        catalog.note(|definitions| changed.extend(definitions.node_bindings.take_changed()));
+    }
+}
+
+impl ProjectNodeRows {
+    pub(crate) fn node(&self, project: &ProjectName) -> Option<NodeId> {
+        Some(self.0.get(project)?.node)
+    }
+
+    /// The binding of a direct service that has none of its own.
+    pub(crate) fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
+        let binding = self.0.get(component.direct_project()?);
+        // A binding replaces the `node=NAME` constraint, so only its own may apply.
+        binding
+            .filter(|_| component.named_node().is_none())
+            .cloned()
+    }
+}
+
+impl Definitions {
+    /// The direct services of a project.
+    pub(crate) fn direct_services(&self, project: &ProjectName) -> Vec<Arc<Component>> {
+        let names = self.names_in(project);
+        let members = names.iter().filter_map(|name| self.component(name));
+        let direct = members.filter(|one| one.value.direct_project() == Some(project));
+        direct.map(|one| Arc::clone(&one.value)).collect()
+    }
+
+    /// Whether a component is a direct service whose project can move away from `node`.
+    pub(crate) fn leaves_with_project(
+        &self,
+        component: &Component,
+        node: NodeId,
+        placement: &PlacementSnapshot,
+    ) -> bool {
+        component.direct_project().is_some_and(|project| {
+            let members = self.direct_services(project);
+            let members = Vec::from_iter(members.iter().map(|one| &**one));
+            !members.iter().any(|one| one.anchors_project())
+                && !placement.is_bound(node, &combined_needs(&members))
+        })
+    }
+
+    /// The host number of each service that has one in a release of the project that is still stored.
+    pub(crate) fn host_numbers(&self, project: &ProjectName) -> BTreeMap<ComponentName, u32> {
+        let members = self
+            .releases
+            .snapshots_of(project)
+            .flat_map(|one| &one.components);
+        let numbers = members.filter_map(|(name, wanted)| {
+            let number = u32::try_from(wanted.doc["host_number"].as_u64()?).ok()?;
+            Some((name.clone(), number))
+        });
+        numbers.collect()
+    }
+
+    /// The direct services that depend on `old` and would be left with its cached address, if
+    /// `new` gives that up.
+    pub(crate) fn stale_callers(&self, old: &Component, new: &Component) -> Vec<ComponentName> {
+        let loses_address = old.fixed_host_number().is_some() && new.fixed_host_number().is_none();
+        let project = old.direct_project().filter(|_| loses_address);
+        let members = project
+            .into_iter()
+            .flat_map(|one| self.direct_services(one));
+        members
+            .filter(|one| one.min_instances > 0 && self.depends_on(&one.name).contains(&old.name))
+            .map(|one| one.name.clone())
+            .collect()
+    }
+}
+
+/// Builds the write that puts a project's direct services on the node called `name`.
+pub(super) fn write(project: &ProjectName, node: NodeId, name: &str) -> Result<Write, EditError> {
+    let binding = NodeBinding {
+        node,
+        name: name.to_owned(),
+        named: None,
+        volumes: BTreeSet::new(),
+        paths: BTreeSet::new(),
+    };
+    ProjectNodeRows::write(project, Some(json_row(&binding)))
+}
+
+/// Moves a project's direct services to the node `to`, provided that they are still on `from`.
+pub(crate) fn relocate(
+    project: ProjectName,
+    from: Option<NodeId>,
+    to: NodeId,
+    name: String,
+) -> Edit {
+    Edit::new(move |definitions, _| {
+        definitions.require_project(&project)?;
+        if definitions.project_nodes.node(&project) != from {
+            return Ok(EditOutcome::default());
+        }
+        let subject = Subject::Project(project.to_string());
+        let text = format!("its direct services move to node {name}");
+        let entry = AuditEntry::new(EventKind::Moved, subject, None, text);
+        Ok(EditOutcome::of([write(&project, to, &name)?]).logged(entry))
+    })
+}

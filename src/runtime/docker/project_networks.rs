@@ -1,0 +1,321 @@
+//! The Docker networks of direct services: one bridge for each project and declared network.
+//!
+//! Each is a /24 from the node's own pool, because Docker's default pools end at about 30 networks,
+//! and a fixed address needs an explicit subnet. Networks are found by label and attached by ID,
+//! since their names may be taken by Docker Compose or by another node on the engine.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use bollard::models::{
+    ContainerCreateBody, EndpointIpamConfig, EndpointSettings, Ipam, IpamConfig, Network,
+    NetworkConnectRequest, NetworkCreateRequest, NetworkingConfig,
+};
+use ipnet::Ipv4Net;
+
+use super::Shared;
+use super::client::{CallError, LONG_TIMEOUT, SHORT_TIMEOUT};
+use super::create::{LABEL_CLUSTER, LABEL_NODE};
+use super::network::{BRIDGE_NAME_OPTION, BRIDGE_PREFIX};
+use crate::base::id::{NodeId, ProjectName};
+use crate::model::Component;
+use crate::runtime::InstanceSpec;
+use crate::runtime::mesh_names::{SHARED_NETWORK, host_address};
+
+const LABEL_PROJECT: &str = "maelstrom.project";
+const LABEL_NETWORK: &str = "maelstrom.network";
+
+/// The default pool: the private range that Docker uses too. Its own networks start at 172.17.
+pub const DEFAULT_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 12);
+
+/// Attempts to create a network. Docker or another node may take the chosen subnet first.
+const CREATE_ATTEMPTS: usize = 5;
+
+/// Routes with a shorter prefix stand in for the default route, as those of a VPN do.
+const ROUTE_PREFIX_MIN: u8 = 8;
+
+/// What a network is for. Projects never share one, even if their files give it the same name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NetworkOwner {
+    pub node: NodeId,
+    pub project: ProjectName,
+    /// The network's name under Docker Compose.
+    name: String,
+    is_internal: bool,
+}
+
+impl NetworkOwner {
+    /// The networks that a component joins on `node`. Internal ones come last, because ports are
+    /// published through the first.
+    pub fn all_of(component: &Component, node: NodeId) -> Vec<Self> {
+        let owner = |name: &str| {
+            Some(Self {
+                node,
+                project: component.direct_project()?.clone(),
+                name: name.to_owned(),
+                is_internal: component.internal_networks.iter().any(|one| one == name),
+            })
+        };
+        let mut all = Vec::from_iter(component.project_networks().into_keys().filter_map(owner));
+        all.sort_by_key(|one| one.is_internal);
+        all
+    }
+
+    /// `None` for a network that this cluster did not create.
+    fn read(network: &Network, shared: &Shared) -> Option<Self> {
+        let labels = network.labels.as_ref()?;
+        (*labels.get(LABEL_CLUSTER)? == shared.owner.cluster.to_string()).then_some(())?;
+        Some(Self {
+            node: labels.get(LABEL_NODE)?.parse().ok()?,
+            project: labels.get(LABEL_PROJECT)?.parse().ok()?,
+            name: labels.get(LABEL_NETWORK)?.clone(),
+            is_internal: network.internal.unwrap_or_default(),
+        })
+    }
+}
+
+/// The project networks of a [`super::DockerRuntime`].
+#[derive(Debug, Clone)]
+pub struct ProjectNetworks(pub(super) Arc<Shared>);
+
+impl ProjectNetworks {
+    /// Sets the range that subnets are taken from, in place of [`DEFAULT_POOL`].
+    pub fn set_pool(&self, pool: Ipv4Net) {
+        _ = self.0.network.pool.set(pool);
+    }
+
+    /// Removes this cluster's networks that are not needed. Returns whether all of those are gone:
+    /// Docker keeps a network while a container runs on it.
+    pub async fn retain(&self, is_needed: impl Fn(&NetworkOwner) -> bool) -> bool {
+        let shared = &self.0;
+        let _guard = shared.network.creation_lock.lock().await;
+        let Ok(all) = list(shared).await else {
+            return false;
+        };
+        let mut is_done = true;
+        for network in all {
+            if NetworkOwner::read(&network, shared).is_some_and(|owner| !is_needed(&owner)) {
+                let id = &network.id.unwrap_or_default();
+                let call = shared
+                    .client
+                    .call("remove network", LONG_TIMEOUT, async |docker| {
+                        docker.remove_network(id).await
+                    });
+                is_done &= call.await.is_ok();
+            }
+        }
+        is_done
+    }
+}
+
+/// An instance's endpoints on its project's networks.
+#[derive(Debug, Default)]
+pub(super) struct Endpoints {
+    /// By network ID.
+    settings: Vec<(String, EndpointSettings)>,
+    /// The first address of each subnet, by network name.
+    pub(super) subnets: BTreeMap<String, Ipv4Addr>,
+}
+
+impl Endpoints {
+    /// Finds or creates an instance's networks, and adds the first to its create request. Runs at
+    /// every start, because `docker network prune` removes idle networks.
+    pub(super) async fn prepare(
+        shared: &Shared,
+        spec: &InstanceSpec,
+        body: &mut ContainerCreateBody,
+    ) -> Result<Self, CallError> {
+        let (component, mut endpoints) = (&*spec.component, Self::default());
+        let names = component.project_networks();
+        for owner in NetworkOwner::all_of(component, shared.owner.node) {
+            let (id, subnet) = ensure(shared, &owner).await?;
+            let mut settings = EndpointSettings::default();
+            // A temporary container runs next to the instance that has the address and the names.
+            if !spec.is_temporary() {
+                // Docker's resolver serves these where the daemon cannot redirect queries.
+                let aliases = names.get(owner.name.as_str()).into_iter().flatten();
+                settings.aliases = Some(aliases.map(ToString::to_string).collect());
+                settings.ipam_config =
+                    component
+                        .fixed_host_number()
+                        .map(|number| EndpointIpamConfig {
+                            ipv4_address: Some(host_address(subnet, number).to_string()),
+                            ..EndpointIpamConfig::default()
+                        });
+            }
+            endpoints.settings.push((id, settings));
+            endpoints.subnets.insert(owner.name, subnet);
+        }
+        if let Some((id, settings)) = endpoints.settings.first().cloned() {
+            body.host_config.get_or_insert_default().network_mode = Some(id.clone());
+            body.networking_config = Some(NetworkingConfig {
+                endpoints_config: Some([(id, settings)].into()),
+            });
+        }
+        Ok(endpoints)
+    }
+
+    /// Connects a created container to its other networks. Before Docker 25, a create request can
+    /// name only one.
+    pub(super) async fn connect(self, shared: &Shared, container: &str) -> Result<(), CallError> {
+        for (id, settings) in self.settings.into_iter().skip(1) {
+            let request = NetworkConnectRequest {
+                container: container.to_owned(),
+                endpoint_config: Some(settings),
+            };
+            let call = shared
+                .client
+                .call("connect network", LONG_TIMEOUT, async |docker| {
+                    docker.connect_network(&id, request).await
+                });
+            call.await?;
+        }
+        Ok(())
+    }
+}
+
+async fn list(shared: &Shared) -> Result<Vec<Network>, CallError> {
+    let call = shared
+        .client
+        .call("list networks", SHORT_TIMEOUT, async |docker| {
+            docker.list_networks(None).await
+        });
+    call.await
+}
+
+/// Returns a network's ID and the first address of its subnet.
+async fn ensure(shared: &Shared, owner: &NetworkOwner) -> Result<(String, Ipv4Addr), CallError> {
+    let _guard = shared.network.creation_lock.lock().await;
+    let mut attempts = 1..CREATE_ATTEMPTS;
+    let (id, subnet, bridge) = loop {
+        let all = list(shared).await?;
+        let own = all
+            .iter()
+            .filter(|one| NetworkOwner::read(one, shared).as_ref() == Some(owner))
+            .find_map(|one| Some((one.id.clone()?, subnets(one).next()?, bridge(one)?.clone())));
+        match own {
+            Some(found) => break found,
+            None => match create(shared, owner, &all).await {
+                Ok(created) => break created,
+                Err(error) if error.status.is_some() && attempts.next().is_some() => {}
+                Err(error) => return Err(error),
+            },
+        }
+    };
+    if !owner.is_internal {
+        shared.network.block_metadata(&bridge).await?;
+    }
+    Ok((id, subnet.network()))
+}
+
+fn subnets(network: &Network) -> impl Iterator<Item = Ipv4Net> {
+    let configs = network.ipam.iter().flat_map(|ipam| &ipam.config).flatten();
+    configs.filter_map(|config| config.subnet.as_ref()?.parse().ok())
+}
+
+fn bridge(network: &Network) -> Option<&String> {
+    network.options.as_ref()?.get(BRIDGE_NAME_OPTION)
+}
+
+/// The destinations of the host's main routing table. Docker does not check an explicit subnet
+/// against them, and a bridge would make such a network unreachable.
+fn host_routes() -> Vec<Ipv4Net> {
+    let routes = procfs::net::route().unwrap_or_default().into_iter();
+    let routes = routes.filter_map(|one| Ipv4Net::with_netmask(one.destination, one.mask).ok());
+    Vec::from_iter(routes.filter(|one| one.prefix_len() >= ROUTE_PREFIX_MIN))
+}
+
+/// The first /24 of `pool` that overlaps nothing in `taken`.
+fn free_subnet(pool: Ipv4Net, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
+    pool.subnets(24).ok()?.find(|one| {
+        !taken
+            .iter()
+            .any(|other| other.contains(one) || one.contains(other))
+    })
+}
+
+/// Creates a network beside the `existing` ones. Returns its ID, subnet and bridge.
+async fn create(
+    shared: &Shared,
+    owner: &NetworkOwner,
+    existing: &[Network],
+) -> Result<(String, Ipv4Net, String), CallError> {
+    let pool = shared.network.pool.get().copied().unwrap_or(DEFAULT_POOL);
+    let mut taken = Vec::from_iter(existing.iter().flat_map(subnets));
+    if shared.client.is_local() {
+        taken.extend(host_routes());
+    }
+    let subnet = free_subnet(pool, &taken).ok_or_else(|| CallError {
+        status: None,
+        message: format!(
+            "cannot create network {}: every subnet of {pool} is in use or routed elsewhere; set `subnet_pool` in the node's configuration to a free private range",
+            owner.name
+        ),
+        unavailable: false,
+    })?;
+    // An interface name has 15 bytes, which leaves three hex digits for the subnet.
+    let number = (subnet.network().to_bits() >> 8) % 0x1000;
+    let bridge = format!("{BRIDGE_PREFIX}{number:03x}");
+    // Labels for a project's own proxy refer to a network by name.
+    let is_free = !owner.name.starts_with(SHARED_NETWORK)
+        && existing
+            .iter()
+            .all(|one| one.name.as_ref() != Some(&owner.name));
+    let labels = [
+        (LABEL_CLUSTER, shared.owner.cluster.to_string()),
+        (LABEL_NODE, owner.node.to_string()),
+        (LABEL_PROJECT, owner.project.to_string()),
+        (LABEL_NETWORK, owner.name.clone()),
+    ];
+    let address = |number| host_address(subnet.network(), number);
+    let request = NetworkCreateRequest {
+        name: if is_free {
+            owner.name.clone()
+        } else {
+            format!("{}-{number:03x}", owner.name)
+        },
+        driver: Some("bridge".to_owned()),
+        internal: Some(owner.is_internal),
+        ipam: Some(Ipam {
+            config: Some(vec![IpamConfig {
+                subnet: Some(subnet.to_string()),
+                gateway: Some(address(1).to_string()),
+                // Otherwise a new container could get the fixed address of a stopped service.
+                ip_range: Some(format!("{}/25", address(128))),
+                auxiliary_addresses: None,
+            }]),
+            ..Ipam::default()
+        }),
+        options: Some([(BRIDGE_NAME_OPTION.to_owned(), bridge.clone())].into()),
+        labels: Some(labels.map(|(key, value)| (key.to_owned(), value)).into()),
+        ..NetworkCreateRequest::default()
+    };
+    let call = shared
+        .client
+        .call("create network", LONG_TIMEOUT, async |docker| {
+            docker.create_network(request).await
+        });
+    Ok((call.await?.id, subnet, bridge))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn first_free(pool: &str, taken: &[&str]) -> Option<String> {
+        let parse = |text: &str| text.parse::<Ipv4Net>().expect("a subnet");
+        let taken = Vec::from_iter(taken.iter().copied().map(parse));
+        free_subnet(parse(pool), &taken).map(|subnet| subnet.to_string())
+    }
+
+    #[test]
+    fn a_subnet_avoids_wider_and_narrower_routes() {
+        let taken = ["172.16.0.0/23", "172.16.2.7/32", "10.0.0.0/8"];
+        assert_eq!(
+            first_free("172.16.0.0/12", &taken).as_deref(),
+            Some("172.16.3.0/24")
+        );
+        assert_eq!(first_free("10.9.0.0/16", &taken), None);
+    }
+}

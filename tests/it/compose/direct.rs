@@ -1,0 +1,218 @@
+//! Direct services: their addresses, their node and their isolation.
+
+use std::process::Command;
+use std::time::Duration;
+
+use super::laptop;
+use crate::support::daemon::{Daemon, consistently};
+use crate::support::machines::DockerHosts;
+use crate::support::successor::SuccessorProcess;
+use crate::support::workstation::{Workstation, assert_has, outcome};
+
+const SHOP: &str = "name: shop
+x-app: &app {image: 'sample-web:1', command: httpd -f -p 8080 -h /etc, restart: always}
+services:
+  web: {<<: *app, ports: ['8000:8080'], depends_on: [api]}
+  api: {<<: *app, expose: [8080], environment: [VERSION=1]}
+";
+
+fn docker(machines: &DockerHosts, index: usize, line: &str) -> String {
+    let mut command = Command::new("docker");
+    command.args(["--host", &machines.engines[index].host()]);
+    outcome(command.args(line.split(' '))).1
+}
+
+/// The hosts on which a project has containers.
+fn hosts_of(machines: &DockerHosts, hosts: &[usize], project: &str) -> Vec<(usize, usize)> {
+    let count = |host| {
+        let names = docker(machines, host, "ps --format {{.Names}}");
+        (host, names.matches(&format!("-{project}-")).count())
+    };
+    Vec::from_iter(hosts.iter().copied().map(count).filter(|one| one.1 > 0))
+}
+
+/// The address that `name` has in `component`, or nothing while that is not running.
+fn lookup(laptop: &Workstation, node: &Daemon, component: &str, name: &str) -> String {
+    let (_, text) = laptop.run(
+        node,
+        &format!("exec {component} -- nslookup -type=a {name}."),
+    );
+    let answer = text.split_once("Name:").unwrap_or_default().1;
+    let address = answer.split_once("Address: ").unwrap_or_default().1;
+    address.trim().to_owned()
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_name_keeps_its_address_until_its_service_is_scaled() {
+    let machines = DockerHosts::start("addresses", 1);
+    // The host reaches the first subnet of the pool through a gateway.
+    let route = ["route", "add", "172.16.0.0/24", "dev", "lo"];
+    let added = machines
+        .hosts
+        .on(0, || outcome(Command::new("ip").args(route)));
+    assert_eq!(added.expect("a host").0, 0);
+    let (cluster, laptop) = (machines.cluster(), laptop());
+    let node = &cluster.nodes[0];
+    laptop.write("compose.yaml", SHOP);
+    assert_has(
+        &laptop.expect(0, node, "apply"),
+        &["direct, on node n0 and the project's networks: shop-api, shop-web"],
+    );
+    let api = || lookup(&laptop, node, "shop-web", "api");
+    let address = api();
+    assert!(address.starts_with("172.16.1."), "{address}");
+    assert_has(
+        &laptop.expect(0, node, "exec shop-api -- hostname -i"),
+        &[&address],
+    );
+
+    laptop.edit("compose.yaml", "VERSION=1", "VERSION=2");
+    assert_has(
+        &laptop.expect(0, node, "apply"),
+        &["api will be unavailable"],
+    );
+    let fetch = format!("-- timeout 3 wget -qO- http://{address}:8080/hostname");
+    assert_has(
+        &laptop.expect(0, node, &format!("exec shop-web {fetch}")),
+        &["api"],
+    );
+
+    // Another project has the same network name, and no way in.
+    let other = "name: other
+services: {spy: {image: 'sample-web:1', expose: [8080]}}
+networks: {default: {name: shop_default, external: true}}";
+    laptop.write("other.yaml", other);
+    laptop.expect(0, node, "apply -f other.yaml");
+    assert_ne!(laptop.run(node, &format!("exec other-spy {fetch}")).0, 0);
+    assert!(lookup(&laptop, node, "other-spy", "api").starts_with("127."));
+    let intruder = r#"{"image": "sample-web:1", "max": 1, "min": 1, "project": "shop"}"#;
+    let (_, refusal) = node.api("PUT", "/v1/components/shop-intruder", intruder);
+    assert_has(&refusal, &["is not a service of project shop"]);
+    let rules = machines.hosts.on(0, || {
+        outcome(Command::new("iptables").args(["-t", "mangle", "-S"])).1
+    });
+    assert_has(
+        &rules.expect("a host"),
+        &["169.254.169.254/32 -i br-maelstrom+"],
+    );
+
+    laptop.expect(0, node, "stop shop-api");
+    assert_eq!(api(), address, "the name of a stopped service");
+    laptop.expect(0, node, "start shop-api");
+
+    let web = || docker(&machines, 0, "ps --quiet --filter name=shop-web");
+    let before = web();
+    assert_has(
+        &laptop.expect(0, node, "scale shop-api 2"),
+        &["restarting shop-web"],
+    );
+    node.until("web is restarted, and calls api through the mesh", || {
+        let fetch = "exec shop-web -- timeout 9 wget -qO- http://api:8080/hostname";
+        web() != before && api().starts_with("127.") && laptop.run(node, fetch).0 == 0
+    });
+
+    for project in ["shop", "other"] {
+        laptop.expect(0, node, &format!("project rm {project}"));
+    }
+    node.until("the networks are removed", || {
+        !docker(&machines, 0, "network ls").contains("shop_default")
+    });
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_project_without_data_leaves_a_drained_or_dead_node_as_a_whole() {
+    let machines = DockerHosts::start("relocates", 3);
+    let (mut cluster, laptop) = (machines.cluster_with(3, &["--memory", "1GiB"]), laptop());
+    laptop.write(
+        "compose.yaml",
+        &SHOP.replace("restart: always", "mem_reservation: 600m"),
+    );
+    assert_has(
+        &laptop.expect(1, &cluster.nodes[0], "apply"),
+        &["project shop fits no node", "spread the project"],
+    );
+    laptop.write("compose.yaml", SHOP);
+    laptop.expect(0, &cluster.nodes[0], "apply");
+    let [(first, 2)] = hosts_of(&machines, &[0, 1, 2], "shop")[..] else {
+        panic!("the services run apart");
+    };
+
+    let containers = || docker(&machines, first, "ps --quiet");
+    let before = containers();
+    cluster.nodes[first].signal("USR2");
+    let _successor = SuccessorProcess::of(&cluster.nodes[first]);
+    cluster.all_alive();
+    consistently(Duration::from_secs(3), "an upgrade moves nothing", || {
+        hosts_of(&machines, &[0, 1, 2], "shop") == [(first, 2)] && containers() == before
+    });
+
+    let drained = laptop.expect(
+        0,
+        &cluster.nodes[first],
+        &format!("node drain n{first} --wait"),
+    );
+    assert!(!drained.contains("can only run on"), "{drained}");
+    let mut second = first;
+    cluster.until("the project has moved", || {
+        if let [(host, 2)] = hosts_of(&machines, &[0, 1, 2], "shop")[..] {
+            second = host;
+        }
+        second != first
+    });
+
+    let last = 3 - first - second;
+    let _data = cluster.nodes.remove(second).kill_9();
+    let node = &cluster.nodes[last - usize::from(last > second)];
+    node.until("the last node serves the published port", || {
+        let port = (machines.hosts.site(last).host, 8000);
+        std::net::TcpStream::connect(port).is_ok()
+            && lookup(&laptop, node, "shop-web", "api").starts_with("172.16.")
+    });
+    assert_eq!(hosts_of(&machines, &[first, last], "shop"), [(last, 2)]);
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn a_failing_check_or_a_final_exit_is_reported_and_restarts_nothing() {
+    let machines = DockerHosts::start("unhealthy", 1);
+    let (mut cluster, laptop) = (machines.cluster(), laptop());
+    let file = "name: p
+services:
+  web:
+    image: sample-web:1
+    command: httpd -f -p 8080 -h /etc
+    ports: ['8000:8080']
+    healthcheck: {test: '! test -e /tmp/fail', interval: 200ms}
+  once: {image: 'sample-web:1', command: sh -c 'until test -e /tmp/fail; do sleep 0.2; done; exit 3', restart: 'no'}
+";
+    laptop.write("compose.yaml", file);
+    let node = &cluster.nodes[0];
+    laptop.expect(0, node, "apply --host p.test");
+    let web = || docker(&machines, 0, "ps --quiet --filter name=p-web");
+    let before = web();
+    laptop.expect(0, node, "exec p-web -- touch /tmp/fail");
+    laptop.run(node, "exec p-once -- touch /tmp/fail");
+    let has = |node: &Daemon, key: &str| node.get_json("/v1/overview")["problems"][key].is_object();
+    node.until("both are reported", || {
+        has(node, "unhealthy/p-web") && has(node, "crash/p-once")
+    });
+    consistently(Duration::from_secs(3), "nothing is restarted", || {
+        let all = docker(&machines, 0, "ps --quiet");
+        all == before && node.ask("p.test", "/hostname").0 == 200
+    });
+
+    let stopped = cluster.kill_9(0);
+    cluster.start_again(0, stopped);
+    let node = &cluster.nodes[0];
+    node.until("the next daemon serves it", || {
+        node.ask("p.test", "/hostname").0 == 200
+    });
+    assert_eq!(web(), before);
+    laptop.expect(0, node, "exec p-web -- rm /tmp/fail");
+    node.until("it is healthy again", || !has(node, "unhealthy/p-web"));
+
+    laptop.edit("compose.yaml", "until test", "exit 4; until test");
+    assert_has(&laptop.expect(1, node, "apply"), &["code 4", "rolled back"]);
+}
