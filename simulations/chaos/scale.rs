@@ -83,6 +83,7 @@ fn script(nodes: usize) -> Script {
         strict: false,
         bad_starts: 0,
         home: None,
+        direct: false,
         rolls_back: false,
     };
     Script {

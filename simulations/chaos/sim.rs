@@ -9,6 +9,7 @@ pub mod faults;
 pub mod machine;
 pub mod oracle;
 pub mod process;
+pub mod project;
 pub mod queue;
 pub mod request;
 pub mod restore;

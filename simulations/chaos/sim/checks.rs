@@ -570,6 +570,7 @@ impl Simulation {
     }
 
     fn check_instances(&self) -> Result<(), String> {
+        self.check_project()?;
         let Some(process) = &self.machines[0].process else {
             return Ok(());
         };

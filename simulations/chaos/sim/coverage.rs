@@ -48,6 +48,7 @@ pub const COVERAGE_POINTS: &[&str] = &[
     "component removed",
     "component stopped",
     "renamed",
+    "project moved",
     "volume moved",
     "move of a volume failed",
     "volume restored",

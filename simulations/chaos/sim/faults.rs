@@ -694,7 +694,7 @@ impl Simulation {
             // The default is longer than clients wait, so nothing would ever be shed.
             "queue_timeout": "15s",
         });
-        if profile.kind == ComponentKind::Service {
+        if profile.kind == ComponentKind::Service && !profile.direct {
             doc["idle"]["freeze"] = "2s".into();
         }
         if profile.strict {

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::process::Process;
+use super::project::PROJECT;
 use super::script::ComponentProfile;
 use super::simulation::{SimTask, Simulation};
 use super::wire::Message;
@@ -106,6 +107,11 @@ fn with_overrides(
     let binding = process.bindings.get(name);
     let binding = binding
         .filter(|binding| component.matches_binding(binding))
+        .or_else(|| {
+            component
+                .direct_project()
+                .and(process.project_node.as_ref())
+        })
         .cloned();
     let moves = Vec::from_iter(process.moves.get(name).cloned());
     if component.overrides == overrides && component.home == binding && component.moves == moves {
@@ -143,6 +149,7 @@ impl Simulation {
                 let Ok(name) = name.parse::<ComponentName>() else {
                     return;
                 };
+                let is_direct = self.shape(&name).is_some_and(|profile| profile.direct);
                 let new = row.map(|row| {
                     // Parse each value once, because many nodes read the same row.
                     let known = self
@@ -152,10 +159,10 @@ impl Simulation {
                             let doc: Value =
                                 serde_json::from_slice(&row.bytes).expect("our own document");
                             let version = doc["command"][1].as_str().unwrap_or_default().to_owned();
-                            (
-                                Component::parse(&name, &doc).expect("a component").into(),
-                                version,
-                            )
+                            let mut component = Component::parse(&name, &doc).expect("a component");
+                            // Only a container may name a project, and simulated components are processes.
+                            component.project = PROJECT.parse().ok().filter(|_| is_direct);
+                            (component.into(), version)
                         });
                     known.clone()
                 });
@@ -199,6 +206,17 @@ impl Simulation {
                 }
                 process.node.handle_changed(vec![name], now);
                 process.update_sources();
+            }
+            Kind::PROJECT_NODE => {
+                process.project_node = row.and_then(|row| serde_json::from_slice(&row.bytes).ok());
+                let mut direct = Vec::from_iter(process.components.all().values().cloned());
+                direct.retain(|(one, _)| one.direct_project().is_some());
+                let names = Vec::from_iter(direct.iter().map(|(one, _)| one.name.clone()));
+                for (name, known) in names.iter().zip(direct) {
+                    let new = with_overrides(process, known);
+                    process.components.all().insert(name.clone(), new);
+                }
+                process.node.handle_changed(names, now);
             }
             Kind::SOURCE => {
                 let Ok(name) = name.parse::<SourceName>() else {

@@ -73,6 +73,9 @@ pub struct ComponentProfile {
     /// The host to which the component is bound, which holds its data.
     #[serde(default)]
     pub home: Option<usize>,
+    /// Whether the component is a direct service of the simulated project.
+    #[serde(default)]
+    pub direct: bool,
     /// Whether the component has revisions and automatic rollback.
     #[serde(default)]
     pub rolls_back: bool,
@@ -456,6 +459,10 @@ impl Script {
         if rng.below(3) > 0 && !steps.iter().any(is_rollback) {
             steps.extend(draw_restores(&config, hosts, end, &mut rng));
         }
+        let mut rng = root.child("project");
+        if rng.below(4) == 0 {
+            steps.extend(draw_project(&mut config, hosts, end, &mut rng));
+        }
         let mut rng = root.child("turnover");
         // A volume would be lost with its node, and hosts behind NAT need the seed nodes. The other
         // two kinds of scenario need a cluster that is left alone after the faults.
@@ -566,6 +573,7 @@ impl ScenarioConfig {
                 strict,
                 bad_starts: rng.below(2) * rng.below(20),
                 home: None,
+                direct: false,
                 rolls_back: false,
             }
         };
@@ -733,6 +741,38 @@ fn draw_overrides(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut 
     (0..2 + rng.below(6)).map(|_| draw(rng)).collect()
 }
 
+/// Adds the direct services of a project, and updates of them.
+fn draw_project(
+    config: &mut ScenarioConfig,
+    hosts: usize,
+    end_ms: u64,
+    rng: &mut Rng,
+) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for _ in 0..2 + rng.below(2) {
+        let component = config.components.len();
+        config.components.push(ComponentProfile {
+            kind: Kind::Service,
+            min: 1,
+            max: 1,
+            slots: 10,
+            memory_mib: 16,
+            strict: false,
+            bad_starts: 0,
+            home: None,
+            direct: true,
+            rolls_back: false,
+        });
+        let later = FAULTS_START_MS + rng.below(end_ms - FAULTS_START_MS);
+        for at_ms in [FAULTS_START_MS - 1_000, later] {
+            let host = rng.below(hosts as u64) as usize;
+            let act = ScriptAction::Put { host, component };
+            steps.push(Step { at_ms, act });
+        }
+    }
+    steps
+}
+
 /// Adds a node-bound component and generates host renames.
 fn draw_data(config: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let (component, bound_host) = (config.components.len(), rng.below(hosts as u64) as usize);
@@ -745,6 +785,7 @@ fn draw_data(config: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
         strict: false,
         bad_starts: 0,
         home: Some(bound_host),
+        direct: false,
         rolls_back: false,
     });
     let draw = |rng: &mut Rng| {
@@ -951,6 +992,7 @@ fn draw_rollouts(
         strict: false,
         bad_starts: 0,
         home: None,
+        direct: false,
         rolls_back: true,
     });
     let action = ScriptAction::Put { host: 0, component };
@@ -1059,6 +1101,7 @@ fn draw_turnover(
         strict: true,
         bad_starts: 0,
         home: None,
+        direct: false,
         rolls_back: false,
     });
     config.schedules.push(ScheduleProfile {

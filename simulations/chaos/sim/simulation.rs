@@ -653,6 +653,7 @@ impl Simulation {
         }
         self.sweep_websockets(host);
         self.repair_moves(host);
+        self.relocate_project(host);
         if let Some(process) = self.process(host) {
             // Every node uses the first two hosts as seeds. A node without live peers also dials
             // all other hosts in turn.

@@ -1,0 +1,79 @@
+//! Simulates the direct services of one project, and the controller that chooses their node.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use maelstrom::base::id::ComponentName;
+use maelstrom::crdt::{Key, Kind};
+use maelstrom::node::binding::relocate;
+use maelstrom::placement::controller::Scope;
+use serde_json::json;
+
+use super::faults::row;
+use super::simulation::Simulation;
+use crate::net::Host;
+
+/// The project's name, which is the prefix of all simulated components.
+pub const PROJECT: &str = "c";
+
+impl Simulation {
+    /// One pass of the daemon's `ProjectNodeController`.
+    pub fn relocate_project(&mut self, host: Host) {
+        let now = self.now(host);
+        let Some(process) = self.process(host) else {
+            return;
+        };
+        let all = process.components.all();
+        let direct = all
+            .values()
+            .filter(|(one, _)| one.direct_project().is_some());
+        let members = Vec::from_iter(direct.map(|(one, _)| Arc::clone(one)));
+        drop(all);
+        let Some(first) = members.first() else {
+            return;
+        };
+        let (view, name): (_, &ComponentName) = (process.node.view(), &first.name);
+        let election = view.election_view(|_| true, now);
+        let scope = Scope::owner(name);
+        if process
+            .relocations
+            .poll(name, &scope, &election, now.mono)
+            .is_none()
+        {
+            return;
+        }
+        let live = process
+            .node
+            .membership()
+            .members()
+            .filter(|one| one.state.is_live());
+        let live = BTreeSet::from_iter(live.map(|one| one.peer.node));
+        let current = process.project_node.as_ref().map(|binding| binding.node);
+        let members = Vec::from_iter(members.iter().map(|one| &**one));
+        let Some(to) = relocate(&members, current, &view.placement(), &live, &[]) else {
+            return;
+        };
+        self.note(host, || {
+            format!("moves the project from {current:?} to {to}")
+        });
+        let key = Key::new(Kind::PROJECT_NODE, PROJECT).expect("a name");
+        let binding = row(&json!({"node": to, "name": ""}));
+        if self.write(host, vec![(key, Some(binding))]) && current.is_some() {
+            self.coverage.note("project moved");
+        }
+    }
+
+    /// Checks that the direct services run on one host, once the cluster has settled.
+    pub fn check_project(&self) -> Result<(), String> {
+        let is_direct = |name| self.shape(name).is_some_and(|profile| profile.direct);
+        let mut hosts = Vec::from_iter(0..self.machines.len());
+        hosts.retain(|host| {
+            let mut instances = self.machines[*host].instances.values();
+            instances.any(|one| is_direct(&one.component))
+        });
+        if hosts.len() > 1 {
+            return Err(format!("the direct services run on hosts {hosts:?}"));
+        }
+        Ok(())
+    }
+}
