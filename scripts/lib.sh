@@ -3,7 +3,7 @@
 
 export MAELSTROM_TOOLS="${MAELSTROM_TOOLS:-${XDG_CACHE_HOME:-$HOME/.cache}/maelstrom-tools}"
 # Servers are installed in directories that an unprivileged user's PATH may lack.
-export PATH="$MAELSTROM_TOOLS/docker-compose/bin:$PATH:/usr/sbin:/sbin"
+export PATH="$MAELSTROM_TOOLS/docker-compose/bin:$PATH:/usr/sbin:/sbin:$MAELSTROM_TOOLS/traefik/bin"
 
 has() { command -v "$1" >/dev/null; }
 

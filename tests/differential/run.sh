@@ -5,7 +5,7 @@
 # Usage: run.sh compose|maelstrom SHAPE
 #
 # HOSTS lists the addresses of the tool's hosts. OUTSIDE is the address and port of a server on another machine.
-# MAELCTL is the path of maelctl.
+# SOCKET is the Docker socket of the first host, and MAELCTL the path of maelctl.
 set -euo pipefail
 tool="$1" shape="$2"
 
@@ -15,15 +15,14 @@ if [ "$tool" = compose ]; then
     # Recreating matches `maelctl apply`, which also restarts services whose mounted files changed.
     up() { docker-compose up --detach --build --force-recreate --timeout 1 >&2; }
     inside() { docker-compose exec -T "$1" sh -ec "$2"; }
-    web() { curl -fsS -m 5 "http://$HOSTS:$1$2"; }
+    up_changed() { docker-compose up --detach --timeout 1 >&2; }
     logs() { docker-compose logs "$1"; }
     control() { docker-compose "$1" >&2; }
     external_network() { docker network create "$1" >&2; }
 else
     up() { "$MAELCTL" apply --yes "$@" >&2; }
     inside() { "$MAELCTL" exec "$(project)-$1" -- sh -ec "$2"; }
-    # The one intended difference: an HTTP port becomes a route on every node.
-    web() { curl -fsS -m 5 -H "Host: $(project).localhost" "http://${HOSTS##* }:8080$2"; }
+    up_changed() { up "$@"; }
     logs() { "$MAELCTL" logs "$(project)-$1"; }
     control() { "$MAELCTL" "$1" "$(project)" >&2; }
     external_network() { :; }
@@ -35,6 +34,14 @@ file() { mkdir -p "$(dirname "$1")" && cat >"$1"; }
 # Deploys a new revision of the services that use $REVISION.
 export REVISION=1
 redeploy() { REVISION=$((REVISION + 1)) && up "$@"; }
+# The same, but leaves the other services running.
+update() { REVISION=$((REVISION + 1)) && up_changed "$@"; }
+
+# Writes the services on standard input to compose.yaml. With `<<: *programs`, one runs the programs of the host.
+programs() {
+    echo "x-programs: &programs {image: 'parity:1', volumes: [/usr:/usr:ro, /lib:/lib:ro, /lib64:/lib64:ro]}" >compose.yaml
+    { echo services: && cat; } >>compose.yaml
+}
 
 # Prints the output of a command that must eventually succeed: `docker compose up` does not wait for readiness.
 observe() {
@@ -53,9 +60,10 @@ fetch() { inside "$1" "timeout 5 wget -qO- http://$2"; }
 logged() { logs "$1" | grep -o "$2"; }
 
 # Prints the response of each host that exposes a port to other machines.
-port() {
-    for host in $HOSTS; do curl -fs -m 2 "http://$host:$1/" || true; done | grep .
+web() {
+    for host in $HOSTS; do curl -fs -m 2 "http://$host:$1$2" || true; done | grep .
 }
+port() { web "$1" /; }
 
 # shellcheck source=/dev/null
 . "$shape"

@@ -20,9 +20,20 @@ const CONCURRENT_SHAPES: usize = 3;
 #[test]
 #[ignore = "requires root, dockerd and docker-compose"]
 fn projects_behave_as_under_docker_compose() {
+    compare("shapes");
+}
+
+#[test]
+#[ignore = "requires root, dockerd, docker-compose, etcd, Redis, nginx and Traefik"]
+fn real_programs_behave_as_under_docker_compose() {
+    compare("programs");
+}
+
+/// Runs the scripts in a directory of `tests/differential`.
+fn compare(directory: &str) {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential");
     // The last host runs Docker Compose, and builds the images for both tools.
-    let machines = DockerHosts::start("parity", NODES as u8 + 1);
+    let machines = DockerHosts::start(directory, NODES as u8 + 1);
     let (cluster, laptop) = (machines.cluster_of(NODES), Workstation::new());
     let engine = machines.engines[NODES].host();
     let node = maelctl::address(&cluster.nodes[0]);
@@ -52,10 +63,12 @@ fn projects_behave_as_under_docker_compose() {
     let _outside = TcpListener::bind((SWITCH, 9999)).expect("a free port");
     let sites = machines.hosts.sites();
     let run = |tool: &str, hosts: Range<usize>, shape: &Path| {
+        let socket = machines.engines[hosts.start].socket();
         let hosts = Vec::from_iter(sites[hosts].iter().map(|site| site.host.to_string()));
         bash(laptop.path(tool).join(shape.file_stem().expect("a name")))
             .args([&sources.join("run.sh"), Path::new(tool), shape])
             .env("HOSTS", hosts.join(" "))
+            .env("SOCKET", socket)
             .env("OUTSIDE", format!("{SWITCH} 9999"))
             .output()
             .expect("bash starts")
@@ -81,7 +94,7 @@ fn projects_behave_as_under_docker_compose() {
         !is_equal
     };
 
-    let entries = std::fs::read_dir(sources.join("shapes")).expect("the shapes");
+    let entries = std::fs::read_dir(sources.join(directory)).expect("the shapes");
     let mut shapes = Vec::from_iter(entries.map(|entry| entry.expect("an entry").path()));
     if let Some(name) = std::env::var_os("SHAPE") {
         shapes.retain(|shape| shape.file_stem() == Some(name.as_os_str()));

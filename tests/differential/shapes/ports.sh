@@ -10,4 +10,3 @@ observe port 2222
 observe fetch sftp admin
 observe fetch sftp metrics:9100
 for number in 2221 2022 8102 9100; do attempt port $number; done
-attempt web 8102 /
