@@ -58,8 +58,7 @@ pub use queue::{
     MessageView, PEEK_BODY_MAX, PeekResponse, PurgeResponse, QueueView, RedriveResponse,
 };
 pub use restore::{
-    ImportQuery, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep, RestoredVolume,
-    VolumeContent,
+    RestorePlan, RestoreQuery, RestoreSelector, RestoreStep, RestoredVolume, VolumeContent,
 };
 pub use rollout::{
     BakeView, NodePlacementView, PlacementPlanView, RevisionOutcome, RevisionView, RolloutNode,

@@ -33,9 +33,8 @@ pub(super) fn policies(
                 "every" => &mut update.every,
                 "keep" => &mut update.keep,
                 "max_freeze" => &mut update.max_freeze,
-                "command" => &mut update.command,
                 _ => {
-                    let allowed = "`every`, `keep`, `max_freeze`, `command`";
+                    let allowed = "`every`, `keep`, `max_freeze`";
                     diagnostics.error(
                         value,
                         format!("{path} has an unknown key {field}; allowed: {allowed}"),

@@ -287,8 +287,6 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(projects::undo_project))
         .routes(routes!(rollouts::undo_component))
         .routes(routes!(blobs::put_blob))
-        .routes(routes!(restore::export_volume))
-        .routes(routes!(restore::import_volume))
         .routes(routes!(calls::get_call, calls::end_call))
         .routes(routes!(invoke::invoke))
         .routes(routes!(port_forward::connect_to_component))

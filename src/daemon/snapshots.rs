@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedMutexGuard};
@@ -32,7 +31,6 @@ use crate::runtime::docker::{CopyError, VolumeCopier};
 use crate::transport::token::RngError;
 
 mod capture;
-mod dump;
 mod gateway;
 pub(crate) mod maintenance;
 pub(crate) mod offsite;
@@ -43,13 +41,9 @@ pub(crate) mod restore;
 pub(crate) mod session;
 pub(crate) mod store;
 pub(crate) mod takeover;
-pub(crate) mod transfer;
 
-pub(crate) use capture::{create, observe, stage};
+pub(crate) use capture::{create, observe};
 pub(crate) use replicas::{download, is_under_replicated};
-
-/// Deadline for an archive whose pace a user controls: the output of a dump command, or an upload.
-const ARCHIVE_TIMEOUT: Duration = Duration::from_hours(6);
 
 /// An error from taking, storing or reading a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -69,13 +63,8 @@ pub(crate) enum SnapshotError {
     )]
     Ambiguous(String),
     #[error(
-        "the dump command failed: {cause}; change the command with `maelctl volume set {volume} --command COMMAND`"
-    )]
-    Dump { volume: String, cause: String },
-    #[error(
         "volume {volume} is too large to snapshot: sparse files and hard links inflate its apparent \
-         size to {} (limit: {}); snapshot a dump instead with `maelctl volume set {volume} \
-         --command COMMAND`, or remove those files",
+         size to {} (limit: {}); remove those files",
         round_bytes(*bytes),
         round_bytes(*limit)
     )]

@@ -57,7 +57,7 @@ pub enum Trigger {
     Manual,
     /// Taken before a migration or an image change.
     Release,
-    /// Holds the data that a restore or an import replaced.
+    /// Holds the data that a restore or a move displaced.
     Restore,
 }
 

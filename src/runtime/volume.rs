@@ -1,4 +1,4 @@
-//! Copies the directory trees of volumes, for moves, snapshots and imports.
+//! Copies the directory trees of volumes, for moves, snapshots and seeds.
 //!
 //! A copy preserves owners, modes, modification times, symbolic and hard links, extended attributes,
 //! ACLs and holes. This code runs as root on trees and archives that a container controls, so all
@@ -22,7 +22,6 @@ use tokio_util::sync::CancellationToken;
 use self::reader::Walk;
 use crate::base::disk::try_on_disk;
 
-mod acl;
 pub(super) mod archive;
 mod error;
 pub(super) mod extract;
@@ -105,30 +104,6 @@ pub fn punch_holes(dir: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Streams `tree` as a POSIX tar archive with paths relative to its root. Sockets are omitted. The
-/// tree must not change meanwhile.
-pub fn pack(tree: PathBuf) -> impl Stream<Item = Result<Bytes, CopyError>> + Send + 'static {
-    produce(move |output| archive::write(&tree, output))
-}
-
-/// Extracts an untrusted tar archive into the new directory `tree`, and reads `tar` to its end. If
-/// the archive has no entry for its root, the root's owner and mode are derived from its files.
-///
-/// # Errors
-/// The archive is empty, truncated or unsafe, or the disk has no spare space. The caller removes the
-/// partial tree.
-pub async fn unpack(
-    tar: impl AsyncRead + Unpin + Send + 'static,
-    tree: PathBuf,
-    copied: ByteCounter,
-) -> Result<Usage, CopyError> {
-    consume(tar, copied, move |input, cancel| {
-        extract::extract(input, &tree, extract::Origin::Import, cancel)?;
-        usage(&tree, cancel)
-    })
-    .await
 }
 
 /// Measures a tree, which may be in use.

@@ -14,7 +14,6 @@ pub(super) mod move_to;
 pub(crate) mod operation;
 mod restore;
 mod snapshot;
-mod transfer;
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -37,11 +36,7 @@ pub(crate) enum Volume {
     Snapshots(snapshot::ListArgs),
     /// Restore or clone volumes from snapshots
     Restore(restore::Args),
-    /// Write the contents of a volume to a tar archive
-    Export(transfer::ExportArgs),
-    /// Create a volume or replace its contents from a tar archive
-    Import(transfer::ImportArgs),
-    /// Change the snapshot schedule, retention or method of a volume
+    /// Change the snapshot schedule or retention of a volume
     Set(snapshot::SetArgs),
     /// Move a volume and the components that mount it to another node
     #[command(alias = "mv")]
@@ -87,8 +82,6 @@ pub(crate) async fn run(command: Volume, context: &Context) -> Result<(), Failur
         Volume::Snapshot(args) => snapshot::take(&args, context).await,
         Volume::Snapshots(args) => snapshot::list(&args, context).await,
         Volume::Restore(args) => restore::run(&args, context).await,
-        Volume::Export(args) => transfer::export(&args, context).await,
-        Volume::Import(args) => transfer::import(&args, context).await,
         Volume::Set(args) => snapshot::set(args, context).await,
         Volume::Move(args) => move_to::run(&args, context).await,
         Volume::Accept(args) => accept(&args, context).await,

@@ -1,4 +1,4 @@
-//! API types for restoring and importing volumes.
+//! API types for restoring volumes.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -21,8 +21,6 @@ pub struct RestoreSelector {
     pub node: Option<String>,
     /// Restores the only selected volume under this new name.
     pub clone_as: Option<String>,
-    /// Plans the import of an archive into the only selected volume.
-    pub import: bool,
     /// Recreates lost volumes that have no snapshot as empty volumes.
     pub allow_empty: bool,
     /// Proceeds without a quorum. Requires the admin role.
@@ -78,8 +76,6 @@ pub enum VolumeContent {
         /// When the volume last matched the snapshot. Later changes are lost.
         verified_at: String,
     },
-    /// An uploaded tar archive.
-    Archive,
     Empty,
 }
 
@@ -88,22 +84,6 @@ pub enum VolumeContent {
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct RestoreQuery {
-    /// Proceeds without a quorum. Requires the admin role.
-    pub force: bool,
-    /// Replaces existing data without taking a snapshot of it first.
-    pub no_snapshot: bool,
-}
-
-/// Query parameters for importing an archive.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(default)]
-pub struct ImportQuery {
-    /// The name or ID of the target node.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
-    /// Allows the import to replace an existing volume.
-    pub replace: bool,
     /// Proceeds without a quorum. Requires the admin role.
     pub force: bool,
     /// Replaces existing data without taking a snapshot of it first.

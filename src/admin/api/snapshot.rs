@@ -50,8 +50,6 @@ pub struct SnapshotPolicyView {
     pub every_ms: Option<u64>,
     pub keep_ms: u64,
     pub max_freeze_ms: u64,
-    /// Whether a dump command is set. Its text is omitted, because it may contain a password.
-    pub has_command: bool,
 }
 
 impl From<SnapshotPolicy> for SnapshotPolicyView {
@@ -60,7 +58,6 @@ impl From<SnapshotPolicy> for SnapshotPolicyView {
             every_ms: policy.every.map(millis),
             keep_ms: millis(policy.keep),
             max_freeze_ms: millis(policy.max_freeze),
-            has_command: policy.command.is_some(),
         }
     }
 }

@@ -101,7 +101,7 @@ impl Client {
             .insert(http::header::CONTENT_LENGTH, size.into());
         let request = request.map(|_| UploadBody {
             from,
-            left: Some(size),
+            left: size,
             on_chunk: move |bytes: u64| sent.send_modify(|sent| *sent += bytes),
         });
         let result = self.request_json::<BlobList>(request, CHANGE_TIMEOUT);

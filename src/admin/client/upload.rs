@@ -13,8 +13,8 @@ const CHUNK_SIZE: u64 = 256 * 1024;
 
 pub(super) struct UploadBody<R, F> {
     pub(super) from: R,
-    /// The exact number of bytes left to send, or `None` to send until the end of the reader.
-    pub(super) left: Option<u64>,
+    /// The exact number of bytes left to send.
+    pub(super) left: u64,
     /// Called with the size in bytes of each chunk.
     pub(super) on_chunk: F,
 }
@@ -27,23 +27,23 @@ impl<R: AsyncRead + Unpin, F: Fn(u64) + Unpin> Body for UploadBody<R, F> {
         mut self: Pin<&mut Self>,
         task: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        if self.left == Some(0) {
+        if self.left == 0 {
             return Poll::Ready(None);
         }
-        let mut bytes = vec![0; self.left.unwrap_or(u64::MAX).min(CHUNK_SIZE) as usize];
+        let mut bytes = vec![0; self.left.min(CHUNK_SIZE) as usize];
         let mut buffer = ReadBuf::new(&mut bytes);
         ready!(Pin::new(&mut self.from).poll_read(task, &mut buffer))?;
         let read = buffer.filled().len();
         bytes.truncate(read);
-        self.left = self.left.map(|left| left - read as u64);
+        self.left -= read as u64;
         (self.on_chunk)(read as u64);
         Poll::Ready(match read {
-            0 => self.left.map(|_| Err(io::ErrorKind::UnexpectedEof.into())),
+            0 => Some(Err(io::ErrorKind::UnexpectedEof.into())),
             _ => Some(Ok(Frame::data(bytes.into()))),
         })
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.left.map(SizeHint::with_exact).unwrap_or_default()
+        SizeHint::with_exact(self.left)
     }
 }

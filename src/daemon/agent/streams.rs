@@ -15,7 +15,6 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::rpc::logs;
 use crate::daemon::rpc::stream::StreamRequest;
 use crate::daemon::snapshots::store::RepositoryStore;
-use crate::daemon::snapshots::transfer;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::tcp::TunnelId;
 use crate::proxy::{
@@ -155,11 +154,6 @@ async fn handle_stream_request(
             Arc::clone(&server.repositories)
                 .serve(request, stream)
                 .await;
-        }
-        Some(StreamRequest::Archive) => {
-            if let Some(services) = server.services.upgrade() {
-                transfer::serve(services, stream).await;
-            }
         }
         Some(StreamRequest::Resume(id)) => server.forwarder.tcp().resume(id, stream).await,
         Some(StreamRequest::Blob(digest)) => server.blobs.serve(digest, stream).await,

@@ -1,35 +1,29 @@
-//! Handlers for restoring, exporting and importing volumes. Any node plans and authorizes a request,
+//! Handlers for restoring volumes. Any node plans and authorizes a request,
 //! and forwards it to the node that executes it.
 
 use std::collections::BTreeSet;
 
-use axum::body::Body;
 use axum::extract::State;
-use axum::response::{IntoResponse as _, Response};
-use futures_util::StreamExt as _;
-use http::header::CONTENT_TYPE;
 
 use super::access::Caller;
 use super::nodes::find_node;
 use super::snapshots::await_restart;
 use super::{ApiContext, ApiResult, Context};
 use crate::admin::api::{
-    ApiError, ErrorCode, ImportQuery, OperationView, RestorePlan, RestoreQuery, RestoreSelector,
-    RestoreStep, VolumeContent, VolumeQuery,
+    ApiError, ErrorCode, OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep,
+    VolumeContent,
 };
-use crate::admin::server::{Json, JsonBody, Name, Query, StreamPermit};
+use crate::admin::server::{Json, JsonBody, Query};
 use crate::base::id::NodeId;
-use crate::daemon::deadline::STALL_TIMEOUT;
 use crate::daemon::rpc::snapshots::StartRestore;
-use crate::daemon::snapshots::transfer;
 use crate::model::component::check_volume_name;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
-use crate::registry::rows::{owners, volume_restores};
+use crate::registry::rows::owners;
 
 mod plan;
 
-/// Plans a restore or an import without changing anything.
+/// Plans a restore without changing anything.
 #[utoipa::path(
     post,
     path = "/v1/restores/plan",
@@ -41,7 +35,18 @@ pub(super) async fn plan_restore(
     _: Query<()>,
     document: JsonBody,
 ) -> ApiResult<RestorePlan> {
-    authorized_plan(&context, &document.read()?).await.map(Json)
+    let selector: RestoreSelector = document.read()?;
+    authorize_force(selector.force)?;
+    for name in selector.volumes.iter().chain(&selector.clone_as) {
+        validate_name(name)?;
+        context.may_change_volume(name)?;
+    }
+    await_restart(&context, None).await?;
+    let plan = plan::plan(&context, &selector).await?;
+    for step in &plan.steps {
+        authorize_step(&context, step)?;
+    }
+    Ok(Json(plan))
 }
 
 /// Starts one step of a restore plan in the background. The operation ends when the data is in
@@ -88,106 +93,6 @@ pub(super) async fn start_restore(
     Ok(Json(started))
 }
 
-/// Downloads a crash-consistent tar archive of a volume. If the export fails midway, the connection
-/// is aborted.
-#[utoipa::path(
-    post,
-    path = "/v1/volumes/{name}/export",
-    params(VolumeQuery),
-    responses((status = 200, body = String, content_type = "application/x-tar"))
-)]
-pub(super) async fn export_volume(
-    State(context): Context,
-    permit: StreamPermit,
-    Name(name): Name<String>,
-    Query(query): Query<VolumeQuery>,
-) -> Result<Response, ApiError> {
-    validate_name(&name)?;
-    context.may_change_volume(&name)?;
-    let owners = volume_restores::owners(&context.catalog.read(), &name);
-    let nodes = match &query.node {
-        Some(node) => BTreeSet::from([resolve_node(&context, node).await?]),
-        None if owners.is_empty() => context.nodes_with_volume(&name),
-        None => owners.clone(),
-    };
-    let node = match Vec::from_iter(nodes)[..] {
-        [] => return Err(unknown_volume(&context, &name)),
-        [node] => node,
-        _ => {
-            let message = format!("several nodes have a volume named {name}");
-            return Err(conflict(message).hint("select a node with `--on NODE`"));
-        }
-    };
-    if !owners.contains(&node) {
-        Caller::current()?.require_admin(&format!(
-            "export volume {name}, which is not managed by Maelstrom"
-        ))?;
-    }
-    await_restart(&context, Some(node)).await?;
-    if !context.cluster.live_nodes().contains(&node) {
-        return Err(super::snapshots::unreachable(&context, &name, node));
-    }
-    let archive = transfer::export(&context.services, node, name).await?;
-    let body = permit.body(Body::from_stream(archive));
-    Ok(([(CONTENT_TYPE, "application/x-tar")], body).into_response())
-}
-
-/// Uploads a tar archive as the new contents of a volume. The returned operation reports whether the
-/// import succeeds. An invalid or truncated archive changes nothing.
-#[utoipa::path(
-    post,
-    path = "/v1/volumes/{name}/import",
-    params(ImportQuery),
-    request_body(content = String, content_type = "application/x-tar", description = "An uncompressed tar archive"),
-    responses((status = 200, body = OperationView))
-)]
-pub(super) async fn import_volume(
-    State(context): Context,
-    _permit: StreamPermit,
-    Name(name): Name<String>,
-    Query(query): Query<ImportQuery>,
-    body: Body,
-) -> ApiResult<OperationView> {
-    let ImportQuery {
-        node,
-        replace,
-        force,
-        no_snapshot,
-    } = query;
-    let selector = RestoreSelector {
-        volumes: vec![name.clone()],
-        node,
-        import: true,
-        force,
-        ..RestoreSelector::default()
-    };
-    let mut archive = body.into_data_stream().fuse();
-    let started = async {
-        let step = authorized_plan(&context, &selector).await?.steps.pop();
-        let step = step.ok_or_else(|| unknown_volume(&context, &name))?;
-        if !replace && step.volumes.iter().any(|volume| volume.from.is_some()) {
-            let message = format!("volume {name} already exists");
-            return Err(conflict(message).hint("set `replace=true` to replace the existing data"));
-        }
-        let (node, options) = (
-            parse_node_id(&step.node_id)?,
-            RestoreQuery { force, no_snapshot },
-        );
-        record_step(&context, &step).await?;
-        transfer::import(
-            &context.services,
-            node,
-            StartRestore { step, options },
-            &mut archive,
-        )
-        .await
-    };
-    let started = started.await;
-    // Drain the body, or a client that is still sending would see a reset instead of the response.
-    while let Ok(Some(Ok(_))) = tokio::time::timeout(STALL_TIMEOUT, archive.next()).await {}
-    started.map(Json)
-}
-
 impl ApiContext {
     /// The live nodes whose container engine reports a volume with this name, managed or not.
     pub(super) fn nodes_with_volume(&self, volume: &str) -> BTreeSet<NodeId> {
@@ -198,23 +103,6 @@ impl ApiContext {
             .filter(|(_, info)| info.volumes.contains(volume));
         nodes.map(|(node, _)| *node).collect()
     }
-}
-
-async fn authorized_plan(
-    context: &ApiContext,
-    selector: &RestoreSelector,
-) -> Result<RestorePlan, ApiError> {
-    authorize_force(selector.force)?;
-    for name in selector.volumes.iter().chain(&selector.clone_as) {
-        validate_name(name)?;
-        context.may_change_volume(name)?;
-    }
-    await_restart(context, None).await?;
-    let plan = plan::plan(context, selector).await?;
-    for step in &plan.steps {
-        authorize_step(context, step)?;
-    }
-    Ok(plan)
 }
 
 fn authorize_force(force: bool) -> Result<(), ApiError> {

@@ -101,7 +101,6 @@ pub(super) async fn set_snapshot_policy(
     _: Query<()>,
     body: JsonBody,
 ) -> ApiResult<SnapshotPolicyView> {
-    // This includes the right to exec into the volume's components, which a dump command amounts to.
     context.may_change_volume(&name)?;
     require_volume(&context, &name)?;
     let update: PolicyUpdate = body.read()?;

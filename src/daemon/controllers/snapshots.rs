@@ -28,10 +28,7 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval at which the size of a volume without snapshots is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How long a snapshot with a dump command, whose pace a user controls, may delay other volumes.
-const DUMP_WAIT: Duration = Duration::from_secs(10);
-
-/// The same for other snapshots, which would only compete for the disk if they overlapped.
+/// How long a snapshot may delay those of other volumes, which would compete with it for the disk.
 const COPY_WAIT: Duration = Duration::from_mins(15);
 
 pub(super) struct SnapshotController {
@@ -184,10 +181,6 @@ impl Controller for SnapshotController {
         }
         // Do not let a long operation on one volume delay the others.
         let volumes = snapshots::with_group(services, [volume.clone()].into());
-        let has_dump = volumes.iter().any(|volume| {
-            let policy = services.catalog.read().snapshot_policies.get(volume);
-            policy.command.is_some()
-        });
         let lock = tokio::time::timeout(INTERVAL, services.snapshots.lock(volumes)).await;
         if let Ok(lock) = lock
             && self.is_due(volume, every, is_reconfigured)
@@ -196,8 +189,7 @@ impl Controller for SnapshotController {
             let mut task = AbortOnDropHandle::new(telemetry::spawn("snapshot", async move {
                 snapshots::create(&services, &lock, Trigger::Scheduled, &Progress::default()).await
             }));
-            let wait = if has_dump { DUMP_WAIT } else { COPY_WAIT };
-            match tokio::time::timeout(wait, &mut task).await {
+            match tokio::time::timeout(COPY_WAIT, &mut task).await {
                 Ok(result) => drop(result??),
                 Err(_) => state.running = Some(task),
             }

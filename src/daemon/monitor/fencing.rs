@@ -41,8 +41,8 @@ impl Monitor {
         if let Some(first) = diverged.first() {
             let text = format!(
                 "This node's diverged copy of volume {} may contain writes missing from the volume \
-                 restored on another node. Export the copy with `maelctl volume export {first} FILE --on {node}`, \
-                 then delete it with `maelctl volume rm {first} --on {node}`.",
+                 restored on another node. On this node, `docker volume inspect {first}` shows its \
+                 directory. Copy what you need, then delete it with `maelctl volume rm {first} --on {node}`.",
                 diverged.join(", ")
             );
             problems.push(problem(ProblemKind::DivergedVolume, text));

@@ -54,7 +54,7 @@ impl Rpc for StartRestore {
     type State = Services;
 
     async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        Ok(snapshots::restore::start(&services, self, None))
+        Ok(snapshots::restore::start(&services, self))
     }
 }
 

@@ -40,8 +40,6 @@ pub(crate) enum StreamRequest {
     KeepBlobs(Artifact),
     /// Opens a session with a snapshot repository.
     Repository(SessionRequest),
-    /// Exports or imports a volume as a tar archive.
-    Archive,
     /// Resumes a TCP connection.
     Resume(TunnelId),
 }

@@ -206,8 +206,8 @@ impl Rpc for RemoveVolume {
     }
 }
 
-/// Maps each volume to the components that use it, including removed components. A clone or an
-/// import may have none.
+/// Maps each volume to the components that use it, including removed components. A clone may have
+/// none.
 pub(crate) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<String>> {
     let definitions = catalog.read();
     let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();

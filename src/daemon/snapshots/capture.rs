@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::operation::Progress;
-use super::{SnapshotError, VolumeLock, dump, offsite, replicas};
+use super::{SnapshotError, VolumeLock, offsite, replicas};
 use crate::base::clock::Clock;
 use crate::base::time::millis;
 use crate::daemon::agent::Services;
@@ -27,58 +27,37 @@ const EXPANSION_MAX: u64 = 1 << 40;
 /// The record and the staging directory of each volume of a snapshot.
 type Captured = BTreeMap<String, (Snapshot, PathBuf)>;
 
-/// Updates the staging copies of the locked volumes. Volumes without a dump command share one
-/// instant. Skips volumes that were never created, or that another volume driver stores.
-pub(crate) async fn stage(
+/// Updates the staging copies of the locked volumes. They share one instant. Skips volumes that were
+/// never created, or that another volume driver stores.
+async fn stage(
     services: &Services,
     lock: &VolumeLock,
     progress: &Progress,
 ) -> Result<BTreeMap<String, Staged>, SnapshotError> {
     let copier = super::copier(services)?;
     copier.check_access()?;
-    let (mut staged, mut frozen, mut budgets) = (BTreeMap::new(), Vec::new(), Vec::new());
-    let mut skipped = None;
+    let (mut names, mut skipped) = (Vec::new(), None);
     for volume in &lock.volumes {
-        let last_move = services.catalog.read().volume_moves.get(volume).cloned();
-        let access = last_move.map(|last| last.access(services.me.node));
         services.volume_guard.check_not_missing(volume).await?;
         match copier.has(volume).await {
-            Ok(true) => {}
-            Ok(false) => {
-                skipped = Some(SnapshotError::NotCreated(volume.clone()));
-                continue;
-            }
+            Ok(true) => names.push(volume.clone()),
+            Ok(false) => skipped = Some(SnapshotError::NotCreated(volume.clone())),
             Err(error @ CopyError::CustomDriver(_)) => {
                 let error = SnapshotError::from(error);
                 progress.warn(error.to_string());
                 record_attempt(services, [volume.clone()], Err(&error)).await;
                 skipped = Some(error);
-                continue;
             }
             Err(error) => return Err(error.into()),
         }
-        let policy = services.catalog.read().snapshot_policies.get(volume);
-        let is_stopped = access.is_some_and(|access| access != VolumeAccess::Open);
-        if let Some(command) = policy.command.as_ref().filter(|_| !is_stopped)
-            && let Some(component) = dump::writer(services, volume)
-        {
-            let copied = progress.phase(format!("dumping {volume}"), None);
-            let dumped = dump::stage(services, volume, component, command, copied);
-            staged.insert(volume.clone(), Box::pin(dumped).await?);
-        } else {
-            frozen.push(volume.clone());
-            budgets.push(policy.max_freeze);
-        }
     }
     // The volumes share their writers, so raising the budget of one has to apply to all.
-    if let Some(budget) = budgets.into_iter().max() {
-        let copied = progress.phase(format!("staging {}", frozen.join(", ")), None);
-        staged.extend(copier.stage(&frozen, budget, copied).await?);
-    }
-    match skipped {
-        Some(error) if staged.is_empty() => Err(error),
-        Some(_) | None => Ok(staged),
-    }
+    let policy = |volume: &String| services.catalog.read().snapshot_policies.get(volume);
+    let Some(budget) = names.iter().map(|name| policy(name).max_freeze).max() else {
+        return skipped.map_or(Ok(BTreeMap::new()), Err);
+    };
+    let copied = progress.phase(format!("staging {}", names.join(", ")), None);
+    Ok(copier.stage(&names, budget, copied).await?)
 }
 
 /// Takes a snapshot of the locked volumes, and returns its ID. A scheduled snapshot of unchanged

@@ -1,4 +1,4 @@
-//! Executes a restore or an import on its target node.
+//! Executes a restore on its target node.
 //!
 //! The new data is written beside the volumes while the application keeps running, and is swapped in
 //! only once it is complete. An interrupted restore can therefore simply be repeated.
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::operation::Progress;
 use super::takeover::{Takeover, TakeoverError};
-use super::{SnapshotError, VolumeLock, transfer};
+use super::{SnapshotError, VolumeLock};
 use crate::activation::ActivationInput;
 use crate::admin::api::{ApiError, OperationView, RestoredVolume, VolumeContent};
 use crate::base::id::{ComponentName, NodeId};
@@ -27,15 +27,14 @@ use crate::model::component::{VolumeKind, Workload};
 use crate::model::event_kind::EventKind;
 use crate::model::snapshot::{SnapshotSupport, Trigger};
 use crate::observe::events::Subject;
-use crate::proxy::PeerStream;
 use crate::registry::rows::{Definitions, volume_restores};
 use crate::runtime::docker::CopyError;
 
-/// An error from restoring or importing volumes. Nodes are identified by name.
+/// An error from restoring volumes. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RestoreError {
     #[error(
-        "node {0} is busy with another restore, import or move; try again when that operation finishes"
+        "node {0} is busy with another restore or move; try again when that operation finishes"
     )]
     Busy(String),
     #[error("node {0} is down or its container engine is unavailable")]
@@ -52,12 +51,6 @@ pub(crate) enum RestoreError {
     UnknownSnapshot { volume: String, id: String },
     #[error("cannot fetch the image of component {0}: {1}")]
     Image(ComponentName, MoveError),
-    #[error("no archive was included in the import request")]
-    NoArchive,
-    #[error("the upload is incomplete, so nothing was changed: {0}")]
-    Upload(MoveError),
-    #[error("cannot unpack the archive, so nothing was changed: {0}")]
-    Archive(CopyError),
     #[error(
         "cannot take a snapshot of the current data before overwriting it, so nothing was changed: \
          {0}. Fix the cause, or use `--no-snapshot` to overwrite the data with no way to undo"
@@ -75,11 +68,10 @@ pub(crate) enum RestoreError {
     Takeover(#[from] TakeoverError),
 }
 
-/// Starts a restore on this node. `upload` carries the archive of an import.
+/// Starts a restore on this node.
 pub(crate) fn start(
     services: &Arc<Services>,
     request: StartRestore,
-    upload: Option<PeerStream>,
 ) -> Result<OperationView, ApiError> {
     let names = BTreeSet::from_iter(
         request
@@ -92,15 +84,12 @@ pub(crate) fn start(
     operations.spawn(names.clone(), |progress| async move {
         let busy = |_| RestoreError::Busy(services.cluster.name(services.me.node));
         // Fail fast if the node is busy, but wait for the volumes without the move lock. Otherwise a
-        // slow dump or export would block the restores of all other volumes.
+        // slow snapshot would block the restores of all other volumes.
         drop(services.moves.acquire_lock().await.map_err(busy)?);
-        progress.phase("waiting for snapshots and exports to finish", None);
+        progress.phase("waiting for snapshots to finish", None);
         let lock = services.snapshots.lock(names.clone()).await;
         let _move_lock = services.moves.acquire_lock().await.map_err(busy)?;
-        let result = Box::pin(execute(
-            &services, &request, &names, lock, upload, &progress,
-        ))
-        .await;
+        let result = Box::pin(execute(&services, &request, &names, lock, &progress)).await;
         services.moves.clear().await;
         for volume in &request.step.volumes {
             record_event(&services, volume, result.as_ref().err());
@@ -177,7 +166,6 @@ async fn execute(
     StartRestore { step, options }: &StartRestore,
     names: &BTreeSet<String>,
     mut lock: VolumeLock,
-    mut upload: Option<PeerStream>,
     progress: &Progress,
 ) -> Result<(), RestoreError> {
     let (copier, me) = (super::copier(services)?, services.me.node);
@@ -216,20 +204,9 @@ async fn execute(
     let import = copier
         .begin_import(&Vec::from_iter(names.iter().cloned()))
         .await?;
-    // Receive the archive first, because its sender is waiting.
-    let mut volumes = Vec::from_iter(&step.volumes);
-    volumes.sort_by_key(|volume| volume.content != VolumeContent::Archive);
-    for volume in volumes {
-        populate(
-            services,
-            volume,
-            &import.dir(&volume.name),
-            upload.take(),
-            progress,
-        )
-        .await?;
+    for volume in &step.volumes {
+        populate(services, volume, &import.dir(&volume.name), progress).await?;
     }
-
     let needs_snapshot = !existing.is_empty() && !options.no_snapshot;
     lock.volumes.retain(|volume| existing.contains(volume));
     progress.phase("stopping instances that write to the volume", None);
@@ -254,7 +231,6 @@ async fn populate(
     services: &Services,
     target: &RestoredVolume,
     dir: &Path,
-    upload: Option<PeerStream>,
     progress: &Progress,
 ) -> Result<(), RestoreError> {
     let tree = dir.join("data");
@@ -273,10 +249,6 @@ async fn populate(
             })?;
             Ok(super::download(services, volume, &snapshot, dir, progress).await?)
         }
-        VolumeContent::Archive => {
-            let copied = progress.phase(format!("importing {}", target.name), None);
-            transfer::receive_archive(upload.ok_or(RestoreError::NoArchive)?, tree, copied).await
-        }
         VolumeContent::Empty => {
             tokio::fs::create_dir(&tree).await?;
             // The mode of a new Docker volume, regardless of the daemon's umask.
@@ -290,7 +262,6 @@ fn record_event(services: &Services, target: &RestoredVolume, error: Option<&Res
         VolumeContent::Snapshot { volume, id, .. } => {
             format!("restored from snapshot {id} of volume {volume}")
         }
-        VolumeContent::Archive => "imported from an archive".to_owned(),
         VolumeContent::Empty => "recreated as an empty volume".to_owned(),
     };
     let (kind, text) = match error {

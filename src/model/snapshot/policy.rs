@@ -6,7 +6,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::DAY;
-use crate::model::shell_words;
 use crate::model::units::{format_duration, parse_duration};
 use crate::model::validation::ValueError;
 
@@ -14,7 +13,6 @@ const EVERY: RangeInclusive<Duration> = Duration::from_secs(10)..=DAY.saturating
 /// The upper bound keeps a volume's history within one row of the cluster state.
 const KEEP: RangeInclusive<Duration> = DAY..=DAY.saturating_mul(180);
 const MAX_FREEZE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(300);
-const COMMAND_MAX: usize = 4096;
 
 /// When and how a volume's snapshots are taken.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,9 +24,6 @@ pub struct SnapshotPolicy {
     pub keep: Duration,
     /// The longest time for which the volume's writers may be frozen.
     pub max_freeze: Duration,
-    /// A dump command that replaces the freeze. It runs in the instance that writes to the volume,
-    /// without a shell, and prints a tar archive of the volume's content.
-    pub command: Option<String>,
 }
 
 impl Default for SnapshotPolicy {
@@ -37,7 +32,6 @@ impl Default for SnapshotPolicy {
             every: Some(Duration::from_secs(3600)),
             keep: DAY * 7,
             max_freeze: Duration::from_secs(2),
-            command: None,
         }
     }
 }
@@ -53,8 +47,6 @@ pub struct PolicyUpdate {
     pub keep: Option<String>,
     /// The longest time for which containers may be frozen, such as `10s`.
     pub max_freeze: Option<String>,
-    /// A dump command that prints a tar archive of the volume's content. Empty to remove it.
-    pub command: Option<String>,
 }
 
 impl SnapshotPolicy {
@@ -75,18 +67,6 @@ impl SnapshotPolicy {
         if let Some(text) = &update.max_freeze {
             policy.max_freeze = duration("max_freeze", text, MAX_FREEZE, "")?;
         }
-        match update.command.as_deref().map(str::trim) {
-            Some("") => policy.command = None,
-            Some(text) if text.len() > COMMAND_MAX => {
-                let allowed = format!("at most {COMMAND_MAX} bytes");
-                return Err(("command", ValueError::new("is too long", allowed)));
-            }
-            Some(text) => {
-                shell_words::split(text).map_err(|error| ("command", error))?;
-                policy.command = Some(text.to_owned());
-            }
-            None => {}
-        }
         Ok(policy)
     }
 
@@ -98,7 +78,6 @@ impl SnapshotPolicy {
                 .then(|| to.every.map_or_else(|| "off".to_owned(), format_duration)),
             keep: changed(self.keep, to.keep),
             max_freeze: changed(self.max_freeze, to.max_freeze),
-            command: (self.command != to.command).then(|| to.command.clone().unwrap_or_default()),
         }
     }
 }

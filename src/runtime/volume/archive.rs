@@ -1,5 +1,5 @@
-//! Writes a tree as a POSIX (pax) tar archive, with GNU tar's extensions for extended attributes,
-//! ACLs and sparse files (format 1.0).
+//! Writes a tree as a POSIX (pax) tar archive, with GNU tar's extensions for extended attributes
+//! and sparse files (format 1.0).
 
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt as _;
@@ -9,8 +9,8 @@ use std::path::Path;
 use rustix::fs::{FileType, OFlags};
 use tar::{EntryType, Header};
 
+use super::CopyError;
 use super::reader::{self, Attributes, Entry, Inode, Kind, NANOS_PER_SECOND, Walk};
-use super::{CopyError, acl};
 
 /// The size of a tar block in bytes.
 pub(super) const BLOCK: usize = 512;
@@ -167,15 +167,6 @@ impl Headers {
                 }
             }
             headers.add(&keyword, value);
-        }
-        for (name, keyword) in acl::KEYWORDS {
-            if let Some(text) = attributes
-                .xattrs
-                .get(name)
-                .and_then(|acl| acl::to_text(acl))
-            {
-                headers.add(keyword, text.as_bytes());
-            }
         }
         headers
     }

@@ -31,15 +31,12 @@ pub enum CopyError {
     NoStagingSpace(String),
     #[error(
         "cannot snapshot volume {volume}: its containers would be paused for longer than the maximum freeze time of {budget:?}; raise the \
-         limit with `maelctl volume set {volume} --max-freeze {}s`. Alternatively, set a dump \
-         command (`--command`) or disable snapshots (`--every off`)",
+         limit with `maelctl volume set {volume} --max-freeze {}s`. A file system with reflinks, such as XFS, \
+         needs much shorter pauses",
         budget.as_secs().saturating_mul(2).max(10)
     )]
     FreezeBudget { volume: String, budget: Duration },
-    #[error(
-        "cannot freeze the containers that write to volume {volume}: {cause}; try again, or set a \
-         dump command with `maelctl volume set {volume} --command COMMAND`"
-    )]
+    #[error("cannot freeze the containers that write to volume {volume}: {cause}; try again")]
     Freeze { volume: String, cause: io::Error },
     #[error("volume {volume} is in use by container {container}; stop the container and try again")]
     InUse { volume: String, container: String },

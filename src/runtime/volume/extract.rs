@@ -1,4 +1,4 @@
-//! Extracts untrusted tar archives in the ustar, GNU and pax formats.
+//! Extracts the tar archives of seeds and moves, whose content is untrusted.
 //!
 //! The `tar` crate decodes the headers. Its `Archive` is not used, because it buffers extension
 //! headers of any size, splits binary pax values at newlines, lacks pax sparse files, and accepts an
@@ -13,16 +13,16 @@ use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
 use rustix::fs::FileType;
-use tar::{EntryType, GnuExtSparseHeader, Header};
+use tar::{EntryType, Header};
 use tokio_util::sync::CancellationToken;
 
+use super::CopyError;
 use super::archive::{BLOCK, XATTR_PREFIX, padding};
 use super::error::quote;
 use super::reader::{
-    Attributes, EXTENTS_MAX, Kind, NANOS_PER_SECOND, PATH_MAX, SELINUX_LABEL, Tree, if_present,
+    Attributes, EXTENTS_MAX, Kind, NANOS_PER_SECOND, PATH_MAX, SELINUX_LABEL, if_present,
 };
 use super::writer::Writer;
-use super::{CopyError, acl};
 
 /// Limit for the extension headers of one entry, and for the padding after an archive, in bytes.
 const METADATA_MAX: u64 = 1 << 20;
@@ -30,10 +30,6 @@ const METADATA_MAX: u64 = 1 << 20;
 /// Where an archive comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin<'a> {
-    /// An upload by a user.
-    Import,
-    /// The dump command of the volume in this directory, which supplies the root's default metadata.
-    Dump(&'a Path),
     /// A seed, whose paths have this prefix. An instance needs it, so it may use the disk reserve.
     Seed(&'a Path),
     /// Another node. The archive may contain device nodes, and another archive may follow it.
@@ -68,12 +64,9 @@ pub(crate) fn extract(
             root.mode |= readable | (readable >> 2);
         }
     }
-    let mut root = derived_root.ok_or_else(|| explain(None, invalid("the archive is empty")))?;
+    let root = derived_root.ok_or_else(|| explain(None, invalid("the archive is empty")))?;
     read_trailer(input, origin).map_err(|error| explain(None, error))?;
     if !has_root {
-        if let Origin::Dump(live) = origin {
-            root = Tree::open(live)?.pin(Path::new(""))?.attributes()?;
-        }
         let inode = writer.tree.pin(Path::new(""))?;
         writer.set_attributes(&inode, &root)?;
     }
@@ -113,12 +106,10 @@ impl Member {
             let checksum = header.cksum().ok();
             header.set_cksum();
             if checksum != header.cksum().ok() {
-                return Err(invalid(
-                    "a tar header is corrupt; if the archive is compressed, decompress it first",
-                ));
+                return Err(invalid("a tar header is corrupt"));
             }
             let flag = header.entry_type().as_byte();
-            if !b"xgLK".contains(&flag) {
+            if !b"xLK".contains(&flag) {
                 return Ok(Some(Self { header, records }));
             }
             let size = header.entry_size().map_err(malformed)?;
@@ -133,9 +124,7 @@ impl Member {
             match flag {
                 b'x' => records.extend(parse_records(data).ok_or_else(|| malformed(()))?),
                 b'L' => _ = records.insert(b"path".to_vec(), name()),
-                b'K' => _ = records.insert(b"linkpath".to_vec(), name()),
-                // Global headers carry comments, such as the commit ID from `git archive`.
-                _ => {}
+                _ => _ = records.insert(b"linkpath".to_vec(), name()),
             }
         }
     }
@@ -176,18 +165,6 @@ impl Member {
             }
         }
         xattrs.remove(SELINUX_LABEL);
-        for (name, keyword) in acl::KEYWORDS {
-            if let Some(text) = self
-                .records
-                .get(keyword)
-                .filter(|_| !xattrs.contains_key(name))
-            {
-                let acl = acl::from_text(text).ok_or_else(|| {
-                    invalid("the ACL lacks numeric IDs; create the archive with `tar --xattrs` instead of `--acls`")
-                })?;
-                xattrs.insert(name.to_vec(), acl);
-            }
-        }
         let header = &self.header;
         let mtime = match self.record("mtime") {
             Some(text) => parse_time(text).ok_or_else(|| malformed(()))?,
@@ -223,7 +200,7 @@ impl Member {
         };
         #[expect(clippy::wildcard_enum_match_arm, reason = "any byte is an entry type")]
         let kind = match self.header.entry_type() {
-            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => Kind::File,
+            EntryType::Regular => Kind::File,
             EntryType::Directory => Kind::Directory,
             EntryType::Symlink => Kind::Symlink(self.target()),
             EntryType::Fifo => Kind::Special(FileType::Fifo, 0),
@@ -254,19 +231,13 @@ impl Member {
         mut stored: u64,
         input: &mut dyn Read,
     ) -> io::Result<(u64, Vec<Range<u64>>)> {
-        let (size, map) = if self.header.entry_type().is_gnu_sparse() {
-            read_gnu_map(&self.header, input)?
-        } else if let Some(size) = self.record("GNU.sparse.realsize") {
+        let (size, map) = if let Some(size) = self.record("GNU.sparse.realsize") {
             let mut input = input.take(stored);
             let map = read_pax_map(&mut input)?;
             let padding = padding(stored - input.limit());
             input.read_exact(&mut [0; BLOCK][..padding])?;
             stored = input.limit();
             (parse(size).ok_or_else(|| malformed(()))?, map)
-        } else if self.record("GNU.sparse.size").is_some() {
-            return Err(invalid(
-                "GNU sparse file formats older than 1.0 are not supported",
-            ));
         } else {
             (stored, vec![(0, stored)])
         };
@@ -287,27 +258,6 @@ impl Member {
 
 /// The offsets and lengths of a sparse file's data.
 type SparseMap = Vec<(u64, u64)>;
-
-/// Reads the length and the map of a sparse file in the old GNU format.
-fn read_gnu_map(header: &Header, input: &mut dyn Read) -> io::Result<(u64, SparseMap)> {
-    let header = header.as_gnu().ok_or_else(|| malformed(()))?;
-    let (mut map, mut extension) = (Vec::new(), GnuExtSparseHeader::new());
-    let (mut slots, mut is_extended) = (&header.sparse[..], header.is_extended());
-    for _ in 0..EXTENTS_MAX / extension.sparse.len() {
-        for slot in slots.iter().filter(|slot| !slot.is_empty()) {
-            map.push((
-                slot.offset().map_err(malformed)?,
-                slot.length().map_err(malformed)?,
-            ));
-        }
-        if !is_extended {
-            return Ok((header.real_size().map_err(malformed)?, map));
-        }
-        input.read_exact(extension.as_mut_bytes())?;
-        (slots, is_extended) = (&extension.sparse[..], extension.is_extended());
-    }
-    Err(invalid("the sparse file map is too large"))
-}
 
 fn read_pax_map(input: &mut dyn Read) -> io::Result<SparseMap> {
     let mut number = || {

@@ -23,7 +23,6 @@ use std::time::Duration;
 use rustix::fs::OFlags;
 use tokio_util::sync::CancellationToken;
 
-use super::extract::{Origin, extract};
 use super::reader::{self, Entry, Inode, Kind, NANOS_PER_SECOND, Walk, if_present};
 use super::writer::{Writer, create_private_dir, remove_tree};
 use super::{ByteCounter, CopyError, Usage, check_canceled, disk_space, usage};
@@ -48,8 +47,8 @@ pub struct Staged {
     /// A directory whose path is stable, and which contains only the tree, as `data`.
     pub dir: PathBuf,
     pub usage: Usage,
-    /// A random number that changes whenever the tree does. It also changes after a dump, a reboot
-    /// or an interrupted update.
+    /// A random number that changes whenever the tree does. It also changes after a reboot or an
+    /// interrupted update.
     pub version: u64,
     /// How long the writers were frozen, if any had to be.
     pub freeze: Option<Duration>,
@@ -177,23 +176,6 @@ impl Staging {
         }
         self.usage = mirror.walk.usage;
         pass
-    }
-
-    /// Replaces the copy with the content of a dump.
-    pub(crate) fn replace(
-        &mut self,
-        tar: &mut dyn Read,
-        cancel: &CancellationToken,
-    ) -> Result<(), CopyError> {
-        self.discard()?;
-        create_private_dir(&self.dir)?;
-        let tree = self.dir.join("data");
-        if let Err(error) = extract(tar, &tree, Origin::Dump(&self.live), cancel) {
-            self.discard()?;
-            return Err(error);
-        }
-        self.usage = usage(&tree, cancel)?;
-        Ok(())
     }
 
     pub(crate) fn discard(&mut self) -> io::Result<()> {

@@ -65,30 +65,24 @@ pub(crate) struct Args {
     /// Show the plan without restoring anything
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    options: RestoreOptions,
-}
 
-#[derive(Debug, clap::Args)]
-pub(super) struct RestoreOptions {
     /// Name or ID of the target node (default: the volume's node if it is available)
     #[arg(long, value_name = "NODE", add = names::nodes())]
-    pub(super) on: Option<String>,
+    on: Option<String>,
     /// Proceed even if a majority of the nodes is not reachable
     #[arg(long)]
-    pub(super) force: bool,
+    force: bool,
     /// Replace existing data without taking a snapshot of it first
     #[arg(long)]
-    pub(super) no_snapshot: bool,
+    no_snapshot: bool,
     /// Skip the confirmation prompt
     #[arg(short, long)]
-    pub(super) yes: bool,
+    yes: bool,
     #[command(flatten)]
-    pub(super) wait: WaitOptions,
+    wait: WaitOptions,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let options = &args.options;
     let time = args.at.as_deref().and_then(parse_time);
     let (_, time) = time_spec::range(None, time, context.now)?;
     let selector = RestoreSelector {
@@ -97,14 +91,13 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         from: args.from.clone(),
         all: args.all,
         at: time.map(rfc3339).or_else(|| args.at.clone()),
-        node: options.on.clone(),
+        node: args.on.clone(),
         clone_as: args.clone_as.clone(),
-        import: false,
         allow_empty: args.allow_empty,
-        force: options.force,
+        force: args.force,
     };
     let mut plan = context.client.plan_restore(&selector).await?;
-    print_plan(&plan, options, context);
+    print_plan(&plan, args, context);
     if plan.steps.is_empty() {
         return context.show(
             &plan,
@@ -116,12 +109,12 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         return show_result(&plan, "would be restored", context);
     }
     if args.clone_as.is_none() {
-        context.require_confirmation("Restore these volumes?", options.yes)?;
+        context.require_confirmation("Restore these volumes?", args.yes)?;
     }
 
     let query = RestoreQuery {
-        force: options.force,
-        no_snapshot: options.no_snapshot,
+        force: args.force,
+        no_snapshot: args.no_snapshot,
     };
     let steps = std::mem::take(&mut plan.steps);
     let restored = context
@@ -137,7 +130,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     }
     restored?;
     // Wait only after the last step, because a component may depend on one of a later step.
-    wait_until_ready(&plan, options.wait, context).await?;
+    wait_until_ready(&plan, args.wait, context).await?;
     if plan.skipped.is_empty() {
         Ok(())
     } else {
@@ -154,7 +147,7 @@ fn parse_time(text: &str) -> Option<TimeSpec> {
     text.parse().ok().filter(|_| !is_id)
 }
 
-pub(super) fn print_plan(plan: &RestorePlan, options: &RestoreOptions, context: &Context) {
+fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
     for step in &plan.steps {
         let to = &step.node;
         for volume in &step.volumes {
@@ -170,10 +163,6 @@ pub(super) fn print_plan(plan: &RestorePlan, options: &RestoreOptions, context: 
                         "changes from the last {} will be lost",
                         context.ago(verified_at)
                     ),
-                ),
-                VolumeContent::Archive => (
-                    "archive".to_owned(),
-                    "the current data will be overwritten".to_owned(),
                 ),
                 VolumeContent::Empty => (
                     "no snapshot available, will be recreated empty".to_owned(),
@@ -202,21 +191,21 @@ pub(super) fn print_plan(plan: &RestorePlan, options: &RestoreOptions, context: 
     for warning in &plan.warnings {
         context.print_status(&format!("warning: {warning}"));
     }
-    if options.no_snapshot {
+    if args.no_snapshot {
         context.print_status("warning: with --no-snapshot, overwritten data cannot be recovered");
     }
 }
 
 /// Shows the progress of a restore and, if it has replaced data, how to undo it.
-pub(super) async fn watch(
+async fn watch(
     started: OperationView,
-    volumes: impl IntoIterator<Item = &RestoredVolume>,
+    volumes: &[RestoredVolume],
     context: &Context,
 ) -> Result<(), Failure> {
     let finished = operation::watch(context, started).await?;
     if let Some(id) = &finished.snapshot {
         let replaced = volumes
-            .into_iter()
+            .iter()
             .filter(|volume| !volume.lost && volume.from.as_ref() == Some(&finished.node));
         let names = Vec::from_iter(replaced.map(|volume| volume.name.as_str())).join(" ");
         context.print_status(&if names.is_empty() {
@@ -231,11 +220,7 @@ pub(super) async fn watch(
     Ok(())
 }
 
-pub(super) fn show_result(
-    plan: &RestorePlan,
-    verb: &str,
-    context: &Context,
-) -> Result<(), Failure> {
+fn show_result(plan: &RestorePlan, verb: &str, context: &Context) -> Result<(), Failure> {
     let (mut names, mut lines) = (Vec::new(), Vec::new());
     for step in &plan.steps {
         for volume in &step.volumes {
@@ -255,7 +240,7 @@ pub(super) fn show_result(
 }
 
 /// Waits until the components that should be running are ready on their target nodes.
-pub(super) async fn wait_until_ready(
+async fn wait_until_ready(
     plan: &RestorePlan,
     wait: WaitOptions,
     context: &Context,

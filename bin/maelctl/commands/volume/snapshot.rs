@@ -39,11 +39,9 @@ pub(crate) struct ListArgs {
 
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl volume set pgdata --every 15m --keep 30d\n  maelctl volume set cache --every off\n  maelctl volume set pgdata --command 'pg_basebackup -U postgres -D - -Ft -X fetch -c fast'\n",
+    before_help = "Examples:\n  maelctl volume set pgdata --every 15m --keep 30d\n  maelctl volume set cache --every off\n",
     after_help = "Omitted options keep their values. Without options, the command prints the \
-                  current values. A dump command runs without a shell in the instance that writes \
-                  to the volume. The dump command is stored unencrypted, so let it read passwords \
-                  from the instance's environment."
+                  current values. Shortening the retention period requires the admin role."
 )]
 pub(crate) struct SetArgs {
     /// Name of the volume
@@ -58,10 +56,6 @@ pub(crate) struct SetArgs {
     /// Maximum time for which a snapshot may freeze containers before it fails (initially 2s)
     #[arg(long, value_name = "DURATION")]
     max_freeze: Option<String>,
-    /// Dump command to use instead of a freeze. The command must print a tar archive of the
-    /// volume's contents. An empty value removes the command
-    #[arg(long)]
-    command: Option<String>,
 }
 
 pub(super) async fn take(args: &TakeArgs, context: &Context) -> Result<(), Failure> {
@@ -115,7 +109,6 @@ pub(super) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure>
         every: args.every,
         keep: args.keep,
         max_freeze: args.max_freeze,
-        command: args.command,
     };
     if let Err((field, error)) = SnapshotPolicy::default().updated(&update) {
         let flag = field.replace('_', "-");
@@ -151,15 +144,8 @@ pub(super) fn describe(policy: &SnapshotPolicyView) -> String {
     let every = policy
         .every_ms
         .map_or_else(|| "off".to_owned(), |ms| format!("every {}", duration(ms)));
-    let method = if policy.has_command {
-        "dump command".to_owned()
-    } else {
-        format!(
-            "pause containers for at most {}",
-            duration(policy.max_freeze_ms)
-        )
-    };
-    format!("{every}, keep {}, {method}", age(policy.keep_ms))
+    let (keep, freeze) = (age(policy.keep_ms), duration(policy.max_freeze_ms));
+    format!("{every}, keep {keep}, pause containers for at most {freeze}")
 }
 
 pub(super) fn locations(snapshot: &SnapshotView) -> String {

@@ -14,10 +14,6 @@ use crate::runtime::docker::CopyError;
 pub(crate) enum MoveError {
     #[error("another volume move is in progress; try again when it finishes")]
     Busy,
-    #[error(
-        "the upload is too slow (less than {0} MiB per minute); copy the archive to a node and run the import on that node"
-    )]
-    TooSlow(usize),
     #[error("the process runtime does not support volumes")]
     Unsupported,
     #[error(

@@ -103,7 +103,7 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("POST", "queues/{name}/purge", Admin, Cluster),
     ("POST", "queues/{name}/redrive", Admin, Cluster),
     ("GET", "rates", View, Cluster),
-    // The handlers of restores, exports and imports authorize each volume.
+    // The handlers of restores authorize each volume.
     ("POST", "restores", Deploy, Cluster),
     ("POST", "restores/plan", Deploy, Cluster),
     ("GET POST", "rotation", Admin, Cluster),
@@ -126,8 +126,6 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("POST", "volumes/{name}/snapshots", Deploy, Cluster),
     ("DELETE", "volumes/{name}", Admin, Cluster),
     ("POST", "volumes/{name}/accept", Admin, Cluster),
-    ("POST", "volumes/{name}/export", Deploy, Cluster),
-    ("POST", "volumes/{name}/import", Deploy, Cluster),
     ("GET", "volumes/{name}/move", View, Cluster),
     ("POST", "volumes/{name}/move", Admin, Cluster),
 ];
@@ -248,8 +246,6 @@ pub(super) fn authorize(
             Subject::Volume(name),
             "the volume's current contents were accepted with `maelctl volume accept`",
         ),
-        "volumes/{name}/export" => (Subject::Volume(name), "an export was started"),
-        "volumes/{name}/import" => (Subject::Volume(name), "an import was started"),
         "volumes/{name}/move" if role != View => {
             (Subject::Volume(name), "a move to another node was started")
         }

@@ -247,24 +247,14 @@ fn impossible(protection: &Protection) -> Option<String> {
     }
 }
 
-/// Omits the text of the dump command, which may contain a password.
 fn changed_fields(old: &SnapshotPolicy, new: &SnapshotPolicy) -> Vec<String> {
-    let (
-        from,
-        PolicyUpdate {
-            every,
-            keep,
-            max_freeze,
-            command,
-        },
-    ) = (new.diff(old), old.diff(new));
+    let (from, to) = (new.diff(old), old.diff(new));
     [
-        ("every", from.every, every),
-        ("keep", from.keep, keep),
-        ("max_freeze", from.max_freeze, max_freeze),
+        ("every", from.every, to.every),
+        ("keep", from.keep, to.keep),
+        ("max_freeze", from.max_freeze, to.max_freeze),
     ]
     .into_iter()
     .filter_map(|(field, from, to)| Some(format!("{field}: {} -> {}", from?, to?)))
-    .chain(command.map(|_| "command".to_owned()))
     .collect()
 }

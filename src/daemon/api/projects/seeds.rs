@@ -185,7 +185,7 @@ fn explain(obstacle: Option<Obstacle>) -> (&'static str, &'static str) {
         ),
         Some(Obstacle::BinaryFiles) => (
             "binary files have changed both locally and in the volume; merging could corrupt a database",
-            "add the database files to `.maelignore`, or use `--on-conflict keep` to leave the volume unchanged. To replace the volume's data, use `maelctl volume import`",
+            "add the database files to `.maelignore`, or use `--on-conflict keep` to leave the volume unchanged. To replace the files, use `maelctl cp`",
         ),
         Some(Obstacle::HiddenFiles) => (
             "a new nested mount would hide files that a container has written",

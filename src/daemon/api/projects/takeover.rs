@@ -101,9 +101,8 @@ impl ApiContext {
                 {
                     conflicts.insert(format!(
                         "{subject} has an anonymous volume at {path}, which is not migrated \
-                         automatically; import the data on that node with \
-                         `docker cp {container}:{path}/. - | maelctl volume import \
-                         {volume} --on {}`; {discard}",
+                         automatically; run `docker volume create {volume}` on node {}, and copy the data \
+                         into its mount point with `docker cp -a {container}:{path}/. DIRECTORY`; {discard}",
                         self.cluster.name(home)
                     ));
                 }

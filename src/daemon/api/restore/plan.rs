@@ -48,12 +48,11 @@ pub(super) async fn plan(
     }
     planner.warn_about_remaining();
     for volume in planner.steps.values().flat_map(|step| &step.volumes) {
-        if !planner.selector.import
-            && context
-                .catalog
-                .read()
-                .seed(&volume.name)
-                .is_some_and(|one| !one.seed.is_empty)
+        if context
+            .catalog
+            .read()
+            .seed(&volume.name)
+            .is_some_and(|one| !one.seed.is_empty)
         {
             planner.warnings.push(format!("restoring volume {} does not revert files synced from the project directory by the current release; to revert them, run `maelctl rollback`", volume.name));
         }
@@ -158,17 +157,16 @@ impl<'a> Planner<'a> {
             from,
             all,
             clone_as,
-            import,
             ..
         } = selector;
-        if (*import || clone_as.is_some()) && volumes.len() != 1 {
+        if clone_as.is_some() && volumes.len() != 1 {
             return Err(ApiError::invalid(
-                "restoring under a new name (`--as`) or importing requires exactly one volume",
+                "restoring under a new name (`--as`) requires exactly one volume",
             ));
         }
         let is_unknown =
             |name: &&String| !self.owners.contains_key(*name) && self.history(name).is_empty();
-        if let Some(name) = volumes.iter().find(is_unknown).filter(|_| !*import) {
+        if let Some(name) = volumes.iter().find(is_unknown) {
             return Err(unknown_volume(context, name));
         }
         if let Some(name) = clone_as
@@ -246,17 +244,14 @@ impl<'a> Planner<'a> {
         let names = if owner == in_place { selected } else { group };
         let mut chosen = BTreeMap::new();
         for name in &names {
-            if !(self.selector.import && self.selector.volumes.contains(name)) {
-                chosen.insert(name.clone(), self.choose_snapshot(name, &names));
-            }
+            chosen.insert(name.clone(), self.choose_snapshot(name, &names));
         }
-        let has_data = self.selector.import || chosen.values().any(Option::is_some);
+        let has_data = chosen.values().any(Option::is_some);
         let mut volumes = Vec::new();
-        for name in &names {
-            let content = match chosen.get(name) {
-                None => VolumeContent::Archive,
-                Some(None) => self.without_snapshot(name, has_data)?,
-                Some(Some(snapshot)) => VolumeContent::Snapshot {
+        for (name, snapshot) in &chosen {
+            let content = match snapshot {
+                None => self.without_snapshot(name, has_data)?,
+                Some(snapshot) => VolumeContent::Snapshot {
                     volume: self.source(name).to_owned(),
                     id: snapshot.id.clone(),
                     created_at: rfc3339(snapshot.taken),
@@ -286,9 +281,7 @@ impl<'a> Planner<'a> {
         if owner.is_none() {
             self.check_unused_names(&names).await?;
         }
-        let node = self
-            .first_eligible(candidates, &names, !chosen.is_empty())
-            .await?;
+        let node = self.first_eligible(candidates, &names, has_data).await?;
         if let Some(owner) = owner.filter(|owner| *owner != node) {
             self.warn_about_failover(&names, owner, node);
         }
@@ -555,7 +548,7 @@ impl<'a> Planner<'a> {
             if self.has_stale_copy(name, to) {
                 self.warnings.push(format!("the restore replaces the stale copy of volume {name} on node {}, after saving that copy as a snapshot", self.context.node_bindings.name(to)));
             }
-            self.warnings.extend(self.newer_copy(name, to));
+            self.warnings.extend(self.newer_copy(name));
         }
         let paths = self
             .context
@@ -571,7 +564,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Describes the copy that a move left behind, if no snapshot was taken after that move.
-    fn newer_copy(&self, volume: &str, to: NodeId) -> Option<String> {
+    fn newer_copy(&self, volume: &str) -> Option<String> {
         let source = {
             let definitions = self.context.catalog.read();
             let last = definitions.volume_moves.get(volume)?;
@@ -579,21 +572,14 @@ impl<'a> Planner<'a> {
             (last.holder() != last.from && snapshot.node != last.holder()).then_some(last.from)?
         };
         let node = self.context.node_bindings.name(source);
-        let advice = if source == to {
-            "find its snapshot with `maelctl volume snapshots` and restore it with `--at`"
-                .to_owned()
-        } else {
-            format!(
-                "run `maelctl volume export {volume} {volume}.tar --on {node}` and `maelctl volume import {volume} {volume}.tar`"
-            )
-        };
         self.context
             .nodes_with_volume(volume)
             .contains(&source)
             .then(|| {
                 format!(
                     "the stale copy of volume {volume} on node {node} is newer than the latest \
-                 snapshot; to recover that copy after this restore, {advice}"
+                 snapshot; a restore with `--on {node}` saves that copy as a snapshot, which \
+                     you can then restore with `--at`"
                 )
             })
     }

@@ -9,13 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::io::AsyncRead;
 
 use super::{VolumeCopier, private_dir};
 use crate::base::clock::Clock;
 use crate::runtime::docker::quiesce::Quiescence;
 use crate::runtime::volume::staging::{self, Staging, Writers};
-use crate::runtime::volume::{ByteCounter, CopyError, Staged, blocking, consume};
+use crate::runtime::volume::{ByteCounter, CopyError, Staged, blocking};
 
 /// Attempts to fit the last pass into the budget. Together, their delays are long enough for a
 /// volume whose writes have ended to need no freeze.
@@ -56,25 +55,6 @@ impl VolumeCopier {
             result.map(|_| staged)
         })
         .await
-    }
-
-    /// Replaces the staging copy with the output of a dump command, and reads `tar` to its end. If
-    /// the archive has no entry for its root, the root gets the metadata of the volume's.
-    ///
-    /// # Errors
-    /// The archive is empty, truncated or unsafe, or the disk has no spare space.
-    pub async fn stage_archive(
-        &self,
-        name: &str,
-        tar: impl AsyncRead + Unpin + Send + 'static,
-        copied: ByteCounter,
-    ) -> Result<Staged, CopyError> {
-        let mut staging = self.open_staging(name).await?;
-        let staged = consume(tar, copied, move |input, cancel| {
-            staging.replace(input, cancel)?;
-            Ok(staging.save(None)?)
-        });
-        staged.await.map_err(|error| with_remedy(name, error))
     }
 
     /// Deletes the staging copy of a volume, if there is one.
