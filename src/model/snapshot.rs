@@ -21,6 +21,9 @@ pub use policy::{PolicyUpdate, SnapshotPolicy};
 /// Number of other nodes that store each snapshot.
 pub const REPLICAS: usize = 2;
 
+/// A snapshot that freezes containers for longer causes a warning.
+pub const FREEZE_WARNING: Duration = Duration::from_secs(2);
+
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// How long the snapshots of a deleted volume are kept.

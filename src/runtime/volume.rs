@@ -31,7 +31,7 @@ pub(super) mod staging;
 pub(super) mod writer;
 
 pub use error::CopyError;
-pub use staging::Staged;
+pub use staging::{Staged, StagingMethod};
 
 /// Bytes that are read, compared and written at a time. Two chunks fit in the CPU's L2 cache.
 const CHUNK: usize = 128 << 10;

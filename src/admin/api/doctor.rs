@@ -60,6 +60,7 @@ pub enum CheckKind {
     Clock,
     Docker,
     Disk,
+    Snapshots,
     Dns,
     Certificate,
     Status,

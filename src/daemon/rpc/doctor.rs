@@ -12,15 +12,21 @@ use super::nodes::LocalNode;
 use super::{Rpc, RpcResult};
 use crate::admin::api::{CheckKind, CheckResult, CheckState};
 use crate::base::disk::on_disk;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::moves::error::MoveError;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::config::RuntimeChoice;
 use crate::daemon::monitor::local::CLOCK_TOLERANCE_MS;
 use crate::model::alert::ProblemKind;
 use crate::model::units::round_bytes;
 use crate::runtime::docker::DockerRuntime;
+use crate::runtime::volume::StagingMethod;
 
 /// Allows for several retransmissions of a lost packet.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The growth of its volumes, in percent, for which a node without reflinks should have space.
+const GROWTH_PERCENT: u64 = 25;
 
 /// The outcome of a check with its details and, unless it passed, a remedy.
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,14 +89,22 @@ impl Rpc for Diagnose {
     type State = LocalNode;
 
     async fn handle(self, node: Arc<LocalNode>) -> RpcResult<Self> {
-        let (udp, docker, disk) =
-            tokio::join!(udp(&node.services.cluster), docker(&node), disk(&node));
+        let staging = timeout(PROBE_TIMEOUT, staging(&node.services));
+        let (udp, docker, disk, staging) = tokio::join!(
+            udp(&node.services.cluster),
+            docker(&node),
+            disk(&node),
+            staging
+        );
+        let staging = staging.ok().and_then(Result::ok);
+        let staging = staging.unwrap_or_else(|| Finding::skipped("the node cannot access volumes"));
         Ok(vec![
             (CheckKind::Udp, udp),
             // Measured last, so that handshakes do not distort the round trips.
             (CheckKind::Clock, clock(&node).await),
             (CheckKind::Docker, docker),
             (CheckKind::Disk, disk),
+            (CheckKind::Snapshots, staging),
         ])
     }
 }
@@ -189,4 +203,39 @@ async fn disk(node: &LocalNode) -> Finding {
             Finding::ok(format!("writable, {} free", round_bytes(free)))
         }
     }
+}
+
+/// Reports how volumes are staged for snapshots, and whether the space for their copies runs out.
+async fn staging(services: &Services) -> Result<Finding, MoveError> {
+    let copier = services.moves.copier()?;
+    if copier.staging_method().await? == StagingMethod::Reflink {
+        return Ok(Finding::ok("volumes are cloned with reflinks"));
+    }
+    // The sizes come from the last snapshots, because measuring a large volume takes too long.
+    let (mut bytes, mut unstaged) = (0, 0);
+    {
+        let definitions = services.catalog.read();
+        for (volume, history) in definitions.snapshots.iter() {
+            if let Some(status) = &history.status
+                && status.node == services.me.node
+                && definitions.wants_snapshots(volume)
+            {
+                let is_staged = status.error.is_none() && history.current(status.epoch).is_some();
+                bytes += status.bytes.unwrap_or(0);
+                unstaged += status.bytes.filter(|_| !is_staged).unwrap_or(0);
+            }
+        }
+    }
+    let spare = copier.spare_space().await?;
+    let detail = format!(
+        "volumes are copied, because the file system has no reflinks: {} of copies, {} to spare",
+        round_bytes(bytes),
+        round_bytes(spare)
+    );
+    // Growth takes space in both the volume and its copy.
+    if spare < unstaged + 2 * bytes * GROWTH_PERCENT / 100 {
+        let remedy = "snapshots stop when a volume and its copy no longer fit; enlarge the disk, or move Docker's data root to XFS or btrfs";
+        return Ok(Finding::failed(detail, remedy));
+    }
+    Ok(Finding::ok(detail))
 }

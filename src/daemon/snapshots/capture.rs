@@ -10,7 +10,9 @@ use crate::base::clock::Clock;
 use crate::base::time::millis;
 use crate::daemon::agent::Services;
 use crate::model::event_kind::EventKind;
-use crate::model::snapshot::{Location, REPLICAS, ScheduleStatus, Snapshot, Trigger};
+use crate::model::snapshot::{
+    FREEZE_WARNING, Location, REPLICAS, ScheduleStatus, Snapshot, Trigger,
+};
 use crate::model::volume_move::VolumeAccess;
 use crate::observe::events::Subject;
 use crate::registry::rows::{snapshot_keys, snapshots};
@@ -57,7 +59,15 @@ async fn stage(
         return skipped.map_or(Ok(BTreeMap::new()), Err);
     };
     let copied = progress.phase(format!("staging {}", names.join(", ")), None);
-    Ok(copier.stage(&names, budget, copied).await?)
+    let staged = copier.stage(&names, budget, copied).await?;
+    let freeze = staged.values().find_map(|one| one.freeze);
+    if let Some(freeze) = freeze.filter(|freeze| *freeze > FREEZE_WARNING) {
+        progress.warn(format!(
+            "the snapshot paused the containers of volume {} for {freeze:.1?}",
+            names.join(", ")
+        ));
+    }
+    Ok(staged)
 }
 
 /// Takes a snapshot of the locked volumes, and returns its ID. A scheduled snapshot of unchanged
@@ -77,7 +87,13 @@ pub(crate) async fn create(
         let replication = replicate(services, &captured, trigger, progress).await?;
         Ok::<_, SnapshotError>((captured, replication))
     };
-    let (captured, replication) = match Box::pin(attempt).await {
+    let result = Box::pin(attempt).await;
+    for volume in &lock.volumes {
+        if let Err(error) = super::copier(services)?.release_clones(volume).await {
+            tracing::debug!(%error, volume, "cannot delete the clones of a snapshot");
+        }
+    }
+    let (captured, replication) = match result {
         Ok(stored) => stored,
         Err(error) => {
             note(

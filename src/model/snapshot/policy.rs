@@ -31,7 +31,7 @@ impl Default for SnapshotPolicy {
         Self {
             every: Some(Duration::from_secs(3600)),
             keep: DAY * 7,
-            max_freeze: Duration::from_secs(2),
+            max_freeze: Duration::from_secs(30),
         }
     }
 }

@@ -101,6 +101,15 @@ impl VolumeCopier {
         blocking(move |_| Ok(volume::disk_space(&dir)?)).await
     }
 
+    /// Returns the spare bytes of the file system on which volumes are created.
+    ///
+    /// # Errors
+    /// Docker's data root is not accessible.
+    pub async fn spare_space(&self) -> Result<u64, CopyError> {
+        let dir = self.volumes_dir()?.to_owned();
+        blocking(move |_| Ok(volume::disk_space(&dir)?.spare)).await
+    }
+
     /// Streams one archive after another for [`Self::import`]. No container may write to the volumes.
     /// A volume that was never mounted does not exist yet, and is exported as empty.
     ///

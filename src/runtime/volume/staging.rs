@@ -10,6 +10,8 @@
 //!   whereas the first store after writeback does.
 //! - The host has not rebooted since. After a power failure, either tree may have new data with old
 //!   timestamps. This also makes it unnecessary to flush the staging copy.
+//!
+//! Where the file system has reflinks, files are cloned instead of copied.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -20,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use rustix::fs::OFlags;
+use rustix::fs::{FileType, OFlags};
 use tokio_util::sync::CancellationToken;
 
 use super::reader::{self, Entry, Inode, Kind, NANOS_PER_SECOND, Walk, if_present};
@@ -28,6 +30,9 @@ use super::writer::{Writer, create_private_dir, remove_tree};
 use super::{ByteCounter, CopyError, Usage, check_canceled, disk_space, usage};
 use crate::base::clock::Clock;
 use crate::base::hash::hash64;
+
+/// The name of the staging copy in a volume's private directory.
+pub(crate) const DIR: &str = "staging";
 
 /// The coarsest timestamp granularity of a file system, in nanoseconds.
 const SLACK: i128 = 2 * NANOS_PER_SECOND;
@@ -40,6 +45,29 @@ const LOCK_RETRY: (u32, Duration) = (600, Duration::from_millis(50));
 
 /// tmpfs has no writeback, so its timestamps never reflect stores to memory-mapped pages.
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+
+/// Age in nanoseconds below which a file counts as being in use, so that its clone is not kept.
+const ACTIVE_PERIOD: i128 = 3600 * NANOS_PER_SECOND;
+
+/// How the content of a file gets into the staging copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StagingMethod {
+    /// The file is compared with its copy, which takes as much space again.
+    Copy,
+    /// The copy shares the file's extents (`FICLONE`), as on XFS and btrfs.
+    Reflink,
+}
+
+impl StagingMethod {
+    /// Returns the best method that the file system of `dir` supports.
+    pub(crate) fn detect(dir: &Path) -> Self {
+        let clone = || {
+            let (from, to) = (tempfile::tempfile_in(dir)?, tempfile::tempfile_in(dir)?);
+            io::Result::Ok(rustix::fs::ioctl_ficlone(to, from)?)
+        };
+        clone().map_or(Self::Copy, |()| Self::Reflink)
+    }
+}
 
 /// A consistent staging copy. It is valid until the volume is staged again.
 #[derive(Debug, Clone)]
@@ -60,16 +88,6 @@ pub(crate) enum Writers {
     Running,
     /// Frozen since before this time, as returned by [`now`].
     Frozen(i128),
-}
-
-/// The result of a pass.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Pass {
-    /// Whether the copy equals the volume as it was when the pass began. With running writers, that
-    /// is only certain if every entry was clean.
-    pub(crate) is_consistent: bool,
-    /// The duration of the work that the next pass has to repeat, which predicts the freeze.
-    pub(crate) recurring: Duration,
 }
 
 /// What an entry of the copy was made from.
@@ -104,6 +122,7 @@ type Index = BTreeMap<u64, Source>;
 pub(crate) struct Staging {
     live: PathBuf,
     dir: PathBuf,
+    method: StagingMethod,
     index: Index,
     version: u64,
     usage: Usage,
@@ -116,11 +135,12 @@ impl Staging {
     pub(crate) fn open(
         live: &Path,
         private: &Path,
+        method: StagingMethod,
         cancel: &CancellationToken,
     ) -> Result<Self, CopyError> {
         create_private_dir(private)?;
         let lock = lock(private, cancel)?;
-        let dir = private.join("staging");
+        let dir = private.join(DIR);
         let file = dir.with_extension("index");
         let saved = load_index(&file).ok().filter(|_| dir.join("data").exists());
         // Without the file, the next daemon distrusts the copy if this one dies before `save`.
@@ -129,6 +149,7 @@ impl Staging {
         Ok(Self {
             live: live.to_owned(),
             dir,
+            method,
             index,
             version,
             usage: Usage::default(),
@@ -140,7 +161,7 @@ impl Staging {
     fn check_space(&self, cancel: &CancellationToken) -> Result<(), CopyError> {
         create_private_dir(&self.dir)?;
         let mut needed = 0;
-        if self.index.is_empty() {
+        if self.index.is_empty() && self.method == StagingMethod::Copy {
             let present = usage(&self.dir, cancel)?.bytes;
             needed = usage(&self.live, cancel)?.bytes.saturating_sub(present);
         }
@@ -150,13 +171,15 @@ impl Staging {
         Ok(())
     }
 
-    /// Copies what has changed, and adds the bytes that it reads to `copied`.
+    /// Copies what has changed, and adds the bytes that it reads to `copied`. Returns whether the copy
+    /// equals the volume as it was when the pass began. With running writers, that is only certain
+    /// if every entry was clean.
     pub(crate) fn update(
         &mut self,
         writers: Writers,
         copied: &ByteCounter,
         cancel: &CancellationToken,
-    ) -> Result<Pass, CopyError> {
+    ) -> Result<bool, CopyError> {
         self.check_space(cancel)?;
         let tree = self.dir.join("data");
         let disk = rustix::fs::statfs(&self.live).map_err(io::Error::from)?;
@@ -165,17 +188,41 @@ impl Staging {
             writer: Writer::open(&tree, cancel)?,
             tree: &tree,
             index: &mut self.index,
+            method: self.method,
+            writers,
             copied,
             has_writeback: disk.f_type != TMPFS_MAGIC,
             flushes: 0,
             flushed_until: i128::MIN,
         };
-        let pass = mirror.run(writers, cancel);
+        let pass = mirror.run(cancel);
         if mirror.writer.has_changed {
             self.version = fastrand::u64(..);
         }
         self.usage = mirror.walk.usage;
         pass
+    }
+
+    /// Deletes the clones of files that are in use. A write to a shared extent takes new space and
+    /// fragments the file, which makes the next clone slower. The other clones cost nothing, and let
+    /// restic skip their files.
+    pub(crate) fn release_clones(&mut self) -> Result<(), CopyError> {
+        let (tree, cancel) = (self.dir.join("data"), CancellationToken::new());
+        if self.method == StagingMethod::Copy || !tree.exists() {
+            return Ok(());
+        }
+        let (mut walk, mut writer) = (
+            Walk::new(&tree, Path::new(""))?,
+            Writer::open(&tree, &cancel)?,
+        );
+        writer.use_reserve();
+        while let Some(Entry { path, stat, .. }) = walk.next_entry()? {
+            if stat.kind == FileType::RegularFile && stat.mtime > now() - ACTIVE_PERIOD {
+                self.index.remove(&key(&path));
+                writer.remove(&path)?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn discard(&mut self) -> io::Result<()> {
@@ -215,6 +262,8 @@ struct Mirror<'a> {
     writer: Writer<'a>,
     tree: &'a Path,
     index: &'a mut Index,
+    method: StagingMethod,
+    writers: Writers,
     copied: &'a ByteCounter,
     has_writeback: bool,
     flushes: u32,
@@ -223,9 +272,8 @@ struct Mirror<'a> {
 }
 
 impl Mirror<'_> {
-    fn run(&mut self, writers: Writers, cancel: &CancellationToken) -> Result<Pass, CopyError> {
-        let clock = Clock::new();
-        let (start, mut nonrecurring, mut is_consistent) = (clock.mono(), Duration::ZERO, true);
+    fn run(&mut self, cancel: &CancellationToken) -> Result<bool, CopyError> {
+        let (writers, mut is_consistent) = (self.writers, true);
         loop {
             check_canceled(cancel)?;
             let read_at = now();
@@ -249,12 +297,8 @@ impl Mirror<'_> {
             let is_settled = !(read_at - SLACK..now() + SLACK).contains(&entry.stat.ctime);
             // Flushing would prolong a freeze.
             let becomes_clean = is_settled && writers == Writers::Running && self.has_writeback;
-            let copy_start = clock.mono();
             match self.copy(&entry, &inode, becomes_clean) {
-                Ok(()) if becomes_clean => {
-                    self.index.insert(key, source);
-                    nonrecurring += clock.mono().since(copy_start);
-                }
+                Ok(()) if becomes_clean => _ = self.index.insert(key, source),
                 Ok(()) => {}
                 // The file was truncated while it was being read.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => is_consistent = false,
@@ -269,13 +313,10 @@ impl Mirror<'_> {
                 }
             };
         }
-        Ok(Pass {
-            is_consistent: is_consistent && !self.walk.has_raced,
-            recurring: clock.mono().since(start).saturating_sub(nonrecurring),
-        })
+        Ok(is_consistent && !self.walk.has_raced)
     }
 
-    fn copy(&mut self, entry: &Entry, inode: &Inode, should_flush: bool) -> io::Result<()> {
+    fn copy(&mut self, entry: &Entry, inode: &Inode, becomes_clean: bool) -> io::Result<()> {
         let (path, kind, source) = (&entry.path, inode.kind()?, Source::of(entry).dirty());
         // A copy with other hard links may only be overwritten with the inode that they mirror.
         let is_same_inode = self.mirrors(path, source);
@@ -297,19 +338,38 @@ impl Mirror<'_> {
                 }
             }
         } else if kind == Kind::File {
-            let (file, size) = (inode.open(OFlags::RDONLY)?, inode.stat.size);
-            if should_flush && entry.stat.ctime >= self.flushed_until {
+            let file = inode.open(OFlags::RDONLY)?;
+            if becomes_clean && entry.stat.ctime >= self.flushed_until {
                 self.flush(&file)?;
             }
-            let extents = reader::extents(&file, size)?;
-            self.writer
-                .set_content(&copy, size, &extents, |buffer, offset| {
-                    self.copied
-                        .fetch_add(buffer.len() as u64, Ordering::Relaxed);
-                    file.read_exact_at(buffer, offset)
-                })?;
+            match self.method {
+                StagingMethod::Copy => self.copy_content(&file, inode.stat.size, &copy)?,
+                // Only the frozen pass clones a file that is being written. It would have to wait for
+                // the dirty pages, and a clone made now would just fragment the file.
+                StagingMethod::Reflink if self.writers == Writers::Running && !becomes_clean => {
+                    self.writer.truncate(&copy)?;
+                    file.sync_data()?;
+                }
+                StagingMethod::Reflink => {
+                    // btrfs refuses to clone a file that has the attribute `nodatacow`.
+                    if rustix::fs::ioctl_ficlone(self.writer.truncate(&copy)?, &file).is_err() {
+                        let empty = self.writer.tree.pin(path)?;
+                        self.copy_content(&file, inode.stat.size, &empty)?;
+                    }
+                }
+            }
         }
         self.writer.set_attributes(&copy, &inode.attributes()?)
+    }
+
+    fn copy_content(&mut self, file: &File, size: u64, copy: &Inode) -> io::Result<()> {
+        let extents = reader::extents(file, size)?;
+        self.writer
+            .set_content(copy, size, &extents, |buffer, offset| {
+                self.copied
+                    .fetch_add(buffer.len() as u64, Ordering::Relaxed);
+                file.read_exact_at(buffer, offset)
+            })
     }
 
     fn flush(&mut self, file: &File) -> io::Result<()> {

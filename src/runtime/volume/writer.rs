@@ -115,6 +115,12 @@ impl<'a> Writer<'a> {
         self.ensure_hole(&file, position..size.min(old_size))
     }
 
+    /// Empties a file, and returns it for writing.
+    pub(super) fn truncate(&mut self, inode: &Inode) -> io::Result<File> {
+        self.has_changed = true;
+        inode.open(OFlags::RDWR | OFlags::TRUNC)
+    }
+
     /// Sets the metadata. Call it after [`Self::set_content`], which changes the modification time.
     pub(super) fn set_attributes(&mut self, inode: &Inode, new: &Attributes) -> io::Result<()> {
         let old = inode.attributes()?;

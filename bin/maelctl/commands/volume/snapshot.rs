@@ -53,7 +53,7 @@ pub(crate) struct SetArgs {
     /// Retention period of daily and manual snapshots (initially 7d)
     #[arg(long, value_name = "DURATION")]
     keep: Option<String>,
-    /// Maximum time for which a snapshot may freeze containers before it fails (initially 2s)
+    /// Maximum time for which a snapshot may freeze containers before it fails (initially 30s)
     #[arg(long, value_name = "DURATION")]
     max_freeze: Option<String>,
 }

@@ -5,19 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 use super::{VolumeCopier, private_dir};
 use crate::base::clock::Clock;
 use crate::runtime::docker::quiesce::Quiescence;
 use crate::runtime::volume::staging::{self, Staging, Writers};
-use crate::runtime::volume::{ByteCounter, CopyError, Staged, blocking};
+use crate::runtime::volume::{ByteCounter, CopyError, Staged, StagingMethod, blocking, usage};
 
-/// Attempts to fit the last pass into the budget. Together, their delays are long enough for a
-/// volume whose writes have ended to need no freeze.
+/// Attempts at the last pass, unless it exceeds the budget. Together, their delays are long enough
+/// for a volume whose writes have ended to need no freeze.
 const ATTEMPTS: u32 = 4;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -57,6 +59,36 @@ impl VolumeCopier {
         .await
     }
 
+    /// Returns the method by which volumes are staged on this node.
+    ///
+    /// # Errors
+    /// Docker's data root is not accessible.
+    pub async fn staging_method(&self) -> Result<StagingMethod, CopyError> {
+        let dir = self.volumes_dir()?.to_owned();
+        blocking(move |_| Ok(StagingMethod::detect(&dir))).await
+    }
+
+    /// Returns the bytes that deleting a volume's staging copy would free, and those that a complete
+    /// one takes. Both are zero with reflinks.
+    ///
+    /// # Errors
+    /// The volume is missing or not accessible.
+    pub async fn staging_space(&self, name: &str) -> Result<(u64, u64), CopyError> {
+        let live = self.data_dir(name).await?;
+        blocking(move |cancel| {
+            let copy = private_dir(&live).join(staging::DIR);
+            if StagingMethod::detect(&live.with_file_name("")) == StagingMethod::Reflink {
+                return Ok((0, 0));
+            }
+            let present = copy.exists().then(|| usage(&copy, cancel)).transpose()?;
+            Ok((
+                present.unwrap_or_default().bytes,
+                usage(&live, cancel)?.bytes,
+            ))
+        })
+        .await
+    }
+
     /// Deletes the staging copy of a volume, if there is one.
     ///
     /// # Errors
@@ -69,18 +101,30 @@ impl VolumeCopier {
             Err(_) => return Ok(()),
         };
         blocking(move |cancel| {
-            let private = private_dir(&live);
-            if private.exists() {
-                Staging::open(&live, &private, cancel)?.discard()?;
+            if private_dir(&live).exists() {
+                open(&live, cancel)?.discard()?;
             }
             Ok(())
         })
         .await
     }
 
+    /// Deletes the clones of the files that are in use. Call it when a snapshot has been uploaded.
+    ///
+    /// # Errors
+    /// The volume is missing or not accessible.
+    pub async fn release_clones(&self, name: &str) -> Result<(), CopyError> {
+        let mut staging = self.open_staging(name).await?;
+        blocking(move |_| {
+            staging.release_clones()?;
+            Ok(staging.save(None).map(drop)?)
+        })
+        .await
+    }
+
     async fn open_staging(&self, name: &str) -> Result<Staging, CopyError> {
         let live = self.data_dir(name).await?;
-        let opened = blocking(move |cancel| Staging::open(&live, &private_dir(&live), cancel));
+        let opened = blocking(move |cancel| open(&live, cancel));
         opened.await.map_err(|error| with_remedy(name, error))
     }
 
@@ -92,30 +136,20 @@ impl VolumeCopier {
         budget: Duration,
         copied: ByteCounter,
     ) -> Result<Option<Duration>, CopyError> {
-        if group.update(Writers::Running, copied).await?.is_consistent {
+        if group.update(Writers::Running, copied).await? {
             return Ok(None);
         }
         let mut attempt = 1;
         loop {
-            let pass = group
+            if group
                 .update(Writers::Running, ByteCounter::default())
-                .await?;
-            let result = if pass.is_consistent {
-                Ok(None)
-            } else if pass.recurring > budget {
-                Err(CopyError::FreezeBudget {
-                    volume: pass.slowest,
-                    budget,
-                })
-            } else {
-                self.update_frozen(group, names, budget, &pass.slowest)
-                    .await
-            };
-            match result {
-                Err(error @ (CopyError::FreezeBudget { .. } | CopyError::Freeze { .. }))
-                    if attempt < ATTEMPTS =>
-                {
-                    tracing::debug!(%error, attempt, predicted = ?pass.recurring, "retrying the copy of a volume to the snapshot staging directory");
+                .await?
+            {
+                return Ok(None);
+            }
+            match self.update_frozen(group, names, budget).await {
+                Err(error @ CopyError::Freeze { .. }) if attempt < ATTEMPTS => {
+                    tracing::debug!(%error, attempt, "retrying the copy of a volume to the snapshot staging directory");
                 }
                 result => return result,
             }
@@ -124,14 +158,14 @@ impl VolumeCopier {
         }
     }
 
-    /// Runs the last pass. Errors name `volume`.
+    /// Runs the last pass.
     async fn update_frozen(
         &self,
         group: &Group,
         names: &[String],
         budget: Duration,
-        volume: &str,
     ) -> Result<Option<Duration>, CopyError> {
+        let volume = names.first().map_or("", String::as_str);
         let failed = |cause| CopyError::Freeze {
             volume: volume.to_owned(),
             cause,
@@ -148,7 +182,7 @@ impl VolumeCopier {
                 .update(Writers::Frozen(staging::now()), ByteCounter::default())
                 .await
         });
-        let pass = pass.await.map_err(|_| CopyError::FreezeBudget {
+        let is_consistent = pass.await.map_err(|_| CopyError::FreezeBudget {
             volume: volume.to_owned(),
             budget,
         })??;
@@ -156,7 +190,7 @@ impl VolumeCopier {
             .has_running_writers()
             .then(|| clock.mono().since(start));
         quiescence.finish(&self.0, names).await.map_err(failed)?;
-        if !pass.is_consistent {
+        if !is_consistent {
             return Err(failed(io::Error::other(
                 "files changed during the copy, although all containers that use the volume were paused; check whether a process on the host writes to the volume",
             )));
@@ -169,35 +203,25 @@ impl VolumeCopier {
 #[derive(Default)]
 struct Group(Arc<Mutex<BTreeMap<String, Staging>>>);
 
-/// The combined result of one pass over each volume.
-struct GroupPass {
-    is_consistent: bool,
-    recurring: Duration,
-    /// The volume that contributes most to `recurring`.
-    slowest: String,
-}
-
 impl Group {
-    async fn update(&self, writers: Writers, copied: ByteCounter) -> Result<GroupPass, CopyError> {
+    /// Runs one pass over each volume. Returns whether all copies are consistent.
+    async fn update(&self, writers: Writers, copied: ByteCounter) -> Result<bool, CopyError> {
         let group = Arc::clone(&self.0);
         blocking(move |cancel| {
-            let mut passes = Vec::new();
+            let mut is_consistent = true;
             for (name, staging) in group.lock().iter_mut() {
                 let pass = staging.update(writers, &copied, cancel);
-                passes.push((
-                    name.clone(),
-                    pass.map_err(|error| with_remedy(name, error))?,
-                ));
+                is_consistent &= pass.map_err(|error| with_remedy(name, error))?;
             }
-            let slowest = passes.iter().max_by_key(|(_, pass)| pass.recurring);
-            Ok(GroupPass {
-                is_consistent: passes.iter().all(|(_, pass)| pass.is_consistent),
-                recurring: passes.iter().map(|(_, pass)| pass.recurring).sum(),
-                slowest: slowest.map(|(name, _)| name.clone()).unwrap_or_default(),
-            })
+            Ok(is_consistent)
         })
         .await
     }
+}
+
+fn open(live: &Path, cancel: &CancellationToken) -> Result<Staging, CopyError> {
+    let method = StagingMethod::detect(&live.with_file_name(""));
+    Staging::open(live, &private_dir(live), method, cancel)
 }
 
 fn with_remedy(volume: &str, error: CopyError) -> CopyError {
