@@ -4,7 +4,7 @@
 //! Only recorded snapshots count. A replica is recorded after restic has stored it completely, and
 //! repositories prune whatever is not recorded.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -24,20 +24,18 @@ pub const REPLICAS: usize = 2;
 /// A snapshot that freezes containers for longer causes a warning.
 pub const FREEZE_WARNING: Duration = Duration::from_secs(2);
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const HOUR: Duration = Duration::from_secs(3600);
+const DAY: Duration = HOUR.saturating_mul(24);
 
 /// How long the snapshots of a deleted volume are kept.
 pub const RETIRED_RETENTION: Duration = DAY.saturating_mul(7);
 
-/// Number of recent snapshots kept for each [`Trigger`].
+/// Number of recent snapshots that are always kept.
 const KEEP_LAST: usize = 3;
 
-/// Number of pre-release and of pre-restore snapshots kept for a day, so that a few retries of a
-/// destructive migration do not displace the snapshot from before its first attempt.
-const UNDO_MAX: usize = 10;
-
-/// Maximum number of manual snapshots kept for [`SnapshotPolicy::keep`].
-const MANUAL_MAX: usize = 20;
+/// Maximum number of manual, pre-release and displaced snapshots, so that a volume's history fits in
+/// one row of the cluster state.
+const UNSCHEDULED_MAX: usize = 100;
 
 /// Delay before a volume's first snapshot, so that its application can initialize it.
 const INITIAL_DELAY: Duration = Duration::from_secs(300);
@@ -284,6 +282,19 @@ impl SnapshotHistory {
             .find(|snapshot| snapshot.locations_outside(node).next().is_some())
     }
 
+    /// The snapshot that `location` deletes first when space is short: the oldest that has a later
+    /// restore point there.
+    pub fn oldest_expendable(&self, location: Location) -> Option<&Snapshot> {
+        let stored = self
+            .snapshots
+            .iter()
+            .filter(|one| one.replica(location).is_some());
+        stored
+            .skip_while(|one| one.trigger == Trigger::Restore)
+            .skip(1)
+            .last()
+    }
+
     /// Finds a snapshot by its ID.
     pub fn find(&self, id: &str) -> Option<&Snapshot> {
         self.snapshots.iter().find(|snapshot| snapshot.id == id)
@@ -298,12 +309,13 @@ impl SnapshotHistory {
         }
     }
 
-    /// Applies the retention policy. Age is relative to the latest snapshot, so nothing expires
-    /// while snapshots fail.
+    /// Applies the retention rule: keeps the last three snapshots, hourly ones for a day, and daily
+    /// and unscheduled ones for [`SnapshotPolicy::keep`]. Age is relative to the latest snapshot, so
+    /// nothing expires while snapshots fail.
     pub fn expire(&mut self, policy: &SnapshotPolicy, now: Wall) {
         let newest = self.latest().map_or(now, |snapshot| snapshot.taken);
-        let days_max = policy.keep.as_secs().div_ceil(DAY.as_secs()) as usize;
-        let (mut counts, mut days) = (BTreeMap::<Trigger, usize>::new(), BTreeSet::new());
+        let (mut count, mut unscheduled) = (0, 0);
+        let (mut hours, mut days) = (BTreeSet::new(), BTreeSet::new());
         let (mut most_copies, mut has_offsite) = (0, false);
         self.snapshots.retain(|snapshot| {
             if snapshot.replicas.is_empty() {
@@ -312,18 +324,19 @@ impl SnapshotHistory {
             if let Some(retired) = snapshot.retired {
                 return now.since(retired) < RETIRED_RETENTION;
             }
-            let count = counts.entry(snapshot.trigger).or_default();
-            *count += 1;
-            let is_recent = newest.since(snapshot.taken) <= policy.keep;
-            let is_undo_point = *count <= UNDO_MAX && newest.since(snapshot.taken) <= DAY;
-            let mut keep = match snapshot.trigger {
-                Trigger::Scheduled => *count <= KEEP_LAST,
-                Trigger::Release => *count <= KEEP_LAST || is_undo_point,
-                Trigger::Manual => *count <= MANUAL_MAX && is_recent,
-                Trigger::Restore => return *count <= KEEP_LAST && is_recent || is_undo_point,
-            };
-            let day = snapshot.taken.0 / 1000 / DAY.as_secs();
-            keep |= days.len() <= days_max && days.insert(day);
+            let (age, seconds) = (newest.since(snapshot.taken), snapshot.taken.0 / 1000);
+            let mut keep = false;
+            if snapshot.trigger != Trigger::Scheduled {
+                unscheduled += 1;
+                keep = age <= policy.keep && unscheduled <= UNSCHEDULED_MAX;
+            }
+            if snapshot.trigger == Trigger::Restore {
+                return keep;
+            }
+            count += 1;
+            keep |= count <= KEEP_LAST;
+            keep |= hours.insert(seconds / HOUR.as_secs()) && age <= DAY;
+            keep |= days.insert(seconds / DAY.as_secs()) && age <= policy.keep;
             // A snapshot is never displaced by less durable ones.
             let copies = snapshot.locations_outside(snapshot.node).count();
             let (copies, is_offsite) = (
@@ -337,21 +350,27 @@ impl SnapshotHistory {
         });
     }
 
+    /// The current snapshot, unless a new one is due: because it is `every` old, or because the
+    /// volume was moved or restored after it.
+    pub fn recent(&self, every: Duration, now: Wall) -> Option<&Snapshot> {
+        let status = self.status.as_ref()?;
+        self.current(status.epoch).filter(|current| {
+            (status.since..=now).contains(&current.verified) && now.since(current.verified) < every
+        })
+    }
+
     /// Whether the next scheduled attempt is due.
     pub fn is_due(&self, every: Duration, is_under_replicated: bool, now: Wall) -> bool {
         let Some(status) = &self.status else {
             return false;
         };
-        let delay = if status.failures > 0 {
+        let is_outdated = self.recent(every, now).is_none();
+        // A destination that keeps failing must not delay the snapshots for the others.
+        let delay = if status.failures > 0 && (status.error.is_some() || !is_outdated) {
             RETRY_DELAY.saturating_mul(2u32.saturating_pow(status.failures - 1))
         } else if self.latest().is_none_or(|latest| latest.retired.is_some()) {
             INITIAL_DELAY
-        } else if is_under_replicated
-            || self
-                .current(status.epoch)
-                .is_none_or(|current| current.verified < status.since)
-        {
-            // This includes a volume that was moved or restored after its last snapshot.
+        } else if is_under_replicated || is_outdated {
             RETRY_DELAY
         } else {
             every

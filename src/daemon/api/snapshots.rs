@@ -109,6 +109,7 @@ pub(super) async fn set_snapshot_policy(
         .updated(&update)
         .map_err(|(field, error)| ApiError::invalid(format!("{field} {error}")))?;
     if policy != before {
+        context.may_set_policy(&name, &before, &policy)?;
         context.edit(snapshot_policies::put(name, update)).await?;
     }
     Ok(Json(policy.into()))

@@ -26,8 +26,8 @@ const NODES_TRIED_MAX: usize = REPLICAS + 3;
 /// Bytes by which holes and hard links may expand a volume beyond the size of its disk.
 const EXPANSION_MAX: u64 = 1 << 40;
 
-/// The record and the staging directory of each volume of a snapshot.
-type Captured = BTreeMap<String, (Snapshot, PathBuf)>;
+/// The record of each volume of a snapshot, with its staging directory if it was just staged.
+type Captured = BTreeMap<String, (Snapshot, Option<PathBuf>)>;
 
 /// Updates the staging copies of the locked volumes. They share one instant. Skips volumes that were
 /// never created, or that another volume driver stores.
@@ -70,8 +70,8 @@ async fn stage(
     Ok(staged)
 }
 
-/// Takes a snapshot of the locked volumes, and returns its ID. A scheduled snapshot of unchanged
-/// volumes only replaces missing replicas of the previous one.
+/// Takes a snapshot of the locked volumes, and returns its ID. A scheduled snapshot only
+/// replaces the missing replicas of the previous one if that is recent or the volumes are unchanged.
 ///
 /// # Errors
 /// No replica was stored. A manual snapshot also fails if it could not leave this node although the
@@ -83,8 +83,11 @@ pub(crate) async fn create(
     progress: &Progress,
 ) -> Result<String, SnapshotError> {
     let attempt = async {
-        let captured = capture(services, lock, trigger, progress).await?;
-        let replication = replicate(services, &captured, trigger, progress).await?;
+        let mut captured = match recent(services, lock).filter(|_| trigger == Trigger::Scheduled) {
+            Some(recent) => recent,
+            None => capture(services, lock, trigger, progress).await?,
+        };
+        let replication = replicate(services, &mut captured, trigger, progress).await?;
         Ok::<_, SnapshotError>((captured, replication))
     };
     let result = Box::pin(attempt).await;
@@ -137,6 +140,21 @@ pub(crate) async fn create(
     Ok(id)
 }
 
+/// The current snapshots of the locked volumes, if no new ones are due and they can be copied.
+fn recent(services: &Services, lock: &VolumeLock) -> Option<Captured> {
+    let recent = lock.volumes.iter().map(|volume| {
+        let snapshot = {
+            let definitions = services.catalog.read();
+            let every = definitions.snapshot_policies.get(volume).every?;
+            let history = definitions.snapshots.get(volume)?;
+            history.recent(every, Clock::wall())?.clone()
+        };
+        replicas::copy_source(services, &snapshot)?;
+        Some((volume.clone(), (snapshot, None)))
+    });
+    recent.collect()
+}
+
 async fn capture(
     services: &Services,
     lock: &VolumeLock,
@@ -176,7 +194,7 @@ async fn capture(
         if let Some(current) = current.filter(|current| current.version == staged.version) {
             let mut current = current.clone();
             current.verified = now;
-            unchanged.insert(volume.clone(), (current, staged.dir.clone()));
+            unchanged.insert(volume.clone(), (current, Some(staged.dir.clone())));
         }
         let mut components = definitions.users(&volume);
         if components.is_empty() {
@@ -200,7 +218,7 @@ async fn capture(
             replicas: Vec::new(),
             retired: None,
         };
-        new.insert(volume, (snapshot, staged.dir));
+        new.insert(volume, (snapshot, Some(staged.dir)));
     }
     if trigger == Trigger::Scheduled && unchanged.len() == new.len() {
         return Ok(unchanged);
@@ -240,12 +258,12 @@ struct Replication {
 
 async fn replicate(
     services: &Services,
-    captured: &Captured,
+    captured: &mut Captured,
     trigger: Trigger,
     progress: &Progress,
 ) -> Result<Replication, SnapshotError> {
-    let first = captured.keys().next().map_or("", String::as_str);
-    let mut candidates = replicas::candidates(services, first);
+    let first = captured.keys().next().cloned().unwrap_or_default();
+    let mut candidates = replicas::candidates(services, &first);
     let live = services.cluster.live_nodes();
     let mut unavailable = &live | &services.cluster.down_nodes();
     unavailable.retain(|node| *node != services.me.node && !candidates.contains(node));
@@ -297,7 +315,7 @@ async fn replicate(
 
 struct Upload<'a> {
     services: &'a Services,
-    captured: &'a Captured,
+    captured: &'a mut Captured,
     progress: &'a Progress,
     problems: Vec<String>,
 }
@@ -316,19 +334,25 @@ impl Upload<'_> {
 
     /// Uploads all volumes and then records them in one edit, so that every recorded location can
     /// restore the whole group.
-    async fn try_store(&self, location: Location) -> Result<(), SnapshotError> {
+    async fn try_store(&mut self, location: Location) -> Result<(), SnapshotError> {
         let (services, mut records) = (self.services, BTreeMap::new());
-        for (volume, (snapshot, dir)) in self.captured {
+        for (volume, (snapshot, dir)) in &*self.captured {
             let mut record = snapshot.clone();
             record.replicas.clear();
             if snapshot.replica(location).is_none() {
-                let upload =
-                    replicas::upload(services, volume, snapshot, dir, location, self.progress);
+                let upload = replicas::upload(
+                    services,
+                    volume,
+                    snapshot,
+                    dir.as_deref(),
+                    location,
+                    self.progress,
+                );
                 record.replicas.push(upload.await?);
             }
             records.insert(volume.clone(), record);
         }
-        let volumes = Vec::from_iter(records.keys().cloned());
+        let (volumes, stored) = (Vec::from_iter(records.keys().cloned()), records.clone());
         let edit = snapshots::update(volumes, move |volume, history, now| {
             let Some(mut record) = records.get(volume).cloned() else {
                 return;
@@ -341,6 +365,9 @@ impl Upload<'_> {
             history.insert(record);
         });
         services.registry_writer.edit(edit).await?;
+        for ((snapshot, _), stored) in self.captured.values_mut().zip(stored.into_values()) {
+            snapshot.replicas.extend(stored.replicas);
+        }
         Ok(())
     }
 }

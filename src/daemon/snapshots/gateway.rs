@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::SnapshotError;
-use super::restic::{Repository, ResticError};
+use super::restic::Repository;
 use super::session::{self, FileRequest, PAYLOAD_MAX, RepositoryFile, SessionRequest, StoreError};
 use crate::base::id::NodeId;
 use crate::base::telemetry;
@@ -98,15 +98,15 @@ impl Gateway {
 
     /// Serves a restic command until it ends. The first error of the session aborts the command,
     /// which would otherwise retry for minutes.
-    pub(super) async fn serve<T: Send>(
+    pub(super) async fn serve<T: Send, E: Into<SnapshotError>>(
         &mut self,
-        restic: impl Future<Output = Result<T, ResticError>> + Send,
+        restic: impl Future<Output = Result<T, E>> + Send,
     ) -> Result<T, SnapshotError> {
         let (sender, mut requests) = mpsc::channel::<Exchange>(CONNECTIONS_MAX);
         let accept = accept(&self.listener, self.authorization, sender);
         let command = async {
             tokio::select! {
-                result = restic => Ok(result),
+                result = restic => Ok(result.map_err(E::into)),
                 error = accept => Err(SnapshotError::from(error)),
             }
         };
@@ -119,11 +119,11 @@ impl Gateway {
             Ok::<_, SnapshotError>(())
         };
         let (result, ()) = futures_util::future::try_join(command, forward).await?;
-        if result.is_err() {
+        if matches!(result, Err(SnapshotError::Restic(_))) {
             // Best effort: the weekly verification is the fallback.
             let _ = call(&mut self.stream, &FileRequest::Verify, &[]).await;
         }
-        Ok(result?)
+        result
     }
 }
 

@@ -8,6 +8,7 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::SnapshotError;
@@ -99,9 +100,6 @@ pub(crate) async fn run(
     let lock = lock_exclusive(&parent).await?;
     let dir = parent.clone();
     let spare = try_on_disk(move || disk_space(&dir)).await?.spare;
-    if spare == 0 && !requested.prune {
-        evict(services, volume).await?;
-    }
     let (expected, found) = (recorded(services, volume), scan(&parent).await?);
     let stored = found.iter().flat_map(|local| local.snapshots.clone());
     let garbage = garbage(&stored.collect(), &expected, Clock::wall());
@@ -226,36 +224,48 @@ async fn record_health(
     Ok(())
 }
 
-/// Gives up older replicas because applications need the disk. Keeps this node's newest replica,
-/// and every snapshot's last one.
-async fn evict(services: &Services, volume: &str) -> Result<(), SnapshotError> {
-    let (me, mut reachable) = (services.me.node, BTreeSet::from([Location::Offsite]));
-    let here = Location::Node(me);
-    reachable.extend(
-        services
-            .cluster
-            .live_nodes()
-            .into_iter()
-            .map(Location::Node),
-    );
-    let edit = snapshots::update([volume.to_owned()], move |_, history, _| {
-        let snapshots = history.snapshots.iter_mut();
-        for snapshot in snapshots.filter(|one| one.replica(here).is_some()).skip(1) {
-            if snapshot
-                .locations_outside(me)
-                .any(|at| reachable.contains(&at))
-            {
+/// Deletes the oldest replicas on this node until there is room for the next backups, and for the
+/// applications. The latest replica of each volume stays.
+///
+/// # Errors
+/// [`StoreError::Busy`] if a session is using the repository that is next.
+pub(crate) async fn make_room(services: &Services) -> Result<(), SnapshotError> {
+    let (store, here) = (&services.snapshots.store, Location::Node(services.me.node));
+    let wanted = store.wanted.load(Ordering::Relaxed);
+    while let Some((volume, id)) = oldest_expendable(services) {
+        let root = store.root.clone();
+        if try_on_disk(move || disk_space(&root)).await?.spare > wanted {
+            break;
+        }
+        // A replica that cannot be pruned now would be given up without freeing anything.
+        drop(lock_exclusive(&store.root.join(&volume)).await?);
+        let text = format!("snapshot {id} was deleted from this node to free up disk space");
+        let edit = snapshots::update([volume.clone()], move |_, history, _| {
+            for snapshot in history.snapshots.iter_mut().filter(|one| one.id == id) {
                 snapshot.replicas.retain(|replica| replica.location != here);
             }
-        }
-    });
-    if services.registry_writer.edit(edit).await?.changed {
-        let text = "older snapshot replicas were evicted from this node because its disk is nearly full; those snapshots still have replicas elsewhere";
-        let subject = Subject::Volume(volume.to_owned());
-        let events = &services.event_log;
-        events.note(EventKind::Pruned, subject, None, text);
+        });
+        services.registry_writer.edit(edit).await?;
+        let subject = Subject::Volume(volume.clone());
+        services
+            .event_log
+            .note(EventKind::Pruned, subject, None, &text);
+        run(services, &volume, &mut Requested::default()).await?;
     }
+    // A backup may have asked for more in the meantime.
+    let _ = (store.wanted).compare_exchange(wanted, 0, Ordering::Relaxed, Ordering::Relaxed);
     Ok(())
+}
+
+/// The volume and the ID of the next snapshot that this node gives up.
+fn oldest_expendable(services: &Services) -> Option<(String, String)> {
+    let (definitions, here) = (services.catalog.read(), Location::Node(services.me.node));
+    let all = definitions
+        .snapshots
+        .iter()
+        .filter_map(|(volume, history)| Some((volume, history.oldest_expendable(here)?)));
+    let (volume, oldest) = all.min_by_key(|(_, snapshot)| snapshot.taken)?;
+    Some((volume.clone(), oldest.id.clone()))
 }
 
 async fn prune(

@@ -172,7 +172,7 @@ fn unseal(key: &ClusterKey, config: &OffsiteConfig) -> Result<Repository, Offsit
 pub(crate) struct Offsite<'a> {
     services: &'a Services,
     config: OffsiteConfig,
-    repository: Repository,
+    pub(super) repository: Repository,
     restic: Restic,
 }
 
@@ -193,8 +193,8 @@ impl<'a> Offsite<'a> {
         })
     }
 
-    /// Like [`Restic::backup`], but tags the snapshot as this cluster's and waits for a prune to end.
-    pub(super) async fn upload(
+    /// Like [`Restic::backup`], but tags the snapshot  as this cluster's.
+    async fn upload(
         &self,
         dir: &Path,
         args: &[&str],
@@ -202,11 +202,19 @@ impl<'a> Offsite<'a> {
     ) -> Result<String, OffsiteError> {
         let tag = lineage_tag(self.config.lineage);
         let args = [&["--tag", tag.as_str()], args].concat();
-        let backup = || {
+        self.write(|| {
             self.restic
                 .backup(&self.repository, dir, &args, Arc::clone(&bytes))
-        };
-        let id = retry_locked(&self.restic, &self.repository, backup).await?;
+        })
+        .await
+    }
+
+    /// Runs a command that adds a snapshot and returns its ID. Waits for a prune to end.
+    pub(super) async fn write<F: Future<Output = Result<String, ResticError>>>(
+        &self,
+        command: impl Fn() -> F,
+    ) -> Result<String, OffsiteError> {
+        let id = retry_locked(&self.restic, &self.repository, command).await?;
         let current = self.services.catalog.read().offsite.config.clone();
         if current.is_none_or(|current| current.repository_id != self.config.repository_id) {
             let reason = "the repository was replaced during the upload".to_owned();
@@ -251,7 +259,7 @@ impl ResticSnapshot {
     }
 }
 
-fn lineage_tag(lineage: Lineage) -> String {
+pub(super) fn lineage_tag(lineage: Lineage) -> String {
     format!("lineage={:016x}", lineage.0)
 }
 

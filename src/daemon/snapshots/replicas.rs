@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 
 use super::gateway::Gateway;
 use super::operation::Progress;
+use super::restic::{Repository, ResticError};
 use super::session::{Mode, SessionRequest};
 use super::{SnapshotError, offsite};
 use crate::base::disk::try_on_disk;
@@ -77,45 +79,96 @@ pub(super) fn describe(services: &Services, location: Location) -> String {
     }
 }
 
-/// Stores the staging copy in `dir` at one location.
+/// A replica on a live node, from which further ones can be copied. Prefers the one on this node.
+pub(super) fn copy_source(services: &Services, snapshot: &Snapshot) -> Option<(NodeId, String)> {
+    let mut nodes = [services.me.node]
+        .into_iter()
+        .chain(services.cluster.live_nodes());
+    nodes.find_map(|node| {
+        Some((
+            node,
+            snapshot.replica(Location::Node(node))?.restic_id.clone(),
+        ))
+    })
+}
+
+/// Stores a snapshot at one location. Only its first replica is read from the staging copy in `dir`.
+/// The others are copied from that replica, which reads just the data that has changed.
 pub(super) async fn upload(
     services: &Services,
     volume: &str,
     snapshot: &Snapshot,
-    dir: &Path,
+    dir: Option<&Path>,
     location: Location,
     progress: &Progress,
 ) -> Result<Replica, SnapshotError> {
     let restic = services.snapshots.restic().await?;
     let phase = format!("uploading {volume} to {}", describe(services, location));
-    let bytes = progress.phase(phase, Some(snapshot.apparent_bytes));
-    let tags = format!("--tag=volume={volume},snapshot={}", snapshot.id);
-    let args = [tags.as_str(), "data"];
-    let restic_id = match location {
-        Location::Offsite => {
-            let offsite = offsite::Offsite::open(services).await?;
-            offsite.upload(dir, &args, bytes).await?
-        }
-        Location::Node(node) => {
-            let epoch = snapshot.epoch;
-            let request = session(volume, snapshot, Mode::Backup { epoch });
-            let backup = async {
-                let mut gateway = Gateway::open(services, node, request).await?;
-                let repository = gateway.repository.clone();
-                if !gateway.is_initialized().await? {
-                    gateway.serve(restic.init(&repository)).await?;
-                }
-                let backup = restic.backup(&repository, dir, &args, bytes);
-                gateway.serve(backup).await
-            };
-            while_alive(services, node, Box::pin(backup)).await?
-        }
+    let tags = format!("volume={volume},snapshot={}", snapshot.id);
+    let restic_id = if let Some((node, id)) = copy_source(services, snapshot) {
+        progress.phase(phase, None);
+        let copy = async {
+            let request = session(
+                volume,
+                snapshot,
+                Mode::Restore {
+                    restic_id: id.clone(),
+                },
+            );
+            let mut source = Gateway::open(services, node, request).await?;
+            let (from, restic, id, tags) = (&source.repository.clone(), &restic, &id, &tags);
+            let copy = |to| async move { restic.copy(from, id, &to, tags).await };
+            source
+                .serve(write(services, volume, snapshot, location, copy))
+                .await
+        };
+        while_alive(services, node, Box::pin(copy)).await?
+    } else {
+        let dir = dir.ok_or(SnapshotError::NodeDown)?;
+        let bytes = progress.phase(phase, Some(snapshot.apparent_bytes));
+        // Copies keep the tags, and the off-site repository needs this one.
+        let cluster = services.catalog.cluster_key.cluster;
+        let lineage = offsite::lineage_tag(services.catalog.read().offsite.lineage(cluster));
+        let (args, restic, bytes) = (
+            &["--tag", &tags, "--tag", &lineage, "data"],
+            &restic,
+            &bytes,
+        );
+        let backup = |to| async move { restic.backup(&to, dir, args, Arc::clone(bytes)).await };
+        Box::pin(write(services, volume, snapshot, location, backup)).await?
     };
     Ok(Replica {
         location,
         restic_id,
         is_damaged: false,
     })
+}
+
+/// Runs a restic command that adds a snapshot to the repository at `location`.
+async fn write<F: Future<Output = Result<String, ResticError>> + Send>(
+    services: &Services,
+    volume: &str,
+    snapshot: &Snapshot,
+    location: Location,
+    command: impl Fn(Repository) -> F + Send + Sync,
+) -> Result<String, SnapshotError> {
+    let Location::Node(node) = location else {
+        let offsite = offsite::Offsite::open(services).await?;
+        return Ok(offsite
+            .write(|| command(offsite.repository.clone()))
+            .await?);
+    };
+    let (restic, epoch) = (services.snapshots.restic().await?, snapshot.epoch);
+    let write = async {
+        let request = session(volume, snapshot, Mode::Backup { epoch });
+        let mut gateway = Gateway::open(services, node, request).await?;
+        let repository = gateway.repository.clone();
+        if !gateway.is_initialized().await? {
+            gateway.serve(restic.init(&repository)).await?;
+        }
+        gateway.serve(command(repository)).await
+    };
+    while_alive(services, node, Box::pin(write)).await
 }
 
 /// Restores a snapshot into `dir/data` from the first replica that works. restic authenticates all

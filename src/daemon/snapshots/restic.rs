@@ -166,6 +166,33 @@ impl Restic {
         id.ok_or_else(|| ResticError::Failed("no snapshot was created".to_owned()))
     }
 
+    /// Copies the snapshot `id` of repository `from`, and returns its ID in `to`. Transfers only the
+    /// data that `to` lacks. `tags` must identify the snapshot.
+    pub(super) async fn copy(
+        &self,
+        from: &Repository,
+        id: &str,
+        to: &Repository,
+        tags: &str,
+    ) -> Result<String, ResticError> {
+        #[derive(Deserialize)]
+        struct Listed {
+            id: String,
+        }
+        let mut command = command(to, &["copy", "--quiet", "--no-lock", id]);
+        command
+            .env("RESTIC_FROM_REPOSITORY", &from.url)
+            .env("RESTIC_FROM_PASSWORD", &from.password);
+        supervise(command, BACKGROUND, |_| {}, |_| 0).await?;
+        // `copy` has no machine-readable output.
+        let args = ["snapshots", "--no-lock", "--json", "--tag", tags];
+        let listed = serde_json::from_str::<Vec<Listed>>(&self.run(to, &args).await?);
+        let copy = listed.ok().and_then(|mut listed| listed.pop());
+        Ok(copy
+            .ok_or_else(|| ResticError::Failed("no snapshot was copied".to_owned()))?
+            .id)
+    }
+
     /// Restores a snapshot into `target`, at normal priority because an application waits for it.
     /// Takes no lock, so that it works on a full or read-only repository.
     pub(crate) async fn restore(

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::restic::STALL_TIMEOUT;
-use crate::model::units::round_bytes;
 use crate::proxy::PeerStream;
 
 /// Maximum payload in bytes: restic's largest pack size. Ours are about 8 MiB.
@@ -81,14 +80,9 @@ pub(crate) enum StoreError {
     NotFound,
     #[error(
         "not enough disk space for snapshots (the remaining space is reserved for applications); \
-         free up disk space"
+         older snapshots are deleted to make room, so try again or free up disk space"
     )]
     DiskFull,
-    #[error(
-        "snapshot quota of {} (25% of the disk) reached; reduce retention with `maelctl volume set VOLUME --keep DURATION`",
-        round_bytes(*.0)
-    )]
-    QuotaExceeded(u64),
     #[error("this copy of the volume is stale: a later restore replaced it")]
     StaleEpoch,
     #[error("the snapshot repository is being pruned")]

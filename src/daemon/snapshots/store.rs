@@ -22,10 +22,7 @@ use super::session::{
 use crate::base::disk::try_on_disk;
 use crate::proxy::PeerStream;
 use crate::registry::catalog::Catalog;
-use crate::runtime::volume::{DiskSpace, disk_space};
-
-/// Repositories take at most this fraction of the disk.
-const QUOTA_DIVISOR: u64 = 4;
+use crate::runtime::volume::disk_space;
 
 /// How long a session waits for a prune. Below the client's stall timeout.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(50);
@@ -46,8 +43,8 @@ pub(crate) struct Requested {
 pub(crate) struct RepositoryStore {
     pub(super) root: PathBuf,
     catalog: Arc<Catalog>,
-    /// Total size of the repositories, measured when a backup begins and updated as it writes.
-    used: AtomicU64,
+    /// The spare bytes that the next backups are expected to need. Reset once they are freed.
+    pub(super) wanted: AtomicU64,
     requested: Mutex<BTreeMap<String, Requested>>,
     /// Interrupts a prune in favor of a restore.
     pub(super) preempt: Notify,
@@ -58,7 +55,7 @@ impl RepositoryStore {
         Arc::new(Self {
             root: data_dir.join("snapshots"),
             catalog: Arc::clone(catalog),
-            used: AtomicU64::new(0),
+            wanted: AtomicU64::new(0),
             requested: Mutex::default(),
             preempt: Notify::new(),
         })
@@ -84,7 +81,7 @@ impl RepositoryStore {
     }
 
     async fn run(
-        self: &Arc<Self>,
+        &self,
         request: &SessionRequest,
         stream: &mut PeerStream,
         needed: &mut Requested,
@@ -97,9 +94,10 @@ impl RepositoryStore {
             }
         };
         respond(stream, Ok((0, Vec::new()))).await?;
+        let (mut written, mut is_first) = (0, false);
         loop {
             let (next, payload) = session::read_request(stream).await?;
-            let (dir, store) = (dir.clone(), Arc::clone(self));
+            let dir = dir.clone();
             let result = match next {
                 FileRequest::Read {
                     file,
@@ -113,11 +111,17 @@ impl RepositoryStore {
                 FileRequest::Write(file) => {
                     // The snapshot file is the last one that a backup writes.
                     needed.prune = !matches!(file, RepositoryFile::Hashed(FileKind::Snapshots, _));
-                    let write = move || {
-                        reserve(&store.used, disk_space(&dir)?, payload.len() as u64)?;
-                        write(&dir, &file, &payload)
-                    };
-                    try_on_disk(write).await.map(|()| (0, Vec::new()))
+                    written += payload.len() as u64;
+                    is_first |= file == RepositoryFile::Config;
+                    let result = try_on_disk(move || write(&dir, &file, &payload)).await;
+                    if result == Err(StoreError::DiskFull) {
+                        // The size of the rest is unknown, so double the room with each attempt.
+                        self.wanted.fetch_max(2 * written, Ordering::Relaxed);
+                    } else if !needed.prune && !is_first {
+                        // The next increment is probably as large as this one.
+                        self.wanted.fetch_max(written, Ordering::Relaxed);
+                    }
+                    result.map(|()| (0, Vec::new()))
                 }
                 FileRequest::Verify => {
                     needed.verify = true;
@@ -130,10 +134,7 @@ impl RepositoryStore {
     }
 
     /// Locks the volume's repositories, and returns the directory of the requested one.
-    async fn open(
-        self: &Arc<Self>,
-        request: &SessionRequest,
-    ) -> Result<(File, PathBuf), StoreError> {
+    async fn open(&self, request: &SessionRequest) -> Result<(File, PathBuf), StoreError> {
         let SessionRequest { volume, key, mode } = request.clone();
         let is_name = |name: &str| name.starts_with(char::is_alphanumeric) && !name.contains('/');
         if !is_name(&volume) || !is_name(&key) {
@@ -159,13 +160,8 @@ impl RepositoryStore {
         };
         let acquired = tokio::time::timeout(LOCK_TIMEOUT, acquire).await;
         acquired.map_err(|_| StoreError::Busy)??;
-        let store = Arc::clone(self);
         let dir = try_on_disk(move || match mode {
-            Mode::Backup { .. } => {
-                let used = files(&store.root)?.iter().map(|(_, file)| file.len()).sum();
-                store.used.store(used, Ordering::Relaxed);
-                prepare(parent.join(key))
-            }
+            Mode::Backup { .. } => prepare(parent.join(key)),
             Mode::Restore { restic_id } => find(&parent, &restic_id),
         });
         Ok((lock, dir.await?))
@@ -286,20 +282,11 @@ fn check_hash(file: &RepositoryFile, content: &[u8]) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Accounts for `bytes` that are about to be written.
-fn reserve(used: &AtomicU64, space: DiskSpace, bytes: u64) -> Result<(), StoreError> {
-    let quota = space.total / QUOTA_DIVISOR;
-    if bytes > space.spare {
-        Err(StoreError::DiskFull)
-    } else if used.fetch_add(bytes, Ordering::Relaxed) + bytes > quota {
-        Err(StoreError::QuotaExceeded(quota))
-    } else {
-        Ok(())
-    }
-}
-
 fn write(dir: &Path, file: &RepositoryFile, content: &[u8]) -> Result<(), StoreError> {
     check_hash(file, content)?;
+    if content.len() as u64 > disk_space(dir)?.spare {
+        return Err(StoreError::DiskFull);
+    }
     let path = path(dir, file);
     // Replacing any other file is harmless, because its name determines its content.
     if *file == RepositoryFile::Config && path.exists() {

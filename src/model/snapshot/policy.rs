@@ -20,7 +20,7 @@ const MAX_FREEZE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration
 pub struct SnapshotPolicy {
     /// Interval between scheduled snapshots. `None` turns automatic snapshots off.
     pub every: Option<Duration>,
-    /// How long daily and manual snapshots are kept.
+    /// How long daily and unscheduled snapshots are kept.
     pub keep: Duration,
     /// The longest time for which the volume's writers may be frozen.
     pub max_freeze: Duration,
@@ -43,7 +43,7 @@ impl Default for SnapshotPolicy {
 pub struct PolicyUpdate {
     /// Interval between snapshots, such as `15m`, or `off`.
     pub every: Option<String>,
-    /// How long daily and manual snapshots are kept, such as `30d`.
+    /// How long daily and unscheduled snapshots are kept, such as `30d`.
     pub keep: Option<String>,
     /// The longest time for which containers may be frozen, such as `10s`.
     pub max_freeze: Option<String>,

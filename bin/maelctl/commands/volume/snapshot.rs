@@ -50,7 +50,7 @@ pub(crate) struct SetArgs {
     /// Interval between automatic snapshots, or `off` (initially 1h)
     #[arg(long, value_name = "DURATION")]
     every: Option<String>,
-    /// Retention period of daily and manual snapshots (initially 7d)
+    /// Retention period of daily, manual, pre-release and displaced snapshots (initially 7d)
     #[arg(long, value_name = "DURATION")]
     keep: Option<String>,
     /// Maximum time for which a snapshot may freeze containers before it fails (initially 30s)

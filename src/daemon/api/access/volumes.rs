@@ -7,6 +7,7 @@ use crate::admin::api::{ApiError, Role};
 use crate::base::id::ComponentName;
 use crate::daemon::api::ApiContext;
 use crate::daemon::rpc::volumes::volume_users;
+use crate::model::snapshot::SnapshotPolicy;
 use crate::registry::rows::owners::Resource;
 use crate::registry::rows::volume_restores;
 
@@ -63,6 +64,21 @@ impl ApiContext {
         users
             .iter()
             .try_for_each(|user| self.may_use(&caller, user))
+    }
+
+    /// Checks that the caller may change the snapshot settings of a volume. A token that can damage
+    /// the data must not be able to expire its snapshots too.
+    pub(in crate::daemon::api) fn may_set_policy(
+        &self,
+        volume: &str,
+        old: &SnapshotPolicy,
+        new: &SnapshotPolicy,
+    ) -> Result<(), ApiError> {
+        if new.keep < old.keep {
+            let what = format!("shorten the snapshot retention of volume {volume}");
+            return Caller::current()?.require_admin(&what);
+        }
+        self.may_change_volume(volume)
     }
 
     /// Checks that the caller may create a volume with this name.

@@ -42,7 +42,7 @@ impl ApiContext {
                 ApiError::invalid(format!("volume {volume}: {field}: {error}"))
             })?;
             if new != old {
-                self.may_change_volume(&volume)?;
+                self.may_set_policy(&volume, &old, &new)?;
                 plan.changes.push(PlannedChange {
                     action: PlannedAction::Change,
                     kind: "volume".to_owned(),

@@ -53,7 +53,11 @@ impl Controller for RepositoryController {
         if !is_changed && now < state.next_scan {
             return Ok(());
         }
-        match maintenance::run(services, volume, &mut state.requested).await {
+        let maintain = async {
+            maintenance::run(services, volume, &mut state.requested).await?;
+            maintenance::make_room(services).await
+        };
+        match maintain.await {
             Ok(()) => (state.recorded, state.next_scan) = (recorded, now.after(SCAN_INTERVAL)),
             Err(SnapshotError::Store(StoreError::Busy)) => {}
             Err(error) => return Err(error.into()),
