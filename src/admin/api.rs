@@ -65,9 +65,7 @@ pub use rollout::{
     RolloutView,
 };
 pub use schedule::{NextRunsView, RunView};
-pub use snapshot::{
-    NodeOutage, ProtectionState, ProtectionView, SnapshotPolicyView, SnapshotQuery, SnapshotView,
-};
+pub use snapshot::{NodeOutage, ProtectionView, SnapshotPolicyView, SnapshotQuery, SnapshotView};
 pub use view::{
     API_VERSION, ComponentView, ConflictView, ControllerErrorView, DeleteResponse, EventView,
     InstanceView, List, LogLine, NodeBindingView, NodeMemory, NodeView, PollerView, PutOutcome,

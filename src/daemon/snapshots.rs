@@ -16,13 +16,12 @@ use self::operation::Operations;
 use self::restic::{Restic, ResticError};
 use self::session::StoreError;
 use self::store::RepositoryStore;
-use crate::base::clock::Clock;
 use crate::base::id::NodeId;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::volume_guard::MountError;
 use crate::daemon::config::Config;
 use crate::daemon::lifecycle::shutdown::Shutdown;
-use crate::model::snapshot::{Location, Protection, SnapshotHistory, SnapshotSupport};
+use crate::model::snapshot::SnapshotSupport;
 use crate::model::units::round_bytes;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::EditError;
@@ -238,30 +237,22 @@ pub(crate) fn with_group(services: &Services, mut volumes: BTreeSet<String>) -> 
     volumes
 }
 
-/// Whether a volume on `node` would survive the loss of that node.
-pub(crate) fn protection(services: &Services, volume: &str, node: NodeId) -> Protection {
-    let mut others = replicas::known_locations(services);
-    others.remove(&Location::Node(node));
-    let support = services
-        .view
-        .status()
-        .nodes
-        .get(&node)
-        .map(|info| info.snapshots);
-    let (definitions, volume) = (services.catalog.read(), volume.to_owned());
-    if definitions.has_volume_driver(&volume) {
-        return Protection::Disabled;
+/// Why `node` cannot take snapshots, if it has reported a reason.
+pub(crate) fn unsupported(services: &Services, node: NodeId) -> Option<SnapshotSupport> {
+    let support = services.view.status().nodes.get(&node)?.snapshots;
+    (support != SnapshotSupport::Available && !support.is_unknown()).then_some(support)
+}
+
+/// Why the last attempt stored no snapshot of a volume, or why none is made.
+pub(crate) fn failure(definitions: &Definitions, volume: &String) -> Option<String> {
+    if is_ambiguous(definitions, volume) {
+        return Some(SnapshotError::Ambiguous(volume.clone()).to_string());
     }
-    let policy = definitions.snapshot_policies.get(&volume);
-    if policy.every.is_some() && is_ambiguous(&definitions, &volume) {
-        return Protection::Failing(SnapshotError::Ambiguous(volume).to_string());
-    }
-    let empty = SnapshotHistory::default();
-    let history = definitions.snapshots.get(&volume).unwrap_or(&empty);
-    history.protection(
-        &policy,
-        (node, support.unwrap_or_default()),
-        &others,
-        Clock::wall(),
-    )
+    definitions
+        .snapshots
+        .get(volume)?
+        .status
+        .as_ref()?
+        .error
+        .clone()
 }

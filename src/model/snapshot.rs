@@ -193,25 +193,6 @@ impl SnapshotSupport {
     }
 }
 
-/// Whether a volume's data would survive the loss of its node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Protection {
-    /// A recent snapshot is stored on another node or off-site.
-    Protected,
-    /// The first snapshot is not due yet.
-    Pending,
-    /// Recent snapshots exist, but only on the volume's own node.
-    LocalOnly,
-    /// Snapshots are turned off.
-    Disabled,
-    /// The volume's node cannot take snapshots.
-    Unsupported(SnapshotSupport),
-    /// The last attempt stored no snapshot, for this reason.
-    Failing(String),
-    /// No snapshot has reached another location for three intervals. Holds the cause, if known.
-    Overdue(Option<String>),
-}
-
 /// The recorded snapshots of one volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHistory {
@@ -379,43 +360,16 @@ impl SnapshotHistory {
         now < status.attempted || now.since(status.attempted) >= delay.min(every)
     }
 
-    /// Evaluates the protection of the volume on `node`. `others` holds the other known nodes and
-    /// the off-site repository, if there is one.
-    pub fn protection(
-        &self,
-        policy: &SnapshotPolicy,
-        (node, support): (NodeId, SnapshotSupport),
-        others: &BTreeSet<Location>,
-        now: Wall,
-    ) -> Protection {
-        let Some(every) = policy.every else {
-            return Protection::Disabled;
-        };
-        if support != SnapshotSupport::Available && !support.is_unknown() {
-            return Protection::Unsupported(support);
-        }
-        let Some(status) = &self.status else {
-            return Protection::Pending;
-        };
-        if let Some(error) = &status.error {
-            return Protection::Failing(error.clone());
-        }
-        let is_fresh = |at| now.since(at) <= every.saturating_mul(OVERDUE_INTERVALS);
-        let fresh: Vec<&Snapshot> = self
-            .restore_points()
-            .filter(|snapshot| snapshot.retired.is_none() && is_fresh(snapshot.verified))
-            .collect();
-        let mut locations = fresh.iter().flat_map(|one| one.locations_outside(node));
-        // Without a warning, the last attempt had no other location: one has only just been added.
-        let is_alone = others.is_empty() || status.warning.is_none();
-        if locations.any(|location| others.contains(&location)) {
-            Protection::Protected
-        } else if !fresh.is_empty() && (is_alone || is_fresh(status.since)) {
-            Protection::LocalOnly
-        } else if is_fresh(status.since) {
-            Protection::Pending
-        } else {
-            Protection::Overdue(status.warning.clone())
-        }
+    /// Whether no snapshot has been stored for three intervals. If the last attempt missed a
+    /// destination, only those outside the volume's node count.
+    pub fn is_overdue(&self, every: Duration, now: Wall) -> bool {
+        self.status.as_ref().is_some_and(|status| {
+            let latest = match status.warning {
+                Some(_) => self.latest_outside(status.node),
+                None => self.latest(),
+            };
+            let since = latest.map_or(status.since, |one| one.verified.max(status.since));
+            now.since(since) > every.saturating_mul(OVERDUE_INTERVALS)
+        })
     }
 }

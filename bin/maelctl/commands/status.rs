@@ -1,6 +1,6 @@
 //! `maelctl status`: the cluster's health verdict, with an exit code for scripts.
 
-use maelstrom::admin::api::{HealthView, ProblemView, ProtectionState, Verdict};
+use maelstrom::admin::api::{HealthView, ProblemView, Verdict};
 use serde::Serialize;
 
 use crate::cli::Format;
@@ -49,12 +49,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         context.show(&Status { health, problems }, "", screen.status().join("\n"))?;
     }
     let mut at_risk = overview.volumes.clone();
-    at_risk.retain(|_, state| {
-        matches!(
-            state,
-            ProtectionState::Unprotected | ProtectionState::LocalOnly
-        )
-    });
+    at_risk.retain(|_, is_backed_up| !*is_backed_up);
     if !at_risk.is_empty() && !context.format.is_for_scripts() {
         let names = Vec::from_iter(at_risk.into_keys()).join(", ");
         context.print_status(&format!("note: the following volumes are not protected against disk loss: {names}; see `maelctl volume ls`"));

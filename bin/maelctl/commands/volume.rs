@@ -1,9 +1,11 @@
 //! `maelctl volume`: manages the cluster's volumes and their snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use clap::Subcommand;
-use maelstrom::admin::api::{ProtectionState, SnapshotView, VolumeView};
+use maelstrom::admin::api::{NodeOutage, SnapshotView, VolumeView};
+use maelstrom::model::snapshot::FREEZE_WARNING;
 
 use crate::context::Context;
 use crate::exit::Failure;
@@ -27,7 +29,8 @@ pub(crate) enum Volume {
         before_help = "Examples:\n  maelctl volume ls\n",
         after_help = "SIZE is measured at each snapshot. SNAPSHOT is the time since the volume last \
                       matched its latest snapshot, so a restore loses at most the writes of that \
-                      period. A volume is `protected` if a recent snapshot is stored outside its node."
+                      period. BACKUP is the same for the newest snapshot that is reachable on \
+                      another node or off-site: losing the volume's node loses that much."
     )]
     Ls,
     /// Take a snapshot of volumes now
@@ -119,8 +122,16 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("STORED ON", |volume| {
             optional(latest(volume).map(snapshot::locations))
         })
-        .column("STATE", |volume| {
-            optional(volume.protection.as_ref().map(|one| one.state))
+        .column("BACKUP", |volume| {
+            optional(
+                volume
+                    .protection
+                    .as_ref()
+                    .map(|one| match &one.backed_up_at {
+                        Some(at) => format!("{} ago", context.ago(at)),
+                        None => "none".to_owned(),
+                    }),
+            )
         })
         .wide("POLICY", |volume| {
             optional(
@@ -141,19 +152,32 @@ fn latest(volume: &VolumeView) -> Option<&SnapshotView> {
     volume.protection.as_ref()?.snapshot.as_ref()
 }
 
-/// Prints why volumes are not protected, once per reason, and how to restore lost ones.
+/// Prints the snapshot errors and warnings, each only once, and how to restore lost ones.
 fn explain_protection(volumes: &[VolumeView], context: &Context) {
-    let (mut reasons, mut lost) = (BTreeMap::<&str, BTreeSet<&str>>::new(), Vec::new());
+    let (mut reasons, mut lost) = (BTreeMap::<String, BTreeSet<&str>>::new(), Vec::new());
     for volume in volumes {
         let Some(protection) = &volume.protection else {
             continue;
         };
-        if protection.state == ProtectionState::Restorable
-            || volume.missing && protection.snapshot.is_some()
+        let mut warn = |reason: String| reasons.entry(reason).or_default().insert(&volume.name);
+        let freeze = protection.snapshot.as_ref().and_then(|one| one.freeze_ms);
+        let freeze = Duration::from_millis(freeze.unwrap_or(0));
+        if (volume.missing
+            || matches!(
+                volume.node_outage,
+                Some(NodeOutage::Down | NodeOutage::Removed)
+            ))
+            && protection.snapshot.is_some()
         {
             lost.push(volume.name.as_str());
-        } else if let Some(reason) = &protection.reason {
-            reasons.entry(reason).or_default().insert(&volume.name);
+        } else if let Some(error) = &protection.error {
+            warn(error.clone());
+        } else if protection.snapshot.is_some() && protection.backed_up_at.is_none() {
+            warn("no snapshot is reachable outside the volume's node; a backup needs another node with restic, or `maelctl offsite put`".to_owned());
+        } else if freeze > FREEZE_WARNING {
+            warn(format!(
+                "the last snapshot paused containers for {freeze:.1?}"
+            ));
         }
     }
     for (reason, names) in reasons {

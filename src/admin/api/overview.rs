@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::admin::api::{NodeState, ProtectionState};
+use crate::admin::api::NodeState;
 use crate::base::id::ComponentName;
 use crate::model::alert::ProblemKind;
 use crate::model::component::Kind;
@@ -36,9 +36,9 @@ pub struct Overview {
     pub schedules: BTreeMap<String, ScheduleSummary>,
     /// Queue summaries, keyed by queue name.
     pub queues: BTreeMap<String, QueueSummary>,
-    /// The snapshot status of each volume that is pinned to a node, keyed by volume name.
+    /// For each volume that gets snapshots, whether one is reachable on another node or off-site.
     #[serde(default)]
-    pub volumes: BTreeMap<String, ProtectionState>,
+    pub volumes: BTreeMap<String, bool>,
     /// Open problems, keyed by `key`, and resolved problems of the last month, keyed by
     /// `key@since`.
     pub problems: BTreeMap<String, ProblemView>,

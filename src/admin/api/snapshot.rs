@@ -65,38 +65,18 @@ impl From<SnapshotPolicy> for SnapshotPolicyView {
 /// The snapshot status of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProtectionView {
-    pub state: ProtectionState,
-    /// Why the volume is not fully protected.
+    /// When the volume last matched a snapshot that is reachable on another node or off-site. Losing
+    /// the volume's node loses the writes since then. Absent if there is no such snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
+    pub backed_up_at: Option<String>,
+    /// Why the last attempt stored no snapshot or too few replicas, or why none is made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
     /// The latest snapshot. If the volume's node is down or removed, the latest one stored
     /// elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<SnapshotView>,
     pub policy: SnapshotPolicyView,
-}
-
-/// Whether a volume's data would survive the loss of its node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
-#[serde(rename_all = "kebab-case")]
-#[strum(serialize_all = "kebab-case")]
-pub enum ProtectionState {
-    /// A recent snapshot is stored on another node or off-site.
-    Protected,
-    /// The volume's node is down or removed, and a snapshot is stored elsewhere.
-    Restorable,
-    /// The first snapshot is not due yet.
-    Pending,
-    /// Recent snapshots exist only on the volume's own node.
-    LocalOnly,
-    /// Automatic snapshots are turned off.
-    Off,
-    /// Snapshots cannot be taken.
-    Unprotected,
-    /// The last attempt stored no snapshot.
-    Failing,
-    /// No snapshot has reached another location for three intervals.
-    Overdue,
 }
 
 /// Why a volume's node did not report the volume.

@@ -163,7 +163,7 @@ export const volumesView = {
   command: () => 'maelctl volume ls',
   draw() {
     const volumes = resource('volumes', 5000, async (signal) => (await fetchJson('volumes', {}, signal)).items);
-    const columns = ['Volume', 'Node', '>Size', 'Last snapshot', 'Snapshot location', 'Backup status'];
+    const columns = ['Volume', 'Node', '>Size', 'Last snapshot', 'Snapshot location', 'Backup on another node or off-site'];
     return [
       titleBar('Volumes'),
       loaded(volumes, 'No volumes yet.', (items) => table('Volumes', columns, items.map(volumeCells))),
@@ -173,8 +173,7 @@ export const volumesView = {
 
 function volumeCells(volume) {
   const { name, node, node_outage, components, missing, moving, stale } = volume;
-  const { state, reason, snapshot } = volume.protection ?? {};
-  const sign = { protected: 'good', failing: 'bad', overdue: 'bad' }[state] ?? 'unknown';
+  const { backed_up_at, error, snapshot, policy } = volume.protection ?? {};
   const users = components.map((user, index) => [index > 0 && ', ', h('a', { href: link(['c', user]) }, user)]);
   const fault = node_outage ?? (missing && 'volume is missing');
   return [
@@ -185,16 +184,18 @@ function volumeCells(volume) {
       (moving || stale) && h('p.soft', moving ? 'moving' : 'stale copy'),
     ],
     volume.bytes !== undefined && bytes(volume.bytes),
-    snapshot ? [ago(Date.parse(snapshot.verified)), h('p.soft', snapshot.id)] : state && h('span.soft', 'none'),
+    snapshot ? [ago(Date.parse(snapshot.verified)), h('p.soft', snapshot.id)] : policy && h('span.soft', 'none'),
     snapshot && [
       snapshot.stored_on.join(', '),
       snapshot.unavailable_on.map((at) => h('p.bad', `${at} (down)`)),
       snapshot.damaged_on.map((at) => h('p.bad', `${at} (corrupt)`)),
     ],
-    state && [
-      h('span', { class: sign === 'bad' && 'bad' }, icon(sign), ` ${state.replace('-', ' ')}`),
-      reason && h('p.soft.reason', reason),
-      snapshot && (missing || state === 'restorable') && h('p', command(shell('maelctl', 'volume', 'restore', name))),
+    policy && [
+      backed_up_at
+        ? h('span', icon(error ? 'unknown' : 'good'), ' ', ago(Date.parse(backed_up_at)))
+        : h('span', { class: error && 'bad' }, icon(error ? 'bad' : 'unknown'), ' none'),
+      error && h('p.soft.reason', error),
+      snapshot && fault && h('p', command(shell('maelctl', 'volume', 'restore', name))),
     ],
   ];
 }

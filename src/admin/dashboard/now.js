@@ -84,7 +84,7 @@ function checks() {
   const idle = has('errors') ? 'No responses' : 'No traffic';
   const runs = has('missing-run') ? 'run overdue' : `${failed || 'none'} failing`;
   const volumes = Object.values(overview.volumes);
-  const safe = volumes.filter((state) => state === 'protected' || state === 'restorable').length;
+  const safe = volumes.filter(Boolean).length;
   const protection = `${safe} of ${counted(volumes.length, 'volume')} protected`;
   return h(
     'ul.checks',

@@ -9,8 +9,7 @@ use axum::extract::State;
 use super::snapshots::unreachable;
 use super::{ApiContext, ApiResult, Context};
 use crate::admin::api::{
-    ApiError, ErrorCode, InstanceView, List, NodeOutage, ProtectionState, ProtectionView,
-    VolumeQuery, VolumeView,
+    ApiError, ErrorCode, InstanceView, List, NodeOutage, ProtectionView, VolumeQuery, VolumeView,
 };
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::NodeId;
@@ -50,8 +49,8 @@ pub(super) async fn list_volumes(
         volume.protection = Some(match status {
             Some(status) => status.view(&context),
             None => ProtectionView {
-                state: ProtectionState::Unprotected,
-                reason: Some("snapshots require a volume that is bound to a node".to_owned()),
+                backed_up_at: None,
+                error: Some("snapshots require a volume that is bound to a node".to_owned()),
                 snapshot: None,
                 policy: context
                     .catalog

@@ -97,7 +97,8 @@ impl Monitor {
         self.add_components(&mut overview, samples, now);
         let volumes = volumes::statuses(&self.services).into_iter();
         overview.volumes = volumes
-            .map(|one| (one.name.clone(), one.state().0))
+            .filter(|one| one.is_enabled)
+            .map(|one| (one.name, one.backed_up_at.is_some()))
             .collect();
         restrict(&mut overview, &is_visible);
         for (name, summary) in &mut overview.components {

@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
-use crate::admin::api::{NodeOutage, ProtectionState, ProtectionView, SnapshotView, rfc3339};
+use crate::admin::api::{NodeOutage, ProtectionView, SnapshotView, rfc3339};
+use crate::base::clock::Clock;
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::daemon::agent::Services;
 use crate::daemon::snapshots;
 use crate::model::alert::{LocalProblem, ProblemKind};
-use crate::model::snapshot::{
-    Location, Protection, REPLICAS, RETIRED_RETENTION, Replica, Snapshot,
-};
+use crate::model::snapshot::{Location, REPLICAS, RETIRED_RETENTION, Replica, Snapshot};
 use crate::model::units::format_duration;
 
 /// The snapshot status of one volume.
@@ -23,9 +22,13 @@ pub(crate) struct VolumeStatus {
     pub(super) outage: Option<NodeOutage>,
     /// Allocated size when it was last measured.
     pub(crate) bytes: Option<u64>,
-    protection: Protection,
-    /// Whether another live node can store replicas.
-    has_storage_peer: bool,
+    /// Whether automatic snapshots are turned on.
+    pub(super) is_enabled: bool,
+    /// When the volume last matched a snapshot that is reachable outside its node.
+    pub(super) backed_up_at: Option<Wall>,
+    error: Option<String>,
+    /// Whether snapshots have stopped, as opposed to missing some destinations for a while.
+    has_stopped: bool,
     /// The latest snapshot of the current data. During an outage, the latest one stored elsewhere.
     snapshot: Option<SnapshotView>,
 }
@@ -34,14 +37,6 @@ pub(crate) struct VolumeStatus {
 pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
     let owners = snapshots::owners(&services.catalog.read());
     let removed = services.node_bindings.removed.borrow().clone();
-    let mut storage = services.cluster.live_nodes();
-    storage.retain(|node| {
-        let status = services.view.status();
-        status
-            .nodes
-            .get(node)
-            .is_some_and(|info| info.snapshots.can_store())
-    });
     let status = |(name, node): (String, NodeId)| {
         let outage = outage(services, node);
         let counts = |replica: &Replica| match replica.location {
@@ -50,27 +45,49 @@ pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
                 outage.is_none() || at != Location::Node(node) && !replica.is_damaged
             }
         };
-        let (latest, bytes) =
-            services
-                .catalog
-                .read()
-                .snapshots
-                .get(&name)
-                .map_or((None, None), |history| {
-                    let latest = history
-                        .restore_points()
-                        .find(|one| one.retired.is_none() && one.replicas.iter().any(counts))
-                        .cloned();
-                    (latest, history.status.as_ref().and_then(|one| one.bytes))
-                });
+        let is_reachable = |location| match location {
+            Location::Node(at) => self::outage(services, at).is_none(),
+            Location::Offsite => services.catalog.read().offsite.config.is_some(),
+        };
+        let (history, every, failure) = {
+            let definitions = services.catalog.read();
+            let every = definitions.snapshot_policies.get(&name).every;
+            (
+                definitions
+                    .snapshots
+                    .get(&name)
+                    .cloned()
+                    .unwrap_or_default(),
+                every.filter(|_| definitions.wants_snapshots(&name)),
+                snapshots::failure(&definitions, &name),
+            )
+        };
+        let points = || history.restore_points().filter(|one| one.retired.is_none());
+        let latest = points().find(|one| one.replicas.iter().any(counts));
+        let backup = points().find(|one| one.locations_outside(node).any(is_reachable));
+        let (node_name, status) = (node_name(services, &name, node), history.status.as_ref());
+        let (error, has_stopped) = match (every, snapshots::unsupported(services, node)) {
+            (None, _) => (None, false),
+            // Without earlier snapshots this is a choice of setup, as on a developer's machine.
+            (Some(_), Some(why)) => (Some(format!("{why} on node {node_name}")), latest.is_some()),
+            (Some(_), None) if failure.is_some() => (failure, true),
+            (Some(every), None) => (
+                status.and_then(|status| status.warning.clone()),
+                history.is_overdue(every, Clock::wall()),
+            ),
+        };
         VolumeStatus {
-            node_name: node_name(services, &name, node),
-            bytes: bytes.or_else(|| latest.as_ref().map(|one| one.bytes)),
-            protection: snapshots::protection(services, &name, node),
-            has_storage_peer: storage.iter().any(|other| *other != node),
-            snapshot: latest.map(|one| snapshot_view(services, &name, &one)),
+            bytes: status
+                .and_then(|one| one.bytes)
+                .or_else(|| latest.map(|one| one.bytes)),
+            is_enabled: every.is_some(),
+            backed_up_at: backup.map(|one| one.verified),
+            snapshot: latest.map(|one| snapshot_view(services, &name, one)),
+            error,
+            has_stopped,
             name,
             node,
+            node_name,
             outage,
         }
     };
@@ -145,10 +162,9 @@ pub(crate) fn snapshot_view(
 
 impl VolumeStatus {
     pub(crate) fn view(&self, services: &Services) -> ProtectionView {
-        let (state, reason) = self.state();
         ProtectionView {
-            state,
-            reason,
+            backed_up_at: self.backed_up_at.map(rfc3339),
+            error: self.error.clone(),
             snapshot: self.snapshot.clone(),
             policy: services
                 .catalog
@@ -157,47 +173,6 @@ impl VolumeStatus {
                 .get(&self.name)
                 .into(),
         }
-    }
-
-    /// The state, and why the volume is not fully protected.
-    pub(super) fn state(&self) -> (ProtectionState, Option<String>) {
-        use ProtectionState as State;
-        let node = &self.node_name;
-        let (state, reason) = match (self.outage, &self.protection) {
-            (Some(_), _) if self.snapshot.is_some() => return (State::Restorable, None),
-            (Some(_), _) => (
-                State::Unprotected,
-                format!("node {node} is unavailable, and no snapshot is available elsewhere"),
-            ),
-            (None, Protection::Protected) => return (State::Protected, None),
-            (None, Protection::Pending) => return (State::Pending, None),
-            (None, Protection::Disabled) => return (State::Off, None),
-            (None, Protection::LocalOnly) if self.has_storage_peer => (
-                State::LocalOnly,
-                format!(
-                    "snapshots are stored only on node {node}; replication to another node is pending"
-                ),
-            ),
-            (None, Protection::LocalOnly) => (
-                State::LocalOnly,
-                format!(
-                    "snapshots are stored only on node {node} and will be lost if its disk fails; \
-                     add a node with restic installed, or configure off-site backups with \
-                     `maelctl offsite put`"
-                ),
-            ),
-            (None, Protection::Unsupported(why)) => {
-                (State::Unprotected, format!("{why} on node {node}"))
-            }
-            (None, Protection::Failing(error)) => (State::Failing, error.clone()),
-            (None, Protection::Overdue(cause)) => (
-                State::Overdue,
-                cause.clone().unwrap_or_else(|| {
-                    format!("node {node} has not completed a snapshot for three consecutive snapshot intervals")
-                }),
-            ),
-        };
-        (state, Some(reason))
     }
 
     /// The period whose writes a restore could lose. An unchanged volume needs no new snapshot, so
@@ -214,30 +189,20 @@ impl VolumeStatus {
 
     pub(super) fn problem(&self, now: Wall) -> Option<LocalProblem> {
         // The node's own problem covers an outage.
-        if self.outage.is_some() {
+        if self.outage.is_some() || !self.is_enabled {
             return None;
         }
-        let reason = self.state().1.unwrap_or_default();
-        let cause = match self.protection {
-            Protection::Disabled => return None,
-            Protection::Failing(_) => format!("The last snapshot attempt failed: {reason}"),
-            Protection::Overdue(_) => format!("Snapshots are overdue: {reason}"),
-            // Without earlier snapshots this is a choice of setup, as on a developer's machine.
-            Protection::Unsupported(_) if self.snapshot.is_none() => return None,
-            Protection::Unsupported(_) => format!("Snapshots have stopped: {reason}"),
-            Protection::Protected | Protection::Pending | Protection::LocalOnly => {
-                let SnapshotView {
-                    id,
-                    stored_on,
-                    damaged_on,
-                    ..
-                } = self.snapshot.as_ref()?;
-                if damaged_on.is_empty() || stored_on.len() >= REPLICAS {
-                    return None;
-                }
-                let nodes = damaged_on.join(", ");
-                format!("Snapshot {id} is corrupt or missing on {nodes}; check for disk errors")
+        let cause = if self.has_stopped {
+            let error = self.error.as_deref();
+            let error = error.unwrap_or("none has completed for three intervals");
+            format!("Snapshots are failing: {error}")
+        } else {
+            let snapshot = self.snapshot.as_ref()?;
+            if snapshot.damaged_on.is_empty() || snapshot.stored_on.len() >= REPLICAS {
+                return None;
             }
+            let (id, nodes) = (&snapshot.id, snapshot.damaged_on.join(", "));
+            format!("Snapshot {id} is corrupt or missing on {nodes}; check for disk errors")
         };
         let text = match self.describe_age(now) {
             Some(age) => format!("{cause}. The latest snapshot is {age} old."),
@@ -303,12 +268,12 @@ pub(super) fn recovery(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::snapshot::{SnapshotSupport, Trigger};
+    use crate::model::snapshot::Trigger;
 
     const NOW: Wall = Wall(72 * 60_000);
 
     /// A volume on `n1` that still matched its snapshot 12 minutes ago.
-    fn volume(protection: Protection) -> VolumeStatus {
+    fn volume() -> VolumeStatus {
         let snapshot = SnapshotView {
             id: "0a1b2c3d".to_owned(),
             volume: "data".to_owned(),
@@ -328,8 +293,10 @@ mod tests {
             node_name: "n1".to_owned(),
             outage: None,
             bytes: None,
-            protection,
-            has_storage_peer: false,
+            is_enabled: true,
+            backed_up_at: Some(Wall(60 * 60_000)),
+            error: None,
+            has_stopped: false,
             snapshot: Some(snapshot),
         }
     }
@@ -339,46 +306,19 @@ mod tests {
     }
 
     #[test]
-    fn failing_and_overdue_snapshots_are_problems_unless_the_node_is_down() {
-        let cause = || "the disk is full".to_owned();
-        for protection in [
-            Protection::Failing(cause()),
-            Protection::Overdue(Some(cause())),
-        ] {
-            let mut volume = volume(protection);
-            assert!(text(&volume).ends_with("the disk is full. The latest snapshot is 12m old."));
-            volume.outage = Some(NodeOutage::Down);
-            assert_eq!(volume.problem(NOW), None);
-        }
-        for protection in [
-            Protection::Disabled,
-            Protection::Pending,
-            Protection::LocalOnly,
-        ] {
-            assert_eq!(volume(protection).problem(NOW), None);
-        }
-    }
-
-    #[test]
-    fn missing_restic_is_a_problem_only_if_the_volume_had_snapshots() {
-        let mut volume = volume(Protection::Unsupported(SnapshotSupport::NoRestic));
-        assert!(text(&volume).contains("not installed on node n1"));
-        volume.snapshot = None;
+    fn an_error_is_a_problem_once_snapshots_stop_unless_the_node_is_down() {
+        let mut volume = volume();
+        volume.error = Some("the disk is full".to_owned());
         assert_eq!(volume.problem(NOW), None);
-        assert_eq!(volume.state().0, ProtectionState::Unprotected);
-    }
-
-    #[test]
-    fn local_only_volume_asks_for_a_node_only_if_none_can_store_replicas() {
-        let mut volume = volume(Protection::LocalOnly);
-        assert!(volume.state().1.expect("a reason").contains("add a node"));
-        volume.has_storage_peer = true;
-        assert!(volume.state().1.expect("a reason").ends_with("is pending"));
+        volume.has_stopped = true;
+        assert!(text(&volume).ends_with("the disk is full. The latest snapshot is 12m old."));
+        volume.outage = Some(NodeOutage::Down);
+        assert_eq!(volume.problem(NOW), None);
     }
 
     #[test]
     fn damaged_replica_is_a_problem_until_it_is_replaced() {
-        let mut volume = volume(Protection::Protected);
+        let mut volume = volume();
         assert_eq!(volume.problem(NOW), None);
         volume
             .snapshot
@@ -398,11 +338,11 @@ mod tests {
 
     #[test]
     fn restore_command_covers_only_volumes_with_a_snapshot() {
-        let data = volume(Protection::Protected);
+        let data = volume();
         let cache = VolumeStatus {
             name: "cache".to_owned(),
             snapshot: None,
-            ..volume(Protection::Disabled)
+            ..volume()
         };
         let (text, _) = recovery(&[&data], NOW, false);
         assert!(

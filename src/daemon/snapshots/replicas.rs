@@ -50,7 +50,7 @@ pub(super) fn candidates(services: &Services, volume: &str) -> Vec<NodeId> {
 
 /// The nodes and the off-site repository that count as storage. A node that is down counts until it
 /// is removed, so that a reboot does not cause a full copy to another node.
-pub(super) fn known_locations(services: &Services) -> BTreeSet<Location> {
+fn known_locations(services: &Services) -> BTreeSet<Location> {
     let nodes = &services.cluster.live_nodes() | &services.cluster.down_nodes();
     let offsite = offsite::readable_repository(services).map(|_| Location::Offsite);
     nodes

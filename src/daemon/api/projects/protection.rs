@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::admin::api::{
     ApiError, ErrorCode, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan,
 };
-use crate::base::clock::Clock;
 use crate::base::hash::hash64;
 use crate::base::id::NodeId;
 use crate::daemon::api::ApiContext;
@@ -13,7 +12,7 @@ use crate::daemon::monitor::volumes::{node_name, outage, restore_advice};
 use crate::daemon::snapshots::{self, takeover};
 use crate::deploy::release::SnapshotState;
 use crate::model::Component;
-use crate::model::snapshot::{PolicyUpdate, Protection, SnapshotHistory, SnapshotPolicy};
+use crate::model::snapshot::SnapshotPolicy;
 use crate::registry::rows::projects::ReleaseOwner;
 use crate::registry::rows::releases::ProjectSnapshot;
 use crate::runtime::VolumeState;
@@ -103,15 +102,21 @@ impl ApiContext {
                     Some("snapshots do not cover volumes with a custom driver".to_owned());
                 continue;
             }
-            let protection = self.protection_after(target, &volume.name, node);
-            volume.unprotected = impossible(&protection);
+            let old = self.catalog.read().snapshot_policies.get(&volume.name);
+            let update = target.policies.get(&volume.name);
+            let new = update.and_then(|update| old.updated(update).ok());
+            let new = new.unwrap_or_else(|| old.clone());
+            volume.unprotected = self.impossible(&new, node);
+            // A failure under other settings may not happen again.
+            let failure = snapshots::failure(&self.catalog.read(), &volume.name)
+                .filter(|_| new == old && volume.unprotected.is_none());
             let is_wanted =
                 !no_snapshot && volume.unprotected.is_none() && wanted.contains(&volume.name);
             volume.snapshot = is_wanted && at_risk.get(&volume.name) == Some(&node);
             if is_wanted && !volume.snapshot && !volume.new {
                 volume.unprotected =
                     Some("snapshots begin after the volume is first mounted".to_owned());
-            } else if let Protection::Failing(cause) = protection {
+            } else if let Some(cause) = failure {
                 volume.unprotected = Some(format!("the last snapshot failed: {cause}"));
                 target
                     .optional_snapshots
@@ -145,7 +150,8 @@ impl ApiContext {
     ) -> BTreeMap<String, SnapshotState> {
         let mut planned = BTreeMap::new();
         for (volume, node) in self.existing_volumes_at_risk(owner, target) {
-            match impossible(&snapshots::protection(&self.services, &volume, node)) {
+            let policy = self.catalog.read().snapshot_policies.get(&volume);
+            match self.impossible(&policy, node) {
                 Some(reason) => {
                     notes.push(format!("volume {volume} cannot be snapshotted: {reason}"))
                 }
@@ -201,6 +207,7 @@ impl ApiContext {
         let mut owners = snapshots::owners(&definitions);
         owners.retain(|volume, node| {
             at_risk.contains(volume)
+                && !definitions.has_volume_driver(volume)
                 && definitions.volume_claims.expected(*node, volume) != VolumeState::Absent
         });
         owners
@@ -213,37 +220,13 @@ impl ApiContext {
             .collect()
     }
 
-    /// A volume's protection under the settings in `target`. Failures under other settings are ignored.
-    fn protection_after(&self, target: &ProjectSnapshot, volume: &str, node: NodeId) -> Protection {
-        let old = self.catalog.read().snapshot_policies.get(volume);
-        let new = target
-            .policies
-            .get(volume)
-            .and_then(|update| old.updated(update).ok());
-        let Some(new) = new.filter(|new| *new != old) else {
-            return snapshots::protection(&self.services, volume, node);
-        };
-        let support = self
-            .view
-            .status()
-            .nodes
-            .get(&node)
-            .map(|info| info.snapshots);
-        let node = (node, support.unwrap_or_default());
-        SnapshotHistory::default().protection(&new, node, &BTreeSet::new(), Clock::wall())
-    }
-}
-
-/// The reason why no snapshot can be attempted, if there is one.
-fn impossible(protection: &Protection) -> Option<String> {
-    match protection {
-        Protection::Disabled => Some("snapshots are disabled".to_owned()),
-        Protection::Unsupported(support) => Some(format!("{support} on the volume's node")),
-        Protection::Protected
-        | Protection::Pending
-        | Protection::LocalOnly
-        | Protection::Failing(_)
-        | Protection::Overdue(_) => None,
+    /// The reason why no snapshot can be attempted, if there is one.
+    fn impossible(&self, policy: &SnapshotPolicy, node: NodeId) -> Option<String> {
+        if policy.every.is_none() {
+            return Some("snapshots are disabled".to_owned());
+        }
+        let support = snapshots::unsupported(&self.services, node)?;
+        Some(format!("{support} on the volume's node"))
     }
 }
 
