@@ -127,10 +127,9 @@ pub(crate) fn optional(value: Option<impl Display>) -> String {
 /// Wraps a state name in its ANSI color code.
 fn colorize_state(state: &str) -> String {
     let code = match state {
-        "ready" | "alive" | "enabled" | "protected" | "ok" => 32,
-        "failing" | "conflict" | "down" | "suspect" | "orphaned" | "overdue" | "failed" => 31,
-        "pulling" | "starting" | "draining" | "stopping" | "unprotected" | "local-only"
-        | "restorable" | "unknown" => 33,
+        "ready" | "alive" | "enabled" | "ok" => 32,
+        "failing" | "conflict" | "down" | "suspect" | "orphaned" | "failed" => 31,
+        "pulling" | "starting" | "draining" | "stopping" | "unknown" => 33,
         _ => return state.to_owned(),
     };
     format!("\u{1b}[{code}m{state}\u{1b}[0m")

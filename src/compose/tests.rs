@@ -130,9 +130,8 @@ setting that the file omits keeps its current value.
 | Key | Description |
 | --- | --- |
 | `every` | Interval between snapshots, such as `15m`, or `off` |
-| `keep` | How long daily and manual snapshots are kept, such as `30d` |
+| `keep` | How long daily, manual, pre-release and displaced snapshots are kept, such as `30d` |
 | `max_freeze` | The longest time for which a snapshot may freeze containers, such as `10s` |
-| `command` | A dump command that prints a tar archive of the volume's content, or an empty string to remove the command |
 
 ";
 

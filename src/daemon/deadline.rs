@@ -1,4 +1,4 @@
-//! Deadlines for the steps of bulk transfers: blobs, volume moves, restores, imports and exports.
+//! Deadlines for the steps of bulk transfers: blobs, volume moves and restores.
 
 use std::time::Duration;
 

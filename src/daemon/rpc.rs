@@ -109,7 +109,7 @@ pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: Loc
         .route::<doctor::Diagnose>(&node)
         .route::<event_queue::CountDeliveries>(&services.event_queue)
         .route::<event_queue::FindMissingEvents>(&services.catalog)
-        .route::<fencing::FindExistingVolume>(services)
+        .route::<fencing::FindForeignVolume>(services)
         .route::<fencing::GetEpochs>(&services.catalog)
         .route::<fencing::GetOwnership>(&services.catalog)
         .route::<fencing::Unfence>(services)

@@ -295,6 +295,7 @@ impl SnapshotHistory {
     /// nothing expires while snapshots fail.
     pub fn expire(&mut self, policy: &SnapshotPolicy, now: Wall) {
         let newest = self.latest().map_or(now, |snapshot| snapshot.taken);
+        let days_max = policy.keep.as_secs().div_ceil(DAY.as_secs()) as usize;
         let (mut count, mut unscheduled) = (0, 0);
         let (mut hours, mut days) = (BTreeSet::new(), BTreeSet::new());
         let (mut most_copies, mut has_offsite) = (0, false);
@@ -305,7 +306,7 @@ impl SnapshotHistory {
             if let Some(retired) = snapshot.retired {
                 return now.since(retired) < RETIRED_RETENTION;
             }
-            let (age, seconds) = (newest.since(snapshot.taken), snapshot.taken.0 / 1000);
+            let (age, seconds) = (newest.since(snapshot.verified), snapshot.taken.0 / 1000);
             let mut keep = false;
             if snapshot.trigger != Trigger::Scheduled {
                 unscheduled += 1;
@@ -317,7 +318,8 @@ impl SnapshotHistory {
             count += 1;
             keep |= count <= KEEP_LAST;
             keep |= hours.insert(seconds / HOUR.as_secs()) && age <= DAY;
-            keep |= days.insert(seconds / DAY.as_secs()) && age <= policy.keep;
+            // Days are counted, so that a gap in the snapshots does not expire those before it.
+            keep |= days.len() <= days_max && days.insert(seconds / DAY.as_secs());
             // A snapshot is never displaced by less durable ones.
             let copies = snapshot.locations_outside(snapshot.node).count();
             let (copies, is_offsite) = (
@@ -331,10 +333,13 @@ impl SnapshotHistory {
         });
     }
 
-    /// The current snapshot, unless a new one is due: because it is `every` old, or because the
-    /// volume was moved or restored after it.
+    /// The current snapshot, unless a new one is due: because it is `every` old, the last attempt
+    /// failed, or the volume was moved or restored after it.
     pub fn recent(&self, every: Duration, now: Wall) -> Option<&Snapshot> {
-        let status = self.status.as_ref()?;
+        let status = self
+            .status
+            .as_ref()
+            .filter(|status| status.error.is_none())?;
         self.current(status.epoch).filter(|current| {
             (status.since..=now).contains(&current.verified) && now.since(current.verified) < every
         })

@@ -127,10 +127,9 @@ fn store_principal(definitions: &Definitions, principal: &Principal, write: &mut
     snapshot.principal = match kind {
         SnapshotKind::Target => principal.clone(),
         SnapshotKind::Before => {
-            let commands = snapshot.policies.keys().cloned().map(Input::DumpCommand);
             // A source may have been moved to a component outside the project.
             let sources = snapshot.sources.keys().cloned().map(Input::Source);
-            let named = Vec::from_iter(commands.chain(sources).map(|input| input.name()));
+            let named = Vec::from_iter(sources.map(|input| input.name()));
             let authors = definitions.authors.0.iter().filter(|(input, author)| {
                 named.contains(input)
                     || author

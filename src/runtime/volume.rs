@@ -7,12 +7,12 @@
 //! Functions that are not `async` block. Dropping a future or a stream cancels its blocking work.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use rustix::fs::FileType;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::runtime::Handle;
@@ -154,15 +154,10 @@ pub(super) fn produce(
 /// Feeds `input` to blocking `work`.
 pub(super) async fn consume<T: Send + 'static>(
     input: impl AsyncRead + Unpin + Send + 'static,
-    copied: ByteCounter,
     work: impl FnOnce(&mut dyn Read, &CancellationToken) -> Result<T, CopyError> + Send + 'static,
 ) -> Result<T, CopyError> {
     blocking(move |cancel| {
-        let input = BlockingReader {
-            input,
-            copied,
-            cancel,
-        };
+        let input = BlockingReader { input, cancel };
         work(&mut BufReader::with_capacity(CHUNK, input), cancel)
     })
     .await
@@ -183,16 +178,13 @@ impl Write for ChannelWriter {
 
 struct BlockingReader<'a, R> {
     input: R,
-    copied: ByteCounter,
     cancel: &'a CancellationToken,
 }
 
 impl<R: AsyncRead + Unpin> Read for BlockingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.cancel.run_until_cancelled(self.input.read(buffer));
-        let count = Handle::current().block_on(read).ok_or_else(canceled)??;
-        self.copied.fetch_add(count as u64, Ordering::Relaxed);
-        Ok(count)
+        Handle::current().block_on(read).ok_or_else(canceled)?
     }
 }
 

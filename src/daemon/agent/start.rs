@@ -337,7 +337,6 @@ impl Services {
             catalog: Arc::clone(&self.catalog),
             forwarder: Arc::clone(&self.forwarder),
             logs: Arc::clone(&self.logs),
-            moves: Arc::clone(&self.moves),
             name: config.name.clone(),
             repositories: Arc::clone(&self.snapshots.store),
             services: Arc::downgrade(&self),

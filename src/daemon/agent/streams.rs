@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Services;
 use super::blobs::ClusterBlobs;
-use super::moves::{self, VolumeMover};
+use super::moves;
 use super::sessions::ExecSessions;
 use crate::base::id::{NodeId, NodeName};
 use crate::base::telemetry;
@@ -84,7 +84,6 @@ pub(crate) struct PeerStreamServer {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) logs: Arc<LogStore>,
-    pub(crate) moves: Arc<VolumeMover>,
     pub(crate) name: NodeName,
     pub(crate) repositories: Arc<RepositoryStore>,
     /// Upgraded only by requests that end when shutdown begins.
@@ -148,7 +147,9 @@ async fn handle_stream_request(
                 .await;
         }
         Some(StreamRequest::Volumes(offer)) => {
-            moves::target::serve(Arc::clone(&server.moves), offer, stream, abandoned).await;
+            if let Some(services) = server.services.upgrade() {
+                Box::pin(moves::target::serve(&services, offer, stream, abandoned)).await;
+            }
         }
         Some(StreamRequest::Repository(request)) => {
             Arc::clone(&server.repositories)

@@ -84,8 +84,8 @@ fn project_group(
 }
 
 /// Chooses a node for a group, preferring the `related` nodes, so that repeating an interrupted
-/// drain reunites a project. A node with stale copies is the last resort, because the user must
-/// delete them first.
+/// drain reunites a project. A node with stale copies is the last resort, because they have
+/// to be saved first.
 fn destination(
     context: &ApiContext,
     group: &VolumeGroup,
@@ -114,8 +114,7 @@ fn destination(
         for volume in info.volumes.intersection(&group.volumes) {
             with_copy.push(*node);
             let last = context.catalog.read().volume_moves.get(volume).cloned();
-            if !last.is_some_and(|last| last.stale.contains(node) && !last.diverged.contains(node))
-            {
+            if !last.is_some_and(|last| last.stale.contains(node)) {
                 avoid.push(*node);
             }
         }

@@ -73,6 +73,15 @@ impl Daemon {
             tracing::info!("delaying the upgrade until a pre-deploy job finishes");
         }
         let _no_deploys = deploys.write().await;
+        // The handover would abort a move or a restore, and drain the requests that wait for it.
+        let moves = Arc::clone(&self.node.services.moves);
+        let _no_moves = match moves.acquire_lock().await {
+            Ok(lock) => lock,
+            Err(_) => {
+                tracing::info!("delaying the upgrade until a volume move or restore finishes");
+                Arc::clone(&moves.move_lock).lock_owned().await
+            }
+        };
         if tokio::time::timeout(TURN_TIMEOUT, self.wait_for_turn())
             .await
             .is_err()

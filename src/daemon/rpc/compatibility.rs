@@ -47,7 +47,7 @@ fn released_rpcs_are_compatible() {
     check::<doctor::Diagnose>();
     check::<event_queue::CountDeliveries>();
     check::<event_queue::FindMissingEvents>();
-    check::<fencing::FindExistingVolume>();
+    check::<fencing::FindForeignVolume>();
     check::<fencing::GetEpochs>();
     check::<fencing::GetOwnership>();
     check::<fencing::Unfence>();

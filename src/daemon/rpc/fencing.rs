@@ -47,12 +47,13 @@ impl Rpc for GetOwnership {
     }
 }
 
-/// Returns the first of these volumes that exists on the node, whether or not it is managed.
+/// Returns the first of these volumes that exists on the node without our ownership marker. A marked
+/// one is a leftover, such as that of a restore that died before its commit.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct FindExistingVolume(pub(crate) BTreeSet<String>);
+pub(crate) struct FindForeignVolume(pub(crate) BTreeSet<String>);
 
-impl Rpc for FindExistingVolume {
-    const METHOD: &'static str = "find_existing_volume";
+impl Rpc for FindForeignVolume {
+    const METHOD: &'static str = "find_foreign_volume";
     /// The timeout allows for a busy container engine.
     const TIMEOUT: Duration = Duration::from_secs(10);
     type Response = Option<String>;
@@ -61,7 +62,7 @@ impl Rpc for FindExistingVolume {
     async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
         for volume in self.0 {
             let state = services.runtime.volume_state(&volume).await;
-            if state.map_err(RpcError::remote)? != VolumeState::Absent {
+            if state.map_err(RpcError::remote)? == VolumeState::Unmarked {
                 return Ok(Some(volume));
             }
         }

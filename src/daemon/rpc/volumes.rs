@@ -10,11 +10,10 @@ use serde::{Deserialize, Serialize};
 use super::{Rpc, RpcError, RpcResult};
 use crate::admin::api::VolumeView;
 use crate::base::disk::on_disk;
-use crate::base::id::{ComponentName, NodeId};
+use crate::base::id::ComponentName;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::volume_guard::{MountError, VolumeGuard};
 use crate::daemon::monitor::volumes::outage;
-use crate::daemon::snapshots::owners;
 use crate::model::component::VolumeKind;
 use crate::model::volume_move::VolumeAccess;
 use crate::registry::catalog::Catalog;
@@ -52,16 +51,16 @@ impl Rpc for ListVolumes {
             }
             volumes.entry(name).or_default();
         }
-        let mut inherited = BTreeSet::new();
+        let mut left_behind = BTreeSet::new();
         for (name, in_use) in &volumes {
-            if !in_use && is_inherited_stale_copy(&services, name).await {
-                inherited.insert(name.clone());
+            if !in_use && is_left_behind(&services, name).await {
+                left_behind.insert(name.clone());
             }
         }
         let definitions = services.catalog.read();
         let moves = &definitions.volume_moves;
         let volumes = volumes.into_iter().map(|(name, in_use)| VolumeView {
-            stale: inherited.contains(&name)
+            stale: left_behind.contains(&name)
                 || (moves.get(&name))
                     .is_some_and(|last| last.access(services.me.node) == VolumeAccess::Stale),
             moving: moves.get(&name).is_some_and(|last| {
@@ -82,23 +81,26 @@ impl Rpc for ListVolumes {
     }
 }
 
-/// Whether a local volume is a stale copy from before this host got a new node ID. The volume's
-/// owner must be live: otherwise this host could be the owner, with the current data.
-async fn is_inherited_stale_copy(services: &Services, volume: &str) -> bool {
-    let me = services.me.node;
-    let Some(last) = services.catalog.read().volume_moves.get(volume).cloned() else {
-        return false;
-    };
-    let is_lost = |node: &NodeId| outage(services, *node).is_some();
-    if last.holder() == me || is_lost(&last.holder()) || !last.stale.iter().any(is_lost) {
-        return false;
-    }
-    let is_unclaimed = {
+/// Whether a local volume is stale although no move or restore says so: its components were pinned
+/// to another node, or this host got a new node ID. The volume's owner must be live: otherwise this
+/// host could be the owner, with the current data.
+async fn is_left_behind(services: &Services, volume: &str) -> bool {
+    let owner = {
         let definitions = services.catalog.read();
-        definitions.volume_claims.expected(me, volume) == VolumeState::Absent
-            && owners(&definitions).get(volume) == Some(&last.holder())
+        let group = definitions.group([volume.to_owned()]);
+        let [owner] = Vec::from_iter(group.nodes())[..] else {
+            return false;
+        };
+        // An unbound component has a volume of its own on each node.
+        if group.components.values().any(|one| one.home.is_none())
+            || !definitions.volume_claims.claimants(volume).contains(&owner)
+        {
+            return false;
+        }
+        owner
     };
-    is_unclaimed
+    owner != services.me.node
+        && outage(services, owner).is_none()
         && matches!(
             services.runtime.volume_state(volume).await,
             Ok(VolumeState::Marked)

@@ -116,12 +116,14 @@ pub(crate) async fn create(
     let id = captured.values().next().map(|(one, _)| one.id.clone());
     let id = id.unwrap_or_default();
     progress.set_snapshot(&id);
-    record_attempt(
-        services,
-        Vec::from_iter(captured.into_keys()),
-        Ok(&replication),
-    )
-    .await;
+    if trigger != Trigger::Restore {
+        record_attempt(
+            services,
+            Vec::from_iter(captured.into_keys()),
+            Ok(&replication),
+        )
+        .await;
+    }
     if trigger != Trigger::Scheduled {
         note(
             services,
@@ -168,12 +170,11 @@ async fn capture(
     // Read the epochs first: if a restore elsewhere wins meanwhile, this snapshot must rank as stale.
     let mut epochs = BTreeMap::new();
     for volume in &lock.volumes {
-        let epoch = match observe(services, volume).await {
-            // Saves a stale copy that a restore replaces. Such a snapshot is only restored by its ID.
-            Err(SnapshotError::Stale(_)) if trigger == Trigger::Restore => {
-                super::epoch(&services.catalog.read(), volume)
-            }
-            epoch => epoch?,
+        // Displaced data may be a stale copy, which must not take over the volume's schedule.
+        let epoch = if trigger == Trigger::Restore {
+            super::epoch(&services.catalog.read(), volume)
+        } else {
+            observe(services, volume).await?
         };
         epochs.insert(volume.clone(), epoch);
     }
@@ -228,7 +229,7 @@ async fn capture(
 
 /// Holes and hard links cost a container nothing, but restic reads all of them. That could take
 /// years, during which the snapshot before a restore would hold the node's move lock.
-async fn check_expansion(
+pub(super) async fn check_expansion(
     services: &Services,
     volume: &str,
     bytes: u64,
@@ -358,6 +359,7 @@ impl Upload<'_> {
                 return;
             };
             match &mut history.status {
+                Some(_) if record.trigger == Trigger::Restore => {}
                 Some(status) => status.bytes = Some(record.bytes),
                 // The volume was deleted during the upload.
                 None => record.retired = Some(now),

@@ -224,15 +224,17 @@ async fn record_health(
     Ok(())
 }
 
-/// Deletes the oldest replicas on this node until there is room for the next backups, and for the
-/// applications. The latest replica of each volume stays.
+/// Deletes the oldest replicas on this node until there is room for the next backups. The latest
+/// replica of each volume stays.
 ///
 /// # Errors
 /// [`StoreError::Busy`] if a session is using the repository that is next.
 pub(crate) async fn make_room(services: &Services) -> Result<(), SnapshotError> {
     let (store, here) = (&services.snapshots.store, Location::Node(services.me.node));
     let wanted = store.wanted.load(Ordering::Relaxed);
-    while let Some((volume, id)) = oldest_expendable(services) {
+    while wanted > 0
+        && let Some((volume, id)) = oldest_expendable(services)
+    {
         let root = store.root.clone();
         if try_on_disk(move || disk_space(&root)).await?.spare > wanted {
             break;
@@ -263,7 +265,12 @@ fn oldest_expendable(services: &Services) -> Option<(String, String)> {
     let all = definitions
         .snapshots
         .iter()
-        .filter_map(|(volume, history)| Some((volume, history.oldest_expendable(here)?)));
+        .filter_map(|(volume, history)| {
+            // A restore in place may be about to read any of the snapshots.
+            let last_move = definitions.volume_moves.get(volume);
+            let is_idle = last_move.is_none_or(|last| !last.is_in_progress());
+            Some((volume, history.oldest_expendable(here).filter(|_| is_idle)?))
+        });
     let (volume, oldest) = all.min_by_key(|(_, snapshot)| snapshot.taken)?;
     Some((volume.clone(), oldest.id.clone()))
 }

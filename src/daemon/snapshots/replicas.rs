@@ -181,12 +181,8 @@ pub(crate) async fn download(
     progress: &Progress,
 ) -> Result<(), SnapshotError> {
     let restic = services.snapshots.restic().await?;
-    let fills_holes = snapshot.apparent_bytes > snapshot.bytes && !restic.restores_sparse();
-    let needed = if fills_holes {
-        snapshot.apparent_bytes
-    } else {
-        snapshot.bytes
-    };
+    let needed = restic.restored_size(snapshot);
+    let fills_holes = needed > snapshot.bytes;
     let path = dir.to_owned();
     let spare = try_on_disk(move || disk_space(&path)).await?.spare;
     if needed > spare {

@@ -14,6 +14,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
+use crate::model::snapshot::Snapshot;
 use crate::runtime::volume::ByteCounter;
 
 /// The first version with compression.
@@ -108,8 +109,16 @@ impl Restic {
             .ok_or(ResticError::NotInstalled)
     }
 
-    /// Whether [`Self::restore`] creates holes.
-    pub(super) fn restores_sparse(&self) -> bool {
+    /// The bytes that [`Self::restore`] allocates for a snapshot.
+    pub(super) fn restored_size(&self, snapshot: &Snapshot) -> u64 {
+        if self.restores_sparse() {
+            snapshot.bytes
+        } else {
+            snapshot.bytes.max(snapshot.apparent_bytes)
+        }
+    }
+
+    fn restores_sparse(&self) -> bool {
         self.version >= SPARSE_VERSION
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::operation::Progress;
 use super::takeover::{Takeover, TakeoverError};
-use super::{SnapshotError, VolumeLock};
+use super::{SnapshotError, VolumeLock, capture};
 use crate::activation::ActivationInput;
 use crate::admin::api::{ApiError, OperationView, RestoredVolume, VolumeContent};
 use crate::base::id::{ComponentName, NodeId};
@@ -25,7 +25,7 @@ use crate::daemon::rpc::volume_moves::{FitError, check_fit};
 use crate::model::Component;
 use crate::model::component::{VolumeKind, Workload};
 use crate::model::event_kind::EventKind;
-use crate::model::snapshot::{SnapshotSupport, Trigger};
+use crate::model::snapshot::{Snapshot, SnapshotSupport, Trigger};
 use crate::observe::events::Subject;
 use crate::registry::rows::{Definitions, volume_restores};
 use crate::runtime::docker::CopyError;
@@ -201,20 +201,37 @@ async fn execute(
         }
     }
 
-    let import = copier
-        .begin_import(&Vec::from_iter(names.iter().cloned()))
+    lock.volumes
+        .retain(|volume| existing.contains(volume) && !options.no_snapshot);
+    let names = Vec::from_iter(names.iter().cloned());
+    let writers = services.check_no_foreign_writer(&names).await;
+    writers.map_err(TakeoverError::Stop)?;
+    let snapshots = step
+        .volumes
+        .iter()
+        .map(|volume| find_snapshot(services, volume));
+    let snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
+    if !fits_beside_staging(services, &snapshots, &existing, &lock).await? {
+        // The snapshot of the current data needs the staging copies, so it has to come first.
+        if !lock.volumes.is_empty() {
+            progress.warn("disk space is short, so the volume is unavailable during the download");
+            displace(services, &mut takeover, &mut lock, progress).await?;
+        }
+        for name in &existing {
+            copier.discard_staging(name).await?;
+        }
+    }
+    let import = copier.begin_import(&names).await?;
+    for (volume, snapshot) in step.volumes.iter().zip(&snapshots) {
+        populate(
+            services,
+            snapshot.as_ref(),
+            &import.dir(&volume.name),
+            progress,
+        )
         .await?;
-    for volume in &step.volumes {
-        populate(services, volume, &import.dir(&volume.name), progress).await?;
     }
-    let needs_snapshot = !existing.is_empty() && !options.no_snapshot;
-    lock.volumes.retain(|volume| existing.contains(volume));
-    progress.phase("stopping instances that write to the volume", None);
-    takeover.stop_writers().await?;
-    if needs_snapshot {
-        let created = super::create(services, &lock, Trigger::Restore, progress).await;
-        created.map_err(RestoreError::UndoSnapshot)?;
-    }
+    displace(services, &mut takeover, &mut lock, progress).await?;
     progress.phase("committing", None);
     copier.keep(import).await?;
     takeover.commit().await?;
@@ -226,35 +243,100 @@ async fn execute(
     Ok(())
 }
 
+/// Returns the snapshot that a volume receives, with the name of the volume that it was taken of.
+fn find_snapshot(
+    services: &Services,
+    target: &RestoredVolume,
+) -> Result<Option<(String, Snapshot)>, RestoreError> {
+    let VolumeContent::Snapshot { volume, id, .. } = target.content.clone() else {
+        return Ok(None);
+    };
+    let definitions = services.catalog.read();
+    match definitions
+        .snapshots
+        .get(&volume)
+        .and_then(|history| history.find(&id))
+    {
+        Some(snapshot) => Ok(Some((volume, snapshot.clone()))),
+        None => Err(RestoreError::UnknownSnapshot { volume, id }),
+    }
+}
+
+/// Whether the downloads fit on the disk together with the staging copies of the `existing` volumes,
+/// of which the `displaced` ones need a snapshot.
+///
+/// # Errors
+/// The restore is bound to fail, and should do so before the application stops.
+async fn fits_beside_staging(
+    services: &Services,
+    snapshots: &[Option<(String, Snapshot)>],
+    existing: &[String],
+    displaced: &VolumeLock,
+) -> Result<bool, RestoreError> {
+    let copier = super::copier(services)?;
+    let Some(first) = existing.first() else {
+        return Ok(true);
+    };
+    let (mut staged, mut growth) = (0, 0);
+    for name in existing {
+        let (present, complete) = copier.staging_space(name).await?;
+        staged += present;
+        if displaced.volumes.contains(name) {
+            growth += complete.saturating_sub(present);
+            let bytes = copier.usage(name).await?.expanded_bytes;
+            let expansion = capture::check_expansion(services, name, bytes).await;
+            expansion.map_err(RestoreError::UndoSnapshot)?;
+        }
+    }
+    let restic = services.snapshots.restic().await;
+    let size = |(_, one): &(_, Snapshot)| {
+        restic
+            .as_ref()
+            .map_or(0, |restic| restic.restored_size(one))
+    };
+    let needed: u64 = snapshots.iter().flatten().map(size).sum();
+    let spare = copier.disk_space(first).await?.spare;
+    if growth > spare {
+        return Err(RestoreError::UndoSnapshot(CopyError::NoSpace.into()));
+    }
+    if needed > spare + staged {
+        let spare = spare + staged;
+        return Err(SnapshotError::NoSpace { needed, spare }.into());
+    }
+    Ok(needed + growth <= spare)
+}
+
+/// Stops the writers, and takes a snapshot of the locked volumes unless that was done already.
+async fn displace(
+    services: &Services,
+    takeover: &mut Takeover,
+    lock: &mut VolumeLock,
+    progress: &Progress,
+) -> Result<(), RestoreError> {
+    progress.phase("stopping instances that write to the volume", None);
+    takeover.stop_writers().await?;
+    if !lock.volumes.is_empty() {
+        let created = super::create(services, lock, Trigger::Restore, progress).await;
+        created.map_err(RestoreError::UndoSnapshot)?;
+        lock.volumes.clear();
+    }
+    Ok(())
+}
+
 /// Writes a volume's new contents to `dir/data`.
 async fn populate(
     services: &Services,
-    target: &RestoredVolume,
+    snapshot: Option<&(String, Snapshot)>,
     dir: &Path,
     progress: &Progress,
 ) -> Result<(), RestoreError> {
-    let tree = dir.join("data");
-    match &target.content {
-        VolumeContent::Snapshot { volume, id, .. } => {
-            let snapshot = services
-                .catalog
-                .read()
-                .snapshots
-                .get(volume)
-                .and_then(|history| history.find(id))
-                .cloned();
-            let snapshot = snapshot.ok_or_else(|| RestoreError::UnknownSnapshot {
-                volume: volume.clone(),
-                id: id.clone(),
-            })?;
-            Ok(super::download(services, volume, &snapshot, dir, progress).await?)
-        }
-        VolumeContent::Empty => {
-            tokio::fs::create_dir(&tree).await?;
-            // The mode of a new Docker volume, regardless of the daemon's umask.
-            Ok(tokio::fs::set_permissions(tree, Permissions::from_mode(0o755)).await?)
-        }
+    if let Some((volume, snapshot)) = snapshot {
+        return Ok(super::download(services, volume, snapshot, dir, progress).await?);
     }
+    let tree = dir.join("data");
+    tokio::fs::create_dir(&tree).await?;
+    // The mode of a new Docker volume, regardless of the daemon's umask.
+    Ok(tokio::fs::set_permissions(tree, Permissions::from_mode(0o755)).await?)
 }
 
 fn record_event(services: &Services, target: &RestoredVolume, error: Option<&RestoreError>) {

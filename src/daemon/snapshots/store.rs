@@ -322,13 +322,4 @@ mod tests {
             assert_eq!(read(&dir, &file, 1, u64::MAX), Ok((4, b"ood".to_vec())));
         }
     }
-
-    #[test]
-    fn writes_stop_at_the_quota_and_at_the_reserve() {
-        let used = AtomicU64::new(0);
-        let attempt = |spare, bytes| reserve(&used, DiskSpace { total: 400, spare }, bytes);
-        assert_eq!(attempt(50, 60), Err(StoreError::DiskFull));
-        assert_eq!(attempt(300, 60), Ok(()));
-        assert_eq!(attempt(240, 60), Err(StoreError::QuotaExceeded(100)));
-    }
 }

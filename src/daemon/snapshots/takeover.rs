@@ -11,7 +11,7 @@ use crate::base::id::NodeId;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::moves::error::MoveError;
 use crate::daemon::rpc::RpcError;
-use crate::daemon::rpc::fencing::{FindExistingVolume, GetEpochs};
+use crate::daemon::rpc::fencing::{FindForeignVolume, GetEpochs};
 use crate::model::volume_move::VolumeAccess;
 use crate::model::volume_restore::{BootGate, RestoreQuorum, Superseded, is_majority};
 use crate::registry::edit::EditError;
@@ -50,11 +50,6 @@ pub(crate) enum TakeoverError {
     Ambiguous(String),
     #[error("volumes {0} and {1} must be on the same node; restore them together")]
     SplitGroup(String, String),
-    #[error(
-        "node {node} has a stale copy of volume {volume}, which the restore would overwrite; choose \
-         another node or, if the copy is not needed, run `maelctl volume rm {volume} --on {node}`"
-    )]
-    StaleCopy { volume: String, node: String },
     #[error(
         "another volume named {volume} already exists on node {node}; choose another node or, if \
          that volume's data is not needed, run `docker volume rm {volume}` on {node}"
@@ -112,36 +107,25 @@ pub(crate) async fn check(
         return Err(TakeoverError::NoQuorum(members.len()));
     }
     let owners = check_owners(services, volumes, to)?;
-    let is_stale = |volume: &str| {
-        let definitions = services.catalog.read();
-        let last = definitions.volume_moves.get(volume);
-        last.is_some_and(|last| last.access(to) == VolumeAccess::Stale)
-    };
     let mut incoming = volumes.clone();
-    incoming.retain(|volume| owners.get(volume) != Some(&to) || is_stale(volume));
-    incoming.retain(|volume| !is_replaceable(services, volume, to));
+    incoming.retain(|volume| owners.get(volume) != Some(&to) && !is_stale(services, volume, to));
     let node = services.node_bindings.name(to);
     match services
         .cluster
-        .call(to, &FindExistingVolume(incoming))
+        .call(to, &FindForeignVolume(incoming))
         .await
     {
         Ok(None) => Ok(()),
-        Ok(Some(volume)) if is_stale(&volume) => Err(TakeoverError::StaleCopy { volume, node }),
         Ok(Some(volume)) => Err(TakeoverError::Exists { volume, node }),
         Err(error) => Err(TakeoverError::Target(node, error)),
     }
 }
 
-/// Whether a restore may replace any copy of `volume` on `node`, after taking a snapshot of it. A
-/// rolling reboot leaves such copies on every node. A diverged copy needs an operator's decision.
-pub(crate) fn is_replaceable(services: &Services, volume: &str, node: NodeId) -> bool {
+/// Whether a move or a restore has made any copy of `volume` on `node` stale.
+pub(crate) fn is_stale(services: &Services, volume: &str, node: NodeId) -> bool {
     let definitions = services.catalog.read();
     let last = definitions.volume_moves.get(volume);
-    let owners = volume_restores::owners(&definitions, volume);
-    !owners.is_empty()
-        && !owners.contains(&node)
-        && last.is_some_and(|last| last.stale.contains(&node) && !last.diverged.contains(&node))
+    last.is_some_and(|last| last.access(node) == VolumeAccess::Stale)
 }
 
 impl Takeover {
@@ -220,7 +204,7 @@ impl Takeover {
         Ok(())
     }
 
-    /// Removes the copies that this restore has created in vain, which would block the next attempt.
+    /// Removes the copies that this restore has created in vain.
     async fn remove_incoming(&self) {
         let (services, me) = (&self.services, self.services.me.node);
         for volume in self.quorum.volumes() {

@@ -1,8 +1,7 @@
-//! Tests for snapshot ordering, retention, scheduling and protection.
+//! Tests for snapshot ordering, retention, and scheduling.
 
 use super::*;
 
-const HOUR: Duration = Duration::from_secs(3600);
 const OWNER: NodeId = NodeId(1);
 const LOCAL: &[Location] = &[Location::Node(OWNER)];
 const PEERS: &[Location] = &[Location::Node(NodeId(2)), Location::Node(NodeId(3))];
@@ -36,6 +35,13 @@ fn snapshot(hour: u32, locations: &[Location]) -> Snapshot {
     }
 }
 
+fn within_hour(hour: u32, id: u32, locations: &[Location]) -> Snapshot {
+    Snapshot {
+        taken: at(hour).after(Duration::from_secs(id.into())),
+        ..snapshot(id, locations)
+    }
+}
+
 fn extend(history: &mut SnapshotHistory, snapshots: impl IntoIterator<Item = Snapshot>) {
     for snapshot in snapshots {
         let now = snapshot.taken;
@@ -58,39 +64,73 @@ fn ids(history: &SnapshotHistory) -> String {
 }
 
 #[test]
-fn retention_keeps_the_last_three_and_seven_daily_even_after_snapshots_stop() {
+fn retention_keeps_hourly_and_daily_snapshots_even_after_snapshots_stop() {
     let mut history = hourly(0..250, PEERS);
     history.expire(&SnapshotPolicy::default(), at(100_000));
-    assert_eq!(ids(&history), "249 248 247 239 215 191 167 143 119 95");
+    let day = Vec::from_iter((225..250).rev().map(|hour| hour.to_string())).join(" ");
+    assert_eq!(ids(&history), format!("{day} 215 191 167 143 119 95"));
+}
+
+#[test]
+fn frequent_snapshots_do_not_displace_the_hourly_ones() {
+    let mut history = hourly(0..3, PEERS);
+    extend(&mut history, (10..30).map(|id| within_hour(3, id, PEERS)));
+    assert_eq!(ids(&history), "29 28 27 2 1 0");
 }
 
 #[test]
 fn less_durable_snapshots_do_not_displace_replicated_ones() {
     let mut history = hourly(0..1, &[Location::Offsite]);
-    extend(&mut history, [snapshot(1, PEERS), snapshot(2, &PEERS[..1])]);
-    extend(&mut history, (3..20).map(|hour| snapshot(hour, LOCAL)));
+    let locations = [PEERS, &PEERS[..1]].into_iter().chain([LOCAL; 17]);
+    extend(
+        &mut history,
+        (1..).zip(locations).map(|(id, at)| within_hour(0, id, at)),
+    );
     assert_eq!(ids(&history), "19 18 17 2 1 0");
     assert_eq!(history.latest_outside(OWNER).unwrap().id, "2");
 }
 
 #[test]
-fn retried_releases_keep_the_first_snapshot_for_a_day() {
+fn unscheduled_snapshots_last_a_week() {
     let mut history = SnapshotHistory::default();
-    let release = |hour| Snapshot {
-        trigger: Trigger::Release,
+    let triggers = [Trigger::Manual, Trigger::Release, Trigger::Restore];
+    let unscheduled = (0..).zip(triggers).map(|(hour, trigger)| Snapshot {
+        trigger,
         ..snapshot(hour, PEERS)
-    };
-    extend(&mut history, (0..5).map(release));
-    assert_eq!(ids(&history), "4 3 2 1 0");
-    extend(&mut history, [snapshot(30, PEERS)]);
-    assert_eq!(ids(&history), "30 4 3 2");
+    });
+    extend(&mut history, unscheduled);
+    extend(&mut history, (3..169).map(|hour| snapshot(hour, PEERS)));
+    assert!(ids(&history).ends_with(" 47 23 2 1 0"));
+    extend(&mut history, (169..172).map(|hour| snapshot(hour, PEERS)));
+    assert!(ids(&history).ends_with(" 47 23"));
+}
+
+#[test]
+fn the_last_snapshot_of_a_long_idle_volume_outlasts_the_damage_that_follows() {
+    let mut history = hourly(0..1, PEERS);
+    extend(&mut history, (500..530).map(|hour| snapshot(hour, PEERS)));
+    assert!(history.find("0").is_some());
+}
+
+#[test]
+fn a_full_disk_gives_up_the_oldest_snapshot_but_never_the_last() {
+    let mut history = hourly(0..3, PEERS);
+    history.insert(Snapshot {
+        trigger: Trigger::Restore,
+        ..snapshot(3, PEERS)
+    });
+    history.insert(snapshot(4, LOCAL));
+    while let Some(oldest) = history.oldest_expendable(PEERS[0]).cloned() {
+        assert_eq!(history.snapshots.pop(), Some(oldest));
+    }
+    assert_eq!(ids(&history), "4 3 2");
 }
 
 #[test]
 fn snapshots_of_a_deleted_volume_last_seven_days() {
     let mut history = hourly(0..2, PEERS);
     history.retire(at(2));
-    extend(&mut history, (3..20).map(|hour| snapshot(hour, PEERS)));
+    extend(&mut history, (3..20).map(|id| within_hour(3, id, PEERS)));
     history.expire(&SnapshotPolicy::default(), at(169));
     assert_eq!(ids(&history), "19 18 17 1 0");
     history.expire(&SnapshotPolicy::default(), at(170));
@@ -107,7 +147,7 @@ fn later_snapshots_of_a_stale_copy_rank_below_the_restored_volume() {
     let stale = hourly(5..9, LOCAL);
     for siblings in [[&restored, &stale], [&stale, &restored]] {
         let merged = SnapshotHistory::merge(siblings.map(Clone::clone)).unwrap();
-        assert_eq!(ids(&merged), "1 8 7 6 0");
+        assert_eq!(ids(&merged), "1 8 7 6 5 0");
     }
 }
 
@@ -144,32 +184,32 @@ fn retries_back_off_up_to_the_interval() {
 }
 
 #[test]
-fn only_fresh_replicas_at_other_known_locations_protect() {
-    let check = |history: &SnapshotHistory, others: &[Location], hour| {
-        let (node, policy) = ((OWNER, SnapshotSupport::Available), Default::default());
-        history.protection(&policy, node, &others.iter().copied().collect(), at(hour))
-    };
-    assert_eq!(check(&hourly(0..0, PEERS), PEERS, 1), Protection::Pending);
+fn retries_of_an_upload_neither_take_nor_delay_a_snapshot() {
     let mut history = hourly(0..1, PEERS);
-    assert_eq!(check(&history, PEERS, 3), Protection::Protected);
-    assert_ne!(check(&history, &[], 3), Protection::Protected);
-    assert_eq!(check(&history, PEERS, 4), Protection::Overdue(None));
+    let minute = |minutes: u64| Wall(minutes * 60_000);
+    let status = history.status.as_mut().unwrap();
+    (status.failures, status.attempted) = (6, minute(31));
+    assert!(history.recent(HOUR, minute(59)).is_some());
+    assert!(!history.is_due(HOUR, true, minute(59)));
+    assert!(history.recent(HOUR, minute(60)).is_none());
+    assert!(history.is_due(HOUR, true, minute(60)));
+}
+
+#[test]
+fn local_snapshots_are_overdue_only_if_another_location_was_missed() {
+    let mut history = hourly(0..1, PEERS);
+    assert!(!history.is_overdue(HOUR, at(3)));
+    assert!(history.is_overdue(HOUR, at(4)));
     history.insert(snapshot(4, LOCAL));
-    assert_eq!(check(&history, &[], 4), Protection::LocalOnly);
-    let warning = Some("full".to_owned());
-    history.status.as_mut().unwrap().warning = warning.clone();
-    assert_eq!(check(&history, PEERS, 4), Protection::Overdue(warning));
+    assert!(!history.is_overdue(HOUR, at(4)));
+    history.status.as_mut().unwrap().warning = Some("full".to_owned());
+    assert!(history.is_overdue(HOUR, at(4)));
 }
 
 #[test]
 fn an_invalid_setting_names_its_field() {
     let update = |json| SnapshotPolicy::default().updated(&serde_json::from_value(json).unwrap());
-    for (field, text) in [
-        ("every", "1s"),
-        ("keep", "soon"),
-        ("max_freeze", "1h"),
-        ("command", "tar 'c"),
-    ] {
+    for (field, text) in [("every", "1s"), ("keep", "soon"), ("max_freeze", "1h")] {
         assert_eq!(
             update(serde_json::json!({field: text})).unwrap_err().0,
             field

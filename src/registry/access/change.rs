@@ -12,12 +12,11 @@ use crate::model::cfg::{CfgKey, CfgName};
 use crate::model::component::VolumeKind;
 use crate::model::{Component, Source};
 use crate::registry::edit::EditError;
+use crate::registry::rows::Definitions;
 use crate::registry::rows::authors::Input;
 use crate::registry::rows::previews::Preview;
 use crate::registry::rows::releases::{ProjectSnapshot, SettingRow, SnapshotKind, dropped_sources};
 use crate::registry::rows::settings::Setting;
-use crate::registry::rows::snapshot_policies::SnapshotPolicyRows;
-use crate::registry::rows::{Definitions, Rows as _};
 
 /// What an edit changes. `None` and `false` mean removal.
 #[derive(Debug)]
@@ -27,10 +26,9 @@ pub(crate) struct Change<'a> {
     pub(super) components: BTreeMap<ComponentName, Option<Component>>,
     pub(super) sources: BTreeMap<SourceName, Option<Source>>,
     pub(super) settings: BTreeMap<CfgKey, bool>,
-    pub(super) dump_commands: BTreeMap<String, bool>,
     /// Newly discovered image volumes.
     pub(super) declared: Vec<(ComponentName, String)>,
-    /// Volumes that are seeded, restored or imported.
+    /// Volumes that are seeded, restored.
     pub(super) filled: BTreeSet<String>,
     /// Components that are run, stopped or restarted.
     pub(super) operated: BTreeSet<ComponentName>,
@@ -46,7 +44,6 @@ impl<'a> Change<'a> {
             components: BTreeMap::new(),
             sources: BTreeMap::new(),
             settings: BTreeMap::new(),
-            dump_commands: BTreeMap::new(),
             declared: Vec::new(),
             filled: BTreeSet::new(),
             operated: BTreeSet::new(),
@@ -96,13 +93,6 @@ impl<'a> Change<'a> {
                 if known.iter().all(|one| one.source != volume) {
                     self.declared.push((name.clone(), volume.to_owned()));
                 }
-            }
-        } else if kind == SnapshotPolicyRows::KIND {
-            let policy = doc().unwrap_or_default();
-            let command = policy["command"].as_str();
-            if command != self.before.snapshot_policies.get(name).command.as_deref() {
-                self.dump_commands
-                    .insert(name.to_owned(), command.is_some());
             }
         } else if let Some((SnapshotKind::Target, target)) = ProjectSnapshot::written_by(write) {
             self.begin_release(&target);

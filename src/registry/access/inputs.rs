@@ -23,8 +23,8 @@ pub(crate) fn check_input(
         .map_or(Ok(()), |author| check_author(component, input, author))
 }
 
-/// Checks every input before a process of the component starts: an instance, a health check, an
-/// `exec` or a dump command.
+/// Checks every input before a process of the component starts: an instance, a health check or an
+/// `exec`.
 pub(crate) fn check_all_inputs(
     definitions: &Definitions,
     component: &Component,
@@ -112,12 +112,8 @@ impl<'a> Change<'a> {
             .sources
             .iter()
             .map(|(name, new)| (Input::Source(name.clone()), new.is_some()));
-        let commands = self
-            .dump_commands
-            .iter()
-            .map(|(name, exists)| (Input::DumpCommand(name.clone()), *exists));
         let mut authors = BTreeMap::new();
-        for (input, exists) in settings.chain(sources).chain(commands) {
+        for (input, exists) in settings.chain(sources) {
             let author = self.author(&input).filter(|_| exists);
             authors.insert(input, author);
         }
@@ -197,7 +193,7 @@ impl<'a> Change<'a> {
             | Input::Alias(name, _) => Some(name.clone()),
             Input::Setting(key) => key.component.clone(),
             Input::Source(name) => Some(self.sources.get(name)?.as_ref()?.component.clone()),
-            Input::Volume(_) | Input::DumpCommand(_) => None,
+            Input::Volume(_) => None,
         }
     }
 
@@ -269,7 +265,7 @@ impl<'a> Change<'a> {
                 inputs.insert(Input::Definition(writer.name.clone()));
                 inputs.extend(self.setting_inputs(writer));
             }
-            inputs.extend([Input::DumpCommand(volume.clone()), Input::Volume(volume)]);
+            inputs.insert(Input::Volume(volume));
         }
         // A call runs a job or function with input that the caller chooses.
         if matches!(component.kind, Kind::Job | Kind::Function) {

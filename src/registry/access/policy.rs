@@ -137,7 +137,7 @@ impl Change<'_> {
         for (key, exists) in &self.settings {
             self.check_setting(token, key, *exists)?;
         }
-        for volume in self.filled.iter().chain(self.dump_commands.keys()) {
+        for volume in &self.filled {
             self.check_volume(token, volume)?;
         }
         self.operated

@@ -112,11 +112,6 @@ impl ProjectSnapshot {
         for (name, doc) in &self.sources {
             values.insert(Input::Source(name.clone()), doc.clone());
         }
-        for (volume, update) in &self.policies {
-            if let Some(command) = &update.command {
-                values.insert(Input::DumpCommand(volume.clone()), json!(command));
-            }
-        }
         values
     }
 }

@@ -23,8 +23,7 @@ use crate::registry::edit::{Edit, EditError};
 use crate::registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
 use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
 use crate::registry::rows::{
-    Definitions, ParsedRow, components, image_volumes, owners, revisions, settings,
-    snapshot_policies, sources,
+    Definitions, ParsedRow, components, image_volumes, owners, revisions, settings, sources,
 };
 use crate::registry::secrets::{self, ClusterKey};
 use crate::registry::store::Store;
@@ -670,15 +669,10 @@ fn input_written_during_a_partition_is_withheld_from_a_privileged_instance() {
         assert!(component.network.is_some());
         catalog.decrypted_settings(&component).map(drop)
     };
-    let dump = serde_json::from_value(json!({"command": "id"})).unwrap();
     for (edit, input) in [
         (put_setting("shop/KEY", "x"), "setting shop/KEY"),
         (sources::put(route("/"), Any), "event source shop"),
         (owners::fill_volume("shop-data".into()), "volume shop-data"),
-        (
-            snapshot_policies::put("shop-data".into(), dump),
-            "dump command of shop-data",
-        ),
         (
             put("shop-db", json!({"volumes": ["shop-data:/data"]})),
             "component shop-db",

@@ -26,7 +26,6 @@ pub(crate) enum Input {
     Setting(CfgKey),
     Source(SourceName),
     Volume(String),
-    DumpCommand(String),
 }
 
 impl Input {
@@ -40,7 +39,6 @@ impl Input {
             Self::Setting(key) => format!("setting {}", key.row_name()),
             Self::Source(name) => format!("event source {name}"),
             Self::Volume(name) => format!("volume {name}"),
-            Self::DumpCommand(name) => format!("dump command of {name}"),
         }
     }
 
@@ -58,10 +56,6 @@ impl Input {
             }
             Self::Setting(key) => format!("cfg put {}", key.flags()),
             Self::Source(name) => format!("es put {name}"),
-            Self::DumpCommand(_) => {
-                return "an admin must first remove or replace the volume's database dump command"
-                    .to_owned();
-            }
             Self::Volume(name) => {
                 return format!(
                     "an admin must review the volume's data and mark it as trusted with `maelctl volume accept {name}`, or else remove the volume"

@@ -62,7 +62,7 @@ impl OwnerRows {
     }
 }
 
-/// Announces a restore or an import into `volume`, before any data is written.
+/// Announces a restore into `volume`, before any data is written.
 pub(crate) fn fill_volume(volume: String) -> Edit {
     Edit::new(|_, _| {
         Ok(EditOutcome {

@@ -284,7 +284,7 @@ pub(crate) fn apply(
     let answer = resolution.and_then(|one| one.answer);
     let is_expected = resolution.is_some_and(|one| one.fingerprint == found.fingerprint);
     if !is_new && !is_expected && base.entries.is_empty() && !live.is_empty() {
-        // An import has replaced the content on purpose.
+        // A restore of another volume has replaced the content on purpose.
         return Ok(record(volume, &[BASE, SEEN], seed.index)?);
     }
     let mut paths = merge.updates.clone();

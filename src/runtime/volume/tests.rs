@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::PathBuf;
 use std::process::Command;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
 use rustix::fs::{CWD, RenameFlags, XattrFlags};
 use tar::{EntryType, Header};
 
+use super::extract::Origin;
 use super::staging::{Staging, Writers};
 use super::*;
 use crate::base::hash::hash64;
@@ -38,7 +40,8 @@ impl Sandbox {
             [ "$(id -u)" != 0 ] || chown -hR 3000000:71 .
             chmod 4755 program; chmod 2750 empty .; touch -d @-1.25 program"#);
         // The ID 10 is a newline in the binary form.
-        let acl = acl::from_text(b"user::rwx,user:10:rw-,group::---,mask::rw-,other::---").unwrap();
+        // user::rwx,user:10:rw-,group::---,mask::rw-,other::---
+        let acl = hex::decode("0200000001000700ffffffff020006000a00000004000000ffffffff10000600ffffffff20000000ffffffff").unwrap();
         for (path, name, value) in [
             ("live", "user.a=%3D", &b"\0\n\xff"[..]),
             ("live/twin", "system.posix_acl_access", &acl),
@@ -118,27 +121,23 @@ impl Sandbox {
         assert_eq!(self.describe("live"), self.describe(copy));
     }
 
-    async fn pack(&self) -> Result<Vec<u8>, CopyError> {
-        Ok(pack(self.path("live"))
-            .try_collect::<Vec<_>>()
-            .await?
-            .concat())
+    fn pack(&self) -> Result<Vec<u8>, CopyError> {
+        let mut tar = Vec::new();
+        archive::write(&self.path("live"), &mut tar).map(|()| tar)
     }
 
-    async fn unpack(&self, tar: Vec<u8>) -> Result<Usage, CopyError> {
-        writer::remove_tree(&self.path("copy"))?;
-        unpack(
-            io::Cursor::new(tar),
-            self.path("copy"),
-            ByteCounter::default(),
-        )
-        .await
+    fn unpack(&self, tar: Vec<u8>) -> Result<Usage, CopyError> {
+        let (copy, cancel) = (self.path("copy"), CancellationToken::new());
+        writer::remove_tree(&copy)?;
+        extract::extract(&mut &tar[..], &copy, Origin::Seed(Path::new("")), &cancel)?;
+        usage(&copy, &cancel)
     }
 
     fn staging(&self) -> Staging {
         Staging::open(
             &self.path("live"),
             &self.path("private"),
+            StagingMethod::Copy,
             &CancellationToken::new(),
         )
         .unwrap()
@@ -147,11 +146,11 @@ impl Sandbox {
     /// Runs one pass. Returns whether it was consistent, the version, and the bytes that were read.
     fn stage(&self, writers: Writers) -> (bool, u64, u64) {
         let (mut staging, copied) = (self.staging(), ByteCounter::default());
-        let pass = staging
+        let is_consistent = staging
             .update(writers, &copied, &CancellationToken::new())
             .unwrap();
         (
-            pass.is_consistent,
+            is_consistent,
             staging.save(None).unwrap().version,
             copied.load(Ordering::Relaxed),
         )
@@ -189,33 +188,31 @@ fn tar_of(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
     [tar, vec![0; 1024]].concat()
 }
 
-#[tokio::test]
-async fn archives_preserve_everything_and_are_compatible_with_gnu_tar() {
+#[test]
+fn archives_preserve_everything_and_are_compatible_with_gnu_tar() {
     let sandbox = Sandbox::filled();
     let outside = sandbox.describe("outside");
-    let tar = sandbox.pack().await.unwrap();
+    let tar = sandbox.pack().unwrap();
     assert!(tar.len() < 1 << 20, "holes take no space");
     fs::write(sandbox.path("x.tar"), &tar).unwrap();
-    assert_eq!(sandbox.unpack(tar).await.unwrap().files, 9);
+    assert_eq!(sandbox.unpack(tar).unwrap().files, 9);
     sandbox.assert_copy("copy");
     assert_eq!(sandbox.describe("outside"), outside);
 
-    sandbox.sh("mkdir gnu; tar -xpf x.tar -C gnu --acls --xattrs");
+    sandbox.sh("mkdir gnu; tar -xpf x.tar -C gnu --xattrs --xattrs-include='*'");
     sandbox.assert_copy("gnu");
     sandbox
         .unpack(sandbox.sh("tar -cS --xattrs -C live ."))
-        .await
         .unwrap();
     sandbox.assert_copy("copy");
     sandbox
-        .unpack(sandbox.sh("tar -cS --format gnu -C live ."))
-        .await
+        .unpack(sandbox.sh("tar -c --format gnu -C live ."))
         .unwrap();
     sandbox.sh("diff -r --no-dereference -x fifo live copy");
 }
 
-#[tokio::test]
-async fn hostile_archives_are_rejected() {
+#[test]
+fn hostile_archives_are_rejected() {
     use EntryType::{Char, Directory, GNULongName, Link, Regular, Symlink};
     let sandbox = Sandbox::new();
     let outside = sandbox.describe("outside");
@@ -248,7 +245,7 @@ async fn hostile_archives_are_rejected() {
         (Vec::new(), "empty"),
         (vec![0x1f; 2048], "corrupt"),
     ] {
-        let result = sandbox.unpack(tar).await;
+        let result = sandbox.unpack(tar);
         assert!(
             matches!(&result, Err(CopyError::Archive(text)) if text.contains(reason)),
             "{reason}: {result:?}"
@@ -257,30 +254,23 @@ async fn hostile_archives_are_rejected() {
     }
 }
 
-#[tokio::test]
-async fn an_archive_that_is_truncated_anywhere_is_rejected() {
+#[test]
+fn an_archive_that_is_truncated_anywhere_is_rejected() {
     let sandbox = Sandbox::new();
     sandbox.sh("echo x >live/a; truncate -s 1M live/b");
-    let tar = sandbox.pack().await.unwrap();
+    let tar = sandbox.pack().unwrap();
     for length in (0..tar.len()).step_by(256) {
-        let error = sandbox.unpack(tar[..length].to_vec()).await.unwrap_err();
+        let error = sandbox.unpack(tar[..length].to_vec()).unwrap_err();
         assert!(error.to_string().contains("truncated"), "{length}: {error}");
     }
 }
 
-#[tokio::test]
-async fn a_missing_root_entry_is_derived_from_the_files_or_the_live_volume() {
+#[test]
+fn a_missing_root_entry_is_derived_from_the_files() {
     let sandbox = Sandbox::new();
     for (file, root) in [("600", b"700\n"), ("644", b"755\n")] {
-        let tar = sandbox.sh(&format!(
-            "chmod 710 live; tar -c --mode {file} outside/file"
-        ));
-        sandbox
-            .staging()
-            .replace(&mut &tar[..], &CancellationToken::new())
-            .unwrap();
-        assert_eq!(sandbox.sh(&format!("stat -c %a {STAGED}")), b"710\n");
-        sandbox.unpack(tar).await.unwrap();
+        let tar = sandbox.sh(&format!(" tar -c --mode {file} outside/file"));
+        sandbox.unpack(tar).unwrap();
         assert_eq!(sandbox.sh("stat -c %a copy"), root);
     }
 }
@@ -382,8 +372,8 @@ fn swapping_entries_for_links_and_fifos_neither_leaks_nor_blocks() {
     sandbox.assert_copy(STAGED);
 }
 
-#[tokio::test]
-async fn a_tree_that_is_too_deep_is_an_error_and_can_be_removed() {
+#[test]
+fn a_tree_that_is_too_deep_is_an_error_and_can_be_removed() {
     let sandbox = Sandbox::new();
     let mut dir = reader::open_dir(CWD, sandbox.path("live").as_os_str()).unwrap();
     for _ in 0..3000 {
@@ -391,7 +381,7 @@ async fn a_tree_that_is_too_deep_is_an_error_and_can_be_removed() {
         dir = reader::open_dir(&dir, "deep".as_ref()).unwrap();
     }
     drop(dir);
-    let error = sandbox.pack().await.unwrap_err();
+    let error = sandbox.pack().unwrap_err();
     assert!(error.to_string().contains("too long"), "{error}");
     writer::remove_tree(&sandbox.path("live")).unwrap();
     assert!(!sandbox.path("live").exists());

@@ -29,11 +29,10 @@ pub(crate) struct DrainArgs {
     wait: bool,
     /// Move the node's volumes to other nodes without prompting. The volumes of a project move to
     /// the same node, and their components are stopped during the copy. Stale copies on that node
-    /// are deleted only if you confirm it
+    /// are saved as snapshots, and replaced
     #[arg(long)]
     move_volumes: bool,
-    /// Answer yes to all prompts: move the node's volumes (unless you pass --force), and permanently
-    /// delete the stale copies that block a move
+    /// Answer yes to all prompts: move the node's volumes (unless you pass --force)
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -133,9 +132,6 @@ async fn offer_moves(
             ));
             continue;
         }
-        if !remove_stale_copies(&proposal.volumes, to, args.yes, context).await? {
-            continue;
-        }
         let mut remaining = BTreeSet::from_iter(&proposal.volumes);
         while let Some(volume) = remaining.pop_first() {
             let moved = move_to::move_volume(volume, to, context).await?;
@@ -152,44 +148,6 @@ async fn offer_moves(
         return Err(Failure::new(Exit::Partial, text));
     }
     Ok(())
-}
-
-/// Offers to delete the stale copies that block a move to `node`. Returns whether none remain.
-async fn remove_stale_copies(
-    volumes: &[String],
-    node: &str,
-    yes: bool,
-    context: &Context,
-) -> Result<bool, Failure> {
-    let mut copies = context.client.volumes().await?.items;
-    copies.retain(|one| {
-        one.stale && volumes.contains(&one.name) && (one.node == node || one.node_id == node)
-    });
-    if copies.is_empty() {
-        return Ok(true);
-    }
-    let names = Vec::from_iter(copies.iter().map(|one| one.name.as_str()));
-    let problem = format!(
-        "node {node} has a stale copy of volume {}",
-        names.join(", ")
-    );
-    let prompt =
-        format!("The volume move is blocked: {problem}. Permanently delete the stale copy? [y/N] ");
-    if !(yes || (context.is_interactive() && context.confirm(&sanitized(&prompt))?)) {
-        context.print_status(&format!(
-            "{problem}, which blocks the volume move; if you no longer need that copy, \
-             delete it with `maelctl volume rm {} --on {node}`, then retry the drain",
-            names.join(" ")
-        ));
-        return Ok(false);
-    }
-    for name in names {
-        context.client.remove_volume(name, Some(node)).await?;
-        context.print_status(&format!(
-            "removed the stale copy of volume {name} on node {node}"
-        ));
-    }
-    Ok(true)
 }
 
 /// Lists the components that only this node can run, due to a volume, a constraint or no other node

@@ -24,7 +24,7 @@ const PROGRESS_EVERY: u32 = 10;
     after_help = "Components that mount the volume are stopped during the move, and their other volumes \
         move with them. Requests and other events for the stopped components are queued while the volume is \
         copied. If the move fails, the components restart on the original node. A stale copy of the volume \
-        stays on the original node; remove it before you move the volume back."
+        stays on the original node; a later move or restore to that node saves it as a snapshot and replaces it."
 )]
 pub(crate) struct Args {
     /// Name of the volume

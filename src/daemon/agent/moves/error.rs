@@ -5,6 +5,7 @@ use std::io;
 use crate::base::id::ComponentName;
 use crate::daemon::agent::volume_guard::MountError;
 use crate::daemon::deadline::StepTimeout;
+use crate::daemon::snapshots::SnapshotError;
 use crate::registry::edit::EditError;
 use crate::runtime::RuntimeError;
 use crate::runtime::docker::CopyError;
@@ -17,13 +18,13 @@ pub(crate) enum MoveError {
     #[error("the process runtime does not support volumes")]
     Unsupported,
     #[error(
-        "another container is using volume {name}; find the container with `docker ps -a --filter volume={name}` on node {node}, remove that container and try again"
+        "cannot save the stale copy of volume {name} as a snapshot before replacing it: {cause}. If the copy is not needed, remove it with `maelctl volume rm {name} --on {node}`"
     )]
-    InUse { name: String, node: String },
-    #[error(
-        "a stale copy of volume {name} exists (left by an earlier move or restore); remove the copy with `maelctl volume rm {name} --on {node}`"
-    )]
-    StaleCopy { name: String, node: String },
+    StaleCopy {
+        name: String,
+        node: String,
+        cause: Box<SnapshotError>,
+    },
     #[error(
         "volume {0} already exists on the target node and will not be overwritten: either an unrelated volume has the same name, or both nodes share one Docker engine"
     )]

@@ -23,9 +23,14 @@ use crate::model::volume_move::{Stage, VolumeMove};
 use crate::observe::events::Subject;
 use crate::registry::rows::node_bindings::VolumeGroup;
 use crate::registry::rows::volume_moves::{self, MoveSequenceNumbers};
+use crate::runtime::VolumeWriter;
+use crate::runtime::docker::CopyError;
 
 /// Timeout for Docker to remove the containers of stopped instances.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Timeout for the target to pull images and to save its stale copies, which may be large.
+const PREPARE_TIMEOUT: Duration = Duration::from_hours(6);
 
 /// Starts moving a group of volumes off this node in a background task.
 ///
@@ -117,6 +122,7 @@ impl Services {
             // arrives empty on the target.
             copier.has(name).await?;
         }
+        self.check_no_foreign_writer(&names).await?;
         let at_target = |cause| MoveError::OnNode(target.to_owned(), Box::new(cause));
         let offer = StreamRequest::Volumes(VolumeOffer {
             from: self.me.node,
@@ -125,7 +131,7 @@ impl Services {
         let stream = offer.send(&self.cluster.transport, to).await;
         let mut stream = stream.map_err(MoveError::Io).map_err(at_target)?;
         let prepared = read_response(&mut stream.receive);
-        let prepared = within(STEP_TIMEOUT, "pulling the images", prepared).await;
+        let prepared = within(PREPARE_TIMEOUT, "preparing the target node", prepared).await;
         prepared.map_err(at_target)?;
 
         self.advance(numbers.clone(), Stage::Preparing, target)
@@ -191,19 +197,21 @@ impl Services {
         };
         within(STEP_TIMEOUT, "stopping the instances", stopped).await?;
         let end = self.clock.mono().after(REMOVE_TIMEOUT);
-        loop {
-            let uses = self.runtime.volume_uses().await?;
-            match numbers.keys().find(|name| uses.get(*name) == Some(&true)) {
-                None => return Ok(()),
-                Some(name) if self.clock.mono() > end => {
-                    return Err(MoveError::InUse {
-                        name: name.clone(),
-                        node: self.own_name(),
-                    });
-                }
-                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        let names = Vec::from_iter(numbers.keys().cloned());
+        while let Some(writer) = self.runtime.volume_writers(&names).await?.pop() {
+            if self.clock.mono() > end {
+                return Err(in_use(writer));
             }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
+        Ok(())
+    }
+
+    /// Fails if a container that this node cannot stop writes to one of the volumes.
+    pub(crate) async fn check_no_foreign_writer(&self, names: &[String]) -> Result<(), MoveError> {
+        let writers = self.runtime.volume_writers(names).await?;
+        let foreign = writers.into_iter().find(|writer| writer.is_foreign);
+        foreign.map_or(Ok(()), |writer| Err(in_use(writer)))
     }
 
     async fn count_instances(&self, name: ComponentName) -> Result<usize, MoveError> {
@@ -250,6 +258,14 @@ impl Services {
     fn own_name(&self) -> String {
         self.node_bindings.name(self.me.node)
     }
+}
+
+fn in_use(
+    VolumeWriter {
+        volume, container, ..
+    }: VolumeWriter,
+) -> MoveError {
+    CopyError::InUse { volume, container }.into()
 }
 
 async fn read_response(receive: &mut (impl AsyncRead + Unpin)) -> Result<(), MoveError> {

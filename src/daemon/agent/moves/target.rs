@@ -1,7 +1,6 @@
 //! Target side of a volume move. Writes no registry rows; it only reports whether its copy is
 //! durable.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,10 +11,14 @@ use tokio_util::io::StreamReader;
 
 use super::error::MoveError;
 use super::{POLL_INTERVAL, VolumeMover, read_frame, write_frame};
+use crate::daemon::agent::Services;
 use crate::daemon::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
 use crate::daemon::rpc::stream::VolumeOffer;
+use crate::daemon::snapshots::operation::Progress;
+use crate::daemon::snapshots::{self, takeover};
 use crate::model::component::Workload;
-use crate::model::volume_move::{VolumeAccess, VolumeMove};
+use crate::model::snapshot::Trigger;
+use crate::model::volume_move::VolumeMove;
 use crate::proxy::PeerStream;
 
 /// Timeout for the source's move row to replicate here. Usually milliseconds, or one anti-entropy
@@ -27,15 +30,16 @@ const FRAME_BUFFER_CAPACITY: usize = 8;
 
 /// Receives the volumes offered by a peer.
 pub(crate) async fn serve(
-    moves: Arc<VolumeMover>,
+    services: &Services,
     offer: VolumeOffer,
     mut stream: PeerStream,
     abandoned: impl Future<Output = ()>,
 ) {
+    let moves = &services.moves;
     let result = match moves.acquire_lock().await {
         Ok(_lock) => {
             let result = tokio::select! {
-                result = moves.receive(&offer, &mut stream) => result,
+                result = moves.receive(services, &offer, &mut stream) => result,
                 () = abandoned => Err(MoveError::Abandoned),
                 () = moves.gone(offer.from) => Err(MoveError::SourceGone),
                 () = moves.stop.cancelled() => Err(MoveError::TargetStopping),
@@ -53,28 +57,44 @@ pub(crate) async fn serve(
 }
 
 impl VolumeMover {
-    async fn receive(&self, offer: &VolumeOffer, stream: &mut PeerStream) -> Result<(), MoveError> {
+    async fn receive(
+        &self,
+        services: &Services,
+        offer: &VolumeOffer,
+        stream: &mut PeerStream,
+    ) -> Result<(), MoveError> {
         let (copier, me) = (self.copier()?, self.view.me());
         let names: Vec<String> = offer.volumes.keys().cloned().collect();
         copier.check_access()?;
         copier.clear().await?;
         self.until_known(offer, |last, number| last.number == number)
             .await?;
-        self.check_absent(&names).await?;
+        let mut leftovers = Vec::new();
+        for name in &names {
+            // A claim remains where a component was pinned to another node without its data.
+            let is_claimed = self.catalog.read().volume_claims.on(me).contains(name);
+            if (is_claimed || takeover::is_stale(services, name, me)) && copier.has(name).await? {
+                leftovers.push(name.clone());
+            }
+        }
+        self.check_absent(&names, &leftovers).await?;
+        services.check_no_foreign_writer(&leftovers).await?;
         let group = self.catalog.read().moving_group(names.clone());
         for component in group.components.values() {
             if let Workload::Image(image) = &component.workload {
-                let fetched = copier.fetch(image).await;
-                fetched.map_err(|cause| MoveError::Image(component.name.clone(), cause))?;
+                let fetch = copier.fetch(image);
+                let fetch = fetch.map_err(|cause| MoveError::Image(component.name.clone(), cause));
+                within(STEP_TIMEOUT, "pulling the images", fetch).await?;
             }
         }
+        displace(services, &leftovers).await?;
         write_frame(&mut stream.send, &[]).await?;
 
         let first = read_frame(&mut stream.receive);
         let first = within(STEP_TIMEOUT, "stopping the instances", first).await?;
         self.until_known(offer, |last, number| last.may_write(me, number))
             .await?;
-        self.check_absent(&names).await?;
+        self.check_absent(&names, &leftovers).await?;
         let (frames, mut archive) = mpsc::channel(FRAME_BUFFER_CAPACITY);
         let archive = futures_util::stream::poll_fn(move |task| archive.poll_recv(task));
         let archive = StreamReader::new(archive.map(std::io::Result::Ok));
@@ -100,34 +120,35 @@ impl VolumeMover {
         within(ROW_TIMEOUT, "syncing the cluster state", wait).await
     }
 
-    /// Fails if any of the volumes already exists here. A move never overwrites data.
-    async fn check_absent(&self, names: &[String]) -> Result<(), MoveError> {
-        for name in names {
-            if !self.copier()?.has(name).await? {
-                continue;
+    /// Fails if one of the volumes exists here, apart from the `leftovers` of the same volumes.
+    async fn check_absent(&self, names: &[String], leftovers: &[String]) -> Result<(), MoveError> {
+        for name in names.iter().filter(|name| !leftovers.contains(name)) {
+            if self.copier()?.has(name).await? {
+                return Err(MoveError::Exists(name.clone()));
             }
-            let me = self.view.me();
-            let node = self
-                .view
-                .status()
-                .nodes
-                .get(&me)
-                .map(|info| info.name.clone());
-            let node = node.unwrap_or_else(|| me.to_string());
-            let definitions = self.catalog.read();
-            let last = definitions.volume_moves.get(name);
-            return Err(match last.map(|last| last.access(me)) {
-                Some(VolumeAccess::Stale) => MoveError::StaleCopy {
-                    name: name.clone(),
-                    node,
-                },
-                Some(VolumeAccess::Open | VolumeAccess::Paused) | None => {
-                    MoveError::Exists(name.clone())
-                }
-            });
         }
         Ok(())
     }
+}
+
+/// Saves the stale copies that the move replaces.
+async fn displace(services: &Services, names: &[String]) -> Result<(), MoveError> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    let (lock, progress) = (
+        services.snapshots.lock(names.to_vec()).await,
+        Progress::default(),
+    );
+    let saved = snapshots::create(services, &lock, Trigger::Restore, &progress).await;
+    for name in names {
+        services.moves.copier()?.discard_staging(name).await?;
+    }
+    saved.map(drop).map_err(|cause| MoveError::StaleCopy {
+        name: names.join(" "),
+        node: services.cluster.name(services.me.node),
+        cause: Box::new(cause),
+    })
 }
 
 /// Forwards frames until the empty terminator. Fails if the stream ends before it.

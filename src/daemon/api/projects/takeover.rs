@@ -101,8 +101,9 @@ impl ApiContext {
                 {
                     conflicts.insert(format!(
                         "{subject} has an anonymous volume at {path}, which is not migrated \
-                         automatically; run `docker volume create {volume}` on node {}, and copy the data \
-                         into its mount point with `docker cp -a {container}:{path}/. DIRECTORY`; {discard}",
+                         automatically; copy the data to node {}, as root, with `docker cp {container}:{path}/. - \
+                         | tar -xp --numeric-owner -C \"$(docker volume inspect -f '{{{{.Mountpoint}}}}' \
+                         $(docker volume create {volume}))\"`; {discard}",
                         self.cluster.name(home)
                     ));
                 }

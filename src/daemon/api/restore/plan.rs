@@ -448,7 +448,7 @@ impl<'a> Planner<'a> {
     }
 
     fn has_stale_copy(&self, volume: &str, node: NodeId) -> bool {
-        takeover::is_replaceable(self.context, volume, node)
+        self.owners.get(volume) != Some(&node)
             && self.context.nodes_with_volume(volume).contains(&node)
     }
 
@@ -483,11 +483,7 @@ impl<'a> Planner<'a> {
             }
             match takeover::check(self.context, names, node, self.selector.force).await {
                 Ok(()) => return Ok(node),
-                Err(
-                    error @ (TakeoverError::StaleCopy { .. }
-                    | TakeoverError::Exists { .. }
-                    | TakeoverError::Target(..)),
-                ) => {
+                Err(error @ (TakeoverError::Exists { .. } | TakeoverError::Target(..))) => {
                     rejections.push(error.to_string());
                 }
                 Err(error) => return Err(error.into()),

@@ -14,7 +14,7 @@ use crate::daemon::snapshots::{SnapshotError, maintenance};
 /// A pass only reads in-memory state, unless work is due.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Interval at which unchanged repositories are listed, to notice missing ones and a full disk.
+/// Interval at which unchanged repositories are listed, to notice missing ones.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct RepositoryController(pub(crate) Arc<Services>);

@@ -31,7 +31,7 @@ use crate::runtime::docker::client::{CallError, LONG_TIMEOUT, SHORT_TIMEOUT};
 use crate::runtime::docker::{events, marker, volumes};
 use crate::runtime::volume::extract::{Origin, extract};
 use crate::runtime::volume::writer::{create_private_dir, remove_tree};
-use crate::runtime::volume::{ByteCounter, CopyError, blocking, check_canceled, consume};
+use crate::runtime::volume::{CopyError, blocking, check_canceled, consume};
 
 /// Label of helper containers. The value is the node ID.
 pub(crate) const LABEL_IMPORT: &str = "maelstrom.import";
@@ -132,7 +132,7 @@ impl VolumeCopier {
         archives: impl AsyncRead + Unpin + Send + 'static,
     ) -> Result<PendingImport, CopyError> {
         let (import, names) = (self.begin_import(names).await?, names.to_vec());
-        consume(archives, ByteCounter::default(), move |input, cancel| {
+        consume(archives, move |input, cancel| {
             for name in names {
                 extract(input, &import.dir(&name).join("data"), Origin::Move, cancel)?;
             }
@@ -158,7 +158,7 @@ impl VolumeCopier {
         }
         let import = self.create_targets(&names).await?;
         let (tree, prefix) = (import.dir(name).join("data"), Path::new(VOLUMES).join(name));
-        consume(archive, ByteCounter::default(), move |input, cancel| {
+        consume(archive, move |input, cancel| {
             extract(input, &tree, Origin::Seed(&prefix), cancel)
         })
         .await?;

@@ -1,0 +1,151 @@
+//! The cost of snapshots and restores of large volumes, with and without reflinks. `scripts/bench
+//! snapshots` runs these. The repository is on the same node, but on another file system.
+
+#![expect(clippy::print_stdout, reason = "reports measurements")]
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use super::Fleet;
+use super::databases::parameter;
+use crate::support::maelctl;
+use crate::support::workstation::outcome;
+
+const POSTGRES: &str = "chown postgres /data
+exec setpriv --reuid postgres --regid postgres --clear-groups sh -ec '
+[ -d /data/pg ] || initdb --no-sync --data-checksums -A trust /data/pg
+rm -f /data/pg/postmaster.pid
+exec postgres -D /data/pg -k /dev/shm -c log_checkpoints=off'";
+
+fn file_systems() -> Vec<String> {
+    let kinds = std::env::var("SNAPSHOT_FS").unwrap_or_else(|_| "ext4 xfs".to_owned());
+    kinds.split(' ').map(str::to_owned).collect()
+}
+
+fn start(kind: &str, gigabytes: u32) -> Fleet {
+    let mut fleet = Fleet::powered_off("cost", 1);
+    fleet.format_volumes(0, kind, &format!("{gigabytes}G"));
+    fleet.boot_all();
+    fleet
+}
+
+/// Runs a command, and reports its duration, the CPU time of the daemon and restic, and the peak
+/// of the space that the volumes' file system uses beyond the volume's files.
+fn measure(fleet: &Fleet, label: &str, line: &str) {
+    let live = fleet.volume_dir(0, "data");
+    let used = || {
+        let disk = rustix::fs::statvfs(&live).expect("a file system");
+        (disk.f_blocks - disk.f_bfree) * disk.f_frsize
+    };
+    let cpu = || {
+        let daemon = procfs::process::Process::new(fleet.node(0).pid().cast_signed());
+        let stat = daemon.and_then(|daemon| daemon.stat()).expect("a process");
+        let ticks = stat.utime + stat.stime + (stat.cutime + stat.cstime).unsigned_abs();
+        ticks / procfs::ticks_per_second()
+    };
+    let (start, cpu_before, mut peak) = (Instant::now(), cpu(), 0);
+    let mut client = fleet.spawn(0, &format!("{line} --quiet"));
+    while client.try_wait().expect("a child").is_none() {
+        peak = peak.max(used());
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    let output = client.wait_with_output().expect("a status");
+    assert!(output.status.success(), "{output:?}");
+    let (time, cpu) = (start.elapsed(), cpu() - cpu_before);
+    let snapshot = fleet.snapshots(0, "data").remove(0);
+    let size = snapshot["bytes"].as_u64().expect("a size");
+    println!(
+        "{label}: {time:.0?}, CPU {cpu} s, volume {} MB, extra disk {} MB, last freeze {} ms",
+        size / 1_000_000,
+        peak.saturating_sub(size) / 1_000_000,
+        snapshot["freeze_ms"],
+    );
+}
+
+#[test]
+#[ignore = "requires root, dockerd, restic, XFS, Postgres and 40 GB of disk"]
+fn benchmark_busy_postgres() {
+    let gigabytes = parameter("SNAPSHOT_GB", 10);
+    for kind in file_systems() {
+        let fleet = start(&kind, 3 * gigabytes + 10);
+        let mut volumes = super::host_programs();
+        volumes.push("data:/data".to_owned());
+        let definition = json!({
+            "entrypoint": ["sh", "-c", POSTGRES], "volumes": volumes, "memory": "16GiB",
+            "env": {"PATH": super::postgres_path(), "PGHOST": "127.0.0.1", "PGUSER": "postgres"},
+            "kind": "worker", "health": {"command": ["pg_isready"], "interval": "30s"},
+            "stop": {"signal": "SIGQUIT"}, "start_timeout": "10m",
+        });
+        fleet.deploy_with("db", &definition);
+        // The limit is raised so that a long freeze is reported as a number.
+        fleet.ok(0, "volume set data --every off --max-freeze 5m");
+        let exec = |command: &str| -> Command {
+            let line = format!("exec db -- {command}");
+            maelctl::command(
+                &maelctl::address(fleet.node(0)),
+                &Vec::from_iter(line.split(' ')),
+            )
+        };
+        let run = |command: &str| {
+            let (code, text) = outcome(&mut exec(command));
+            assert_eq!(code, 0, "{command}: {text}");
+        };
+        // A unit of scale takes 15.7 MB.
+        run(&format!("pgbench -qi -I dtGp -s {}", gigabytes * 64));
+        let mut load = exec("pgbench -n -c 4 -R 200 -T 86400")
+            .spawn()
+            .expect("maelctl");
+        for round in 1..=parameter("SNAPSHOT_ROUNDS", 10) {
+            let label = format!("{kind}, Postgres at 200 tps, snapshot {round}");
+            measure(&fleet, &label, "volume snapshot data");
+            assert!(
+                load.try_wait().expect("a child").is_none(),
+                "the load has ended"
+            );
+        }
+        load.kill().expect("a process");
+        load.wait().expect("a status");
+        let label = format!("{kind}, Postgres, restore");
+        measure(
+            &fleet,
+            &label,
+            "volume restore data --no-snapshot --yes --timeout 20m",
+        );
+        run("pg_amcheck --install-missing postgres");
+        println!("{kind}, Postgres: pg_amcheck passed");
+    }
+}
+
+#[test]
+#[ignore = "requires root, dockerd, restic and XFS"]
+fn benchmark_many_files() {
+    let count = parameter("SNAPSHOT_FILES", 300_000);
+    for kind in file_systems() {
+        let fleet = start(&kind, 20);
+        // The application keeps appending to one file, so that a freeze is needed.
+        let env = json!({"BIND": "0.0.0.0", "WITNESS": "/data/lines"});
+        fleet.deploy_with("db", &json!({"volumes": ["data:/data"], "env": env}));
+        fleet.ok(0, "volume set data --every off --max-freeze 5m");
+        let dir = fleet.volume_dir(0, "data");
+        let path = |file: u32| dir.join(format!("{}/{file}", file / 1000));
+        for file in 0..count {
+            std::fs::create_dir_all(path(file).with_file_name("")).expect("a directory");
+            std::fs::write(path(file), file.to_string()).expect("a file");
+            let idle = std::fs::File::open(path(file)).expect("a file");
+            idle.set_modified(std::time::UNIX_EPOCH).expect("a time");
+        }
+        for (step, line) in [
+            ("snapshot 1", "volume snapshot data"),
+            ("snapshot 2", "volume snapshot data"),
+            ("restore", "volume restore data --no-snapshot --yes"),
+        ] {
+            measure(&fleet, &format!("{kind}, {count} idle files, {step}"), line);
+        }
+        for file in 0..count {
+            let content = std::fs::read_to_string(path(file));
+            assert_eq!(content.expect("a file"), file.to_string());
+        }
+    }
+}

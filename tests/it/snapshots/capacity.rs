@@ -1,0 +1,91 @@
+//! Snapshots and restores on disks that are nearly full.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::time::{Duration, UNIX_EPOCH};
+
+use super::Fleet;
+
+#[test]
+#[ignore = "requires root, dockerd, restic and XFS"]
+fn with_reflinks_a_volume_may_fill_most_of_its_disk() {
+    let mut fleet = Fleet::powered_off("reflink", 1);
+    fleet.format_volumes(0, "xfs", "400M");
+    fleet.boot_all();
+    fleet.deploy("db", "data");
+    let live = fleet.volume_dir(0, "data");
+    fs::write(live.join("idle"), vec![1; 210 << 20]).expect("a file");
+    let idle = File::open(live.join("idle")).expect("a file");
+    let long_ago = UNIX_EPOCH + Duration::from_secs(1);
+    idle.set_modified(long_ago).expect("a time");
+    assert!(fleet.run(0, "doctor").1.contains("cloned with reflinks"));
+
+    let staged = live.with_file_name("maelstrom/staging/data");
+    for text in ["first", "second"] {
+        fleet.write(0, "data", text);
+        fleet.snapshot(0, "data");
+        assert!(staged.join("idle").exists() && !staged.join("row").exists());
+    }
+    let instances = fleet.ok(0, "ps -o name");
+    fleet.fails(0, "volume restore data --yes", "not enough disk space");
+    assert_eq!(fleet.ok(0, "ps -o name"), instances);
+
+    fs::remove_file(live.join("idle")).expect("removed");
+    drop(idle);
+    let id = fleet.snapshots(0, "data")[0]["id"].clone();
+    fleet.write(0, "data", "third");
+    fleet.snapshot(0, "data");
+    // XFS frees the space of a deleted file in the background.
+    let restore = format!(
+        "volume restore data --at {} --yes",
+        id.as_str().expect("an ID")
+    );
+    fleet.until("the restore fits", || fleet.run(0, &restore).0 == 0);
+    assert_eq!(fleet.read(0, "db"), "second");
+    assert!(fs::read(live.join("idle")).expect("a file") == vec![1; 210 << 20]);
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn without_reflinks_a_volume_that_fits_twice_is_restored_in_place() {
+    let mut fleet = Fleet::powered_off("twice", 1);
+    fleet.mount_disk(fleet.machines.engines[0].volumes(), "160m");
+    fleet.boot_all();
+    fleet.deploy("db", "data");
+    assert!(fleet.run(0, "doctor").1.contains("has no reflinks"));
+    fs::write(fleet.volume_dir(0, "data").join("large"), vec![1; 56 << 20]).expect("a file");
+    fleet.write(0, "data", "first");
+    fleet.snapshot(0, "data");
+    assert!(fleet.run(0, "doctor").1.contains("no longer fit"));
+
+    fleet.write(0, "data", "second");
+    let text = fleet.ok(0, "volume restore data --yes");
+    assert_eq!(fleet.read(0, "db"), "first");
+    let id = &text.split_once("volume restore data --at ").expect(&text).1[..8];
+    fleet.ok(0, &format!("volume restore data --at {id} --yes"));
+    assert_eq!(fleet.read(0, "db"), "second");
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_full_repository_gives_up_old_snapshots() {
+    let mut fleet = Fleet::powered_off("evict", 1);
+    // Three snapshots fit beside the reserve for applications.
+    fleet.mount_disk(fleet.data_dir(0).join("snapshots"), "64m");
+    fleet.boot_all();
+    fleet.deploy("db", "data");
+    let mut random = File::open("/dev/urandom").expect("a device");
+    for round in 0..6 {
+        let mut table = File::create(fleet.volume_dir(0, "data").join("table")).expect("a file");
+        io::copy(&mut random.by_ref().take(10 << 20), &mut table).expect("written");
+        fleet.write(0, "data", &round.to_string());
+        fleet.until("there is room", || {
+            assert!(round == 0 || !fleet.snapshots(0, "data").is_empty());
+            fleet.run(0, "volume snapshot data").0 == 0
+        });
+    }
+    assert!(fleet.ok(0, "events").contains("to free up disk space"));
+    fleet.write(0, "data", "lost");
+    fleet.ok(0, "volume restore data --no-snapshot --yes");
+    assert_eq!(fleet.read(0, "db"), "5");
+}
