@@ -25,11 +25,12 @@ use super::volume_guard::VolumeGuard;
 use crate::activation::{ActivationInput, EffectError};
 use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
-use crate::base::id::{ComponentName, InstanceId};
+use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::telemetry;
 use crate::base::time::{Backoff, Mono};
 use crate::daemon::monitor::audit::AuditedWriter;
 use crate::daemon::monitor::event_log::EventLog;
+use crate::daemon::rpc::RpcError;
 use crate::model::Component;
 use crate::model::component::{Kind, PORT_VARIABLE, Singleton, Workload};
 use crate::model::failure::Phase;
@@ -291,10 +292,16 @@ impl WorkerContext {
 
     /// Whether an instance of a component is ready on any node.
     fn has_ready_instance(&self, name: &ComponentName) -> bool {
+        !self.ready_nodes(name).is_empty()
+    }
+
+    fn ready_nodes(&self, name: &ComponentName) -> Vec<NodeId> {
         let status = self.view.status();
         let loads = status.loads.get(name).into_iter().flatten();
-        let mut instances = loads.flat_map(|(_, load)| &load.instances);
-        instances.any(|instance| instance.state == InstanceState::Ready)
+        let ready = loads.filter(|(_, load)| {
+            (load.instances.iter()).any(|instance| instance.state == InstanceState::Ready)
+        });
+        ready.map(|(node, _)| *node).collect()
     }
 
     /// The kind of a component according to its current definition.
@@ -506,14 +513,41 @@ impl InstanceTask {
     /// If one fails, the component starts anyway, as it would have while that service was running.
     async fn wake_dependencies(&self, name: &ComponentName) {
         let context = &self.worker_context;
-        if context.has_ready_instance(name) {
+        let is_direct = |name: &ComponentName| {
+            let definitions = context.catalog.read();
+            (definitions.component(name))
+                .is_some_and(|entry| entry.value.direct_project().is_some())
+        };
+        // While a project leaves a drained node, its new instances cannot reach the old ones.
+        let is_ready = |service: &ComponentName| {
+            let nodes = context.ready_nodes(service);
+            if is_direct(name) && is_direct(service) {
+                nodes.contains(&context.view.me())
+            } else {
+                !nodes.is_empty()
+            }
+        };
+        if is_ready(name) {
             return;
         }
         let mut services = context.catalog.read().required_services(name);
-        services.retain(|service| !context.has_ready_instance(service));
+        services.retain(|service| !is_ready(service));
         let wake = |service: ComponentName| async move {
             context.note(name, Some(&self.id), &format!("waiting for {service}"));
-            if let Err(error) = context.cron_store.warm(&service, PREWARM_TIMEOUT).await {
+            let result = if is_direct(&service) {
+                // It never sleeps, and may have no port at which an event could wait for it.
+                let ready = async {
+                    while !is_ready(&service) {
+                        tokio::time::sleep(PORT_POLL_INTERVAL).await;
+                    }
+                };
+                tokio::time::timeout(PREWARM_TIMEOUT, ready)
+                    .await
+                    .map_err(|_| RpcError::Timeout)
+            } else {
+                context.cron_store.warm(&service, PREWARM_TIMEOUT).await
+            };
+            if let Err(error) = result {
                 let text = format!("starting although {service} is not ready: {error}");
                 context.note(name, Some(&self.id), &text);
             }

@@ -70,7 +70,7 @@ fn clients_in(definitions: &Definitions, running: &[ComponentName]) -> Vec<Vec<u
 }
 
 /// For each of `running`, the indices of those that must stop before it. Within a cycle of `uses`,
-/// which is common in compose projects, only the acyclic `depends_on` counts.
+/// only the acyclic `depends_on` counts.
 fn clients<T: Ord + Clone>(
     running: &[T],
     depends_on: impl Fn(&T) -> Vec<T>,

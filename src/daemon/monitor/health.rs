@@ -182,7 +182,7 @@ impl Monitor {
         {
             return Some((component.clone(), own));
         }
-        // The `uses` of a project's services are inferred from their networks, and prove nothing.
+        // The services of a project call each other without `uses`.
         let declared = |name: &ComponentName| {
             let definitions = self.catalog.read();
             if definitions.projects.containing(name).is_some() {

@@ -151,7 +151,7 @@ impl Definitions {
     }
 
     /// The services that must be ready before a component starts: its `depends_on`, with each job
-    /// or worker replaced by its own. A job is never run again for this.
+    /// or mesh worker replaced by its own. A job is never run again for this.
     pub(crate) fn required_services(&self, name: &ComponentName) -> BTreeSet<ComponentName> {
         let (mut seen, mut services) = (BTreeSet::new(), BTreeSet::new());
         // A release starts its services in order itself, and may be changing that order.
@@ -165,7 +165,12 @@ impl Definitions {
                 continue;
             };
             let dependency = &entry.value;
-            if dependency.kind != component::Kind::Service || dependency.is_completed() {
+            let is_awaited = match dependency.kind {
+                component::Kind::Service => true,
+                component::Kind::Worker => dependency.direct_project().is_some(),
+                component::Kind::Job | component::Kind::Function => false,
+            };
+            if !is_awaited || dependency.is_completed() {
                 pending.extend(self.depends_on(&next));
             } else if !dependency.overrides.is_stopped {
                 services.insert(next);

@@ -16,6 +16,15 @@ services:
   api: {<<: *app, expose: [8080], environment: [VERSION=1]}
 ";
 
+/// Makes `web` of [`SHOP`] exit unless `api`, which declares no port, has finished its slow start.
+const SLOW_API: &str = "services:
+  web: {command: sh -c 'wget -qO- http://api:8080/hostname && exec httpd -f -p 8080', restart: 'no'}
+  api:
+    command: sh -c 'sleep 3; exec httpd -f -p 8080 -h /etc'
+    expose: !reset []
+    healthcheck: {test: 'wget -qO- http://127.0.0.1:8080/hostname'}
+";
+
 fn docker(machines: &DockerHosts, index: usize, line: &str) -> String {
     let mut command = Command::new("docker");
     command.args(["--host", &machines.engines[index].host()]);
@@ -134,6 +143,7 @@ fn a_project_without_data_leaves_a_drained_or_dead_node_as_a_whole() {
         &["project shop fits no node", "spread the project"],
     );
     laptop.write("compose.yaml", SHOP);
+    laptop.write("compose.override.yaml", SLOW_API);
     laptop.expect(0, &cluster.nodes[0], "apply");
     let [(first, 2)] = hosts_of(&machines, &[0, 1, 2], "shop")[..] else {
         panic!("the services run apart");
