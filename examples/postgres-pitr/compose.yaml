@@ -37,14 +37,14 @@ services:
     volumes:
       - data:/var/lib/postgresql/data:ro
       - socket:/var/run/postgresql
-    x-maelstrom: {kind: job, timeout: 6h, cron: {schedule: "0 3 * * *", overlap: forbid}}
+    x-maelstrom: {kind: job, cron: {schedule: "0 3 * * *", overlap: forbid}}
 
   # A logical dump, in a volume that gets ordinary snapshots. A failed run keeps the previous dump.
   dump:
     <<: *postgres
     entrypoint: [sh, -c, pg_dump -h db -U postgres -Fc -f /dumps/next && mv /dumps/next /dumps/db.dump]
     volumes: ["dumps:/dumps"]
-    x-maelstrom: {kind: job, timeout: 6h, cron: {schedule: "0 4 * * *", overlap: forbid}}
+    x-maelstrom: {kind: job, cron: {schedule: "0 4 * * *", overlap: forbid}}
 
 volumes:
   # A restored snapshot would be older than the archive, and Postgres would start from it.

@@ -759,7 +759,7 @@ fn snapshot_settings_are_validated_and_keyed_by_volume_name() {
         ("off", " must be a map"),
         ("{evry: 1h}", " has an unknown key evry"),
         ("{keep: soon}", ".keep: is not a valid duration"),
-        ("{command: [tar]}", ".command must be a string"),
+        ("{every: [1h]}", ".every must be a string"),
     ] {
         let (project, text) = read(&[(
             "compose.yaml",

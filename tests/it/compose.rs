@@ -129,7 +129,7 @@ fn web_and_db(sample: &SampleProject<'_>) {
     );
     let plan = sample.run(3, "diff -f 02-web-and-db.yaml -p shop");
     assert!(
-        plan.contains("shop-db") && !plan.contains("shop-web"),
+        plan.contains("component shop-db") && !plan.contains("component shop-web"),
         "{plan}"
     );
     sample.apply(0, "");
@@ -390,9 +390,10 @@ volumes:
     );
 
     node.until("the driver volume expects no snapshots", || {
-        node.get_json("/v1/volumes")
-            .to_string()
-            .contains(r#""state":"off""#)
+        let volumes = node.get_json("/v1/volumes");
+        let mut volumes = volumes["items"].as_array().into_iter().flatten();
+        volumes.any(|one| one["name"] == "opt_ram" && one["protection"]["error"].is_null())
+            && node.get_json("/v1/overview")["volumes"]["opt_ram"].is_null()
     });
     laptop.edit("compose.yaml", "size=3m", "size=4m");
     assert_has(

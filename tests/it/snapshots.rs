@@ -1,8 +1,9 @@
 //! System tests of volume snapshots and restores, and their harness: hosts with separate Docker
 //! engines that can lose power or their disk. They require root, `dockerd` and `restic`.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -14,15 +15,51 @@ use crate::support::engine::IMAGE;
 use crate::support::machines::DockerHosts;
 use crate::support::maelctl;
 
+mod benchmarks;
+mod capacity;
+mod crashes;
 mod databases;
 mod fencing;
 mod freeze;
 mod offsite;
+mod pitr;
 mod releases;
 mod replication;
 mod restore;
 mod shop;
 mod status;
+
+/// Runs restic after logging its subcommand. The file `hold-SUBCOMMAND` delays that subcommand, and
+/// `fail-SUBCOMMAND` makes it fail.
+const RESTIC: &str = r#"#!/bin/sh
+dir=${0%/*}
+echo "$2" >>"$dir/log"
+[ ! -e "$dir/fail-$2" ] || { echo "injected failure" >&2; exit 1; }
+while [ -e "$dir/hold-$2" ]; do touch "$dir/held"; sleep 0.1; done
+kill -0 $PPID && PATH=${PATH#*:} exec restic "$@"
+"#;
+
+/// The mounts with which a container of the sample image can run the host's programs.
+fn host_programs() -> Vec<String> {
+    let paths = [
+        "/usr",
+        "/bin",
+        "/lib",
+        "/lib64",
+        "/etc/passwd",
+        "/etc/group",
+    ]
+    .into_iter();
+    let paths = paths.filter(|path| std::path::Path::new(path).exists());
+    paths.map(|path| format!("{path}:{path}:ro")).collect()
+}
+
+/// A `PATH` for such a container that includes the server programs of Postgres.
+fn postgres_path() -> String {
+    let versions = std::fs::read_dir("/usr/lib/postgresql").expect("Postgres");
+    let newest = versions.flatten().map(|entry| entry.path()).max();
+    format!("{}/bin:/usr/bin:/bin", newest.expect("a version").display())
+}
 
 /// Hosts `n0`, `n1`, ... A host keeps its index while others are off.
 struct Fleet {
@@ -71,7 +108,17 @@ impl Fleet {
     fn boot_with(&mut self, host: usize, change: impl FnOnce(&mut Command)) {
         let socket = self.machines.engines[host].host();
         let site = self.machines.hosts.site(host);
+        let restic = self.restic_file(host, "restic");
+        if !restic.exists() {
+            std::fs::create_dir(restic.with_file_name("")).expect("a directory");
+            std::fs::write(&restic, RESTIC).expect("a script");
+            std::fs::set_permissions(&restic, std::fs::Permissions::from_mode(0o755))
+                .expect("a mode");
+        }
+        let path = std::env::var("PATH").expect("a PATH");
+        let path = format!("{}:{path}", restic.parent().expect("a directory").display());
         let node = Daemon::launch(self.data_dir(host), "docker", site, |command| {
+            command.env("PATH", &path);
             command.args(["--name", &format!("n{host}"), "--docker-host", &socket]);
             if let Some(seed) = self.running().next() {
                 command.args(["--join", &seed.peer.to_string(), "--token", &seed.token()]);
@@ -115,6 +162,73 @@ impl Fleet {
     fn mount_disk(&mut self, at: PathBuf, size: &str) -> &SmallDisk {
         self.disks.push(SmallDisk::mount(&at, size));
         self.disks.last().expect("just added")
+    }
+
+    /// Gives a host's Docker volumes a file system of their own, until the fleet is dropped.
+    fn format_volumes(&mut self, host: usize, kind: &str, size: &str) {
+        let at = self.machines.engines[host].volumes();
+        self.disks.push(SmallDisk::format(&at, kind, size));
+    }
+
+    /// A file of the [`RESTIC`] script on a host.
+    fn restic_file(&self, host: usize, name: &str) -> PathBuf {
+        self.dir.path().join(format!("bin{host}/{name}"))
+    }
+
+    /// Starts `maelctl` on host `via`, and returns when `host` is about to run a restic subcommand.
+    /// That waits until [`Self::release`] is called.
+    fn hold(&self, via: usize, line: &str, host: usize, subcommand: &str) -> Child {
+        let held = self.restic_file(host, "held");
+        let _ = std::fs::remove_file(&held);
+        std::fs::write(self.restic_file(host, &format!("hold-{subcommand}")), "").expect("a file");
+        let client = self.spawn(via, line);
+        self.until(&format!("`{line}` runs restic {subcommand}"), || {
+            held.exists()
+        });
+        client
+    }
+
+    fn release(&self, host: usize, subcommand: &str) {
+        std::fs::remove_file(self.restic_file(host, &format!("hold-{subcommand}")))
+            .expect("a hold");
+    }
+
+    /// Starts `maelctl` with whitespace-separated arguments.
+    fn spawn(&self, host: usize, line: &str) -> Child {
+        let arguments = Vec::from_iter(line.split_whitespace());
+        maelctl::command(&maelctl::address(self.node(host)), &arguments)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("maelctl")
+    }
+
+    /// Takes a snapshot, and waits until every node knows of all its replicas.
+    fn snapshot(&self, owner: usize, volume: &str) {
+        self.ok(owner, &format!("volume snapshot {volume}"));
+        self.until("the snapshot is replicated", || {
+            let expected = self.node(owner).get_json("/v1/snapshots");
+            (self.running())
+                .all(|node| node.get_json("/v1/snapshots")["items"] == expected["items"])
+        });
+    }
+
+    /// The `protection` of the volume `data`, as `host` lists it.
+    fn protection(&self, host: usize) -> Value {
+        let volumes = self.node(host).get_json("/v1/volumes");
+        let volumes = volumes["items"].as_array().into_iter().flatten();
+        let mut found = volumes.filter(|one| one["name"] == "data" && one["stale"] != true);
+        found.next().expect("a volume")["protection"].clone()
+    }
+
+    fn await_stopping(&self, host: usize) {
+        self.until("an instance is stopping", || {
+            self.node(host)
+                .states()
+                .iter()
+                .any(|state| state == "stopping")
+        });
     }
 
     #[track_caller]

@@ -82,7 +82,7 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
     }
     laptop.write("compose.yaml", &project.to_string());
     node.until("n2 has reported the image", || {
-        laptop.run(node, "diff").1.contains("node n2 by default")
+        laptop.run(node, "diff").1.contains("direct, on node n2")
     });
     laptop.expect(0, node, "apply");
     await_instances(&cluster, 4, "n2");
@@ -101,23 +101,20 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
     };
     await_instances(&cluster, 4, owner);
 
-    // The only destination left has stale copies, which are never deleted without consent.
+    // The only destination left has stale copies, which are saved and replaced.
     laptop.expect(0, node, "node uncordon n2");
     laptop.expect(0, node, &format!("node cordon {other}"));
-    let (drain, mut refusal) = (format!("node drain {owner} --move-volumes"), String::new());
-    node.until("n2 is proposed", || {
-        refusal = laptop.expect(9, node, &drain);
-        refusal.contains("node n2 has a stale copy")
-    });
     assert_eq!(volume_counts()[2], 4);
-    let remedy = refusal
-        .split('`')
-        .find_map(|part| part.strip_prefix("maelctl "));
-    laptop.expect(0, node, remedy.expect("a command"));
-    laptop.expect(0, node, &drain);
+    let drain = format!("node drain {owner} --move-volumes");
+    node.until("n2 is proposed", || laptop.run(node, &drain).0 == 0);
+    assert!(
+        laptop
+            .expect(0, node, "volume snapshots")
+            .contains(" restore ")
+    );
     await_instances(&cluster, 4, "n2");
 
-    // --yes consents to both the move and the deletion.
+    // --yes consents to the move.
     laptop.expect(0, node, &format!("node uncordon {owner}"));
     node.until("the volumes move back", || {
         laptop.run(node, "node drain n2 --yes").0 == 0
@@ -136,7 +133,9 @@ fn a_writable_host_path_pins_its_writers_and_readers() {
         "app": service(&[&format!("{path}:/files"), "data:/data"]),
         "proxy": service(&[&format!("{path}/public:/www:ro")]),
     });
-    let project = json!({"name": "shop", "services": services, "volumes": {"data": {}}});
+    let mut project = json!({"name": "shop", "services": services, "volumes": {"data": {}}});
+    // A direct service would move together with the volume.
+    project["services"]["proxy"]["deploy"] = json!({"update_config": {"order": "start-first"}});
     laptop.write("compose.yaml", &project.to_string());
     let plan = laptop.expect(0, node, "apply");
     let is_first = plan.contains(&format!("host path {path} will be on node n0"));

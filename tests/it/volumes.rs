@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use serde_json::{Value, json};
 
@@ -99,7 +99,7 @@ fn a_full_docker_disk_is_a_problem_until_space_is_freed() {
 #[ignore = "requires root and dockerd"]
 fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothing() {
     let machines = DockerHosts::start("move", 2);
-    let mut cluster = machines.cluster();
+    let cluster = machines.cluster();
     let db =
         json!({"volumes": ["data:/data"], "env": {"BIND": "0.0.0.0", "WITNESS": "/data/lines"}});
     let web = json!({"volumes": ["data:/data", "files:/files"], "min": 2, "max": 2});
@@ -131,27 +131,9 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     disk.unmount();
     assert_eq!(together(&cluster, 3), from);
 
-    // Kill the source node mid-move. An unmanaged container that mounts the volume stalls the copy
-    // until then.
+    // A stopped container does not block the move.
     let other = json!({"Image": IMAGE, "HostConfig": {"Binds": ["data:/data"]}});
     machines.engines[from].call("POST", "/containers/create?name=other", Some(&other));
-    let mut command = maelctl::command(&maelctl::address(&cluster.nodes[to]), &move_it);
-    let command = command.stderr(Stdio::null());
-    let mut moving = command.spawn().expect("it runs");
-    cluster.until("the instances have stopped", || {
-        cluster.nodes[from].instances().is_empty()
-    });
-    check(
-        &cluster.nodes[to],
-        &["volume", "rm", "data"],
-        6,
-        "being moved",
-    );
-    let killed = cluster.kill_9(from);
-    assert_eq!(moving.wait().expect("it ends").code(), Some(1));
-    machines.engines[from].call("DELETE", "/containers/other", None);
-    cluster.start_again(from, killed);
-    assert_eq!(together(&cluster, 3), from);
 
     // Requests to both nodes wait for the end of a move, even if the target learns of it late.
     let route = json!({"component": "db", "http": {"host": "db.localhost"}});
@@ -170,17 +152,17 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     drop(slow_commits);
     assert!(moving.wait().expect("it has ended").success());
     assert_eq!(together(&cluster, 3), to);
+    machines.engines[from].call("DELETE", "/containers/other", None);
     assert_same(&old, &new);
     let lines = |node| std::fs::read(volume_dir(&machines, node, "data").join("lines"));
     let [before, after] = [from, to].map(|node| lines(node).expect("a file"));
     assert!(!before.is_empty() && after.starts_with(&before));
 
-    // The old copy is never used or replaced, only removed.
+    // The old copy is never used.
     let (node, there) = (&cluster.nodes[from], format!("node={source}"));
     let back = ["volume", "move", "files", &source];
     let bind = ["comp", "set", "db", "--constraint", &there];
     check(node, &bind, 1, "volume move data");
-    check(node, &back, 1, "a stale copy of volume");
     check(
         node,
         &["volume", "rm", "data", "--on", &target],

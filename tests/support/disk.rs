@@ -54,6 +54,21 @@ impl SmallDisk {
         Self(at.to_owned())
     }
 
+    /// Mounts a new file system of type `kind`, such as `xfs`, from a sparse file of `size`.
+    pub fn format(at: &Path, kind: &str, size: &str) -> Self {
+        // The loop device keeps the deleted file until it is unmounted.
+        let script = r#"mkdir -p "$1"; truncate -s "$3" "$1.img"; "mkfs.$2" -q "$1.img"
+            mount -o loop "$1.img" "$1"; rm "$1.img""#;
+        let mut shell = Command::new("sh");
+        let status = shell
+            .args(["-ec", script, "sh"])
+            .arg(at)
+            .args([kind, size])
+            .status();
+        assert!(status.expect("a shell").success(), "cannot mount {kind}");
+        Self(at.to_owned())
+    }
+
     /// Unmounts the disk without removing the underlying directory.
     pub fn unmount(mut self) {
         let at = std::mem::take(&mut self.0);

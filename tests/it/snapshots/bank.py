@@ -2,7 +2,6 @@
 
 /commit  Deposits money in random accounts. Responds with the total number of commits.
 /check   Verifies the database. Responds with the total number of commits, or with status 422.
-/retain  Makes Postgres retain its WAL, which `pg_basebackup -X fetch` needs on a slow machine.
 
 Checkpoints are frequent, because otherwise log replay would repair most inconsistent copies.
 """
@@ -186,9 +185,6 @@ class Handler(BaseHTTPRequestHandler):
                 # The CPU is shared with other tests.
                 time.sleep(0.002 if isinstance(database, Sqlite) else 0.01)
             database.checkpoint()
-        if self.path == "/retain":
-            database.query("alter system set wal_keep_size = '1GB'")
-            database.query("select pg_reload_conf()")
         commits, total = database.ledger()
         if self.path == "/check":
             found = database.audit()

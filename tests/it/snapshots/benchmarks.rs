@@ -17,7 +17,7 @@ const POSTGRES: &str = "chown postgres /data
 exec setpriv --reuid postgres --regid postgres --clear-groups sh -ec '
 [ -d /data/pg ] || initdb --no-sync --data-checksums -A trust /data/pg
 rm -f /data/pg/postmaster.pid
-exec postgres -D /data/pg -k /dev/shm -c log_checkpoints=off'";
+exec postgres -D /data/pg -h 0.0.0.0 -k /dev/shm -c log_checkpoints=off'";
 
 fn file_systems() -> Vec<String> {
     let kinds = std::env::var("SNAPSHOT_FS").unwrap_or_else(|_| "ext4 xfs".to_owned());
@@ -46,7 +46,7 @@ fn measure(fleet: &Fleet, label: &str, line: &str) {
         ticks / procfs::ticks_per_second()
     };
     let (start, cpu_before, mut peak) = (Instant::now(), cpu(), 0);
-    let mut client = fleet.spawn(0, &format!("{line} --quiet"));
+    let mut client = fleet.spawn(0, line);
     while client.try_wait().expect("a child").is_none() {
         peak = peak.max(used());
         std::thread::sleep(Duration::from_millis(200));
@@ -75,7 +75,7 @@ fn benchmark_busy_postgres() {
         let definition = json!({
             "entrypoint": ["sh", "-c", POSTGRES], "volumes": volumes, "memory": "16GiB",
             "env": {"PATH": super::postgres_path(), "PGHOST": "127.0.0.1", "PGUSER": "postgres"},
-            "kind": "worker", "health": {"command": ["pg_isready"], "interval": "30s"},
+            "port": 5432, "health": {"command": ["pg_isready"], "interval": "30s"},
             "stop": {"signal": "SIGQUIT"}, "start_timeout": "10m",
         });
         fleet.deploy_with("db", &definition);

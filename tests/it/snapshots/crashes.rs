@@ -159,6 +159,7 @@ fn an_upgrade_waits_for_a_move() {
         fleet.node(1).log().contains("until a volume move")
     });
     assert_eq!(fleet.read(2, "db"), "moved");
+    fleet.fails(2, "volume rm data --on n0", "being moved");
     fleet.release(0, "backup");
     let output = client.wait_with_output().expect("a status");
     let _successor = SuccessorProcess::of(fleet.node(1));

@@ -8,8 +8,6 @@
 )]
 
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -34,17 +32,8 @@ struct Bank<'a> {
 impl<'a> Bank<'a> {
     fn deploy(fleet: &'a Fleet, database: &'a str, megabytes: u32) -> Self {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/snapshots/bank.py");
-        let mounts = [
-            "/usr",
-            "/bin",
-            "/lib",
-            "/lib64",
-            "/etc/passwd",
-            "/etc/group",
-            script,
-        ];
-        let mounts = mounts.iter().filter(|path| Path::new(path).exists());
-        let mut volumes = Vec::from_iter(mounts.map(|path| format!("{path}:{path}:ro")));
+        let mut volumes = super::host_programs();
+        volumes.push(format!("{script}:{script}:ro"));
         volumes.push(format!("{database}:/data"));
         // The shell remains the main process, which `escape_freezer` relies on.
         let command = format!("trap exit TERM; python3 '{script}' {database} {megabytes} & wait");
@@ -52,11 +41,7 @@ impl<'a> Bank<'a> {
             "entrypoint": ["sh", "-c", command], "volumes": volumes, "memory": "2GiB",
         });
         let host = fleet.deploy_with("api", &definition);
-        // With the default freeze budget, the result would depend on the speed of the machine.
-        fleet.ok(
-            host,
-            &format!("volume set {database} --every off --max-freeze 20s"),
-        );
+        fleet.ok(host, &format!("volume set {database} --every off "));
         Self {
             fleet,
             host,
@@ -152,7 +137,7 @@ impl<'a> Bank<'a> {
         });
     }
 
-    /// The negative control. The daemon detects the writes and refuses the snapshot, so this imports
+    /// The negative control. The daemon detects the writes and refuses the snapshot, so this installs
     /// the staging copy that it rejected. Returns the result of the consistency check, or `Ok` if no
     /// copy was rejected.
     fn round_trip_without_freeze(&self) -> Result<(), String> {
@@ -184,17 +169,17 @@ impl<'a> Bank<'a> {
             return Ok(());
         }
         let last = self.get("/commit").expect("a commit");
-        let archive = fleet.dir.path().join("rejected.tar").display().to_string();
-        let tar = Command::new("tar")
-            .args(["-cf", &archive, "."])
-            .current_dir(rejected)
-            .status();
-        assert!(tar.expect("tar runs").success());
+        let copy = private.join("rejected");
+        std::fs::rename(&rejected, &copy).expect("renamed");
         drop(lock);
-        fleet.ok(
-            host,
-            &format!("volume import {database} {archive} --no-snapshot --yes"),
-        );
+        fleet.ok(host, "stop api");
+        fleet.until("the database has stopped", || {
+            (fleet.machines.engines[host].containers()).is_ok_and(|all| all.is_empty())
+        });
+        let live = fleet.volume_dir(host, database);
+        std::fs::remove_dir_all(&live).expect("removed");
+        std::fs::rename(copy, live).expect("renamed");
+        fleet.ok(host, "start api");
         self.check(acknowledged, last)
     }
 
@@ -248,34 +233,6 @@ fn without_the_freeze_a_snapshot_is_refused_and_its_copy_fails_the_check() {
     );
 }
 
-#[test]
-#[ignore = "requires root, dockerd, restic and the Debian databases"]
-fn a_dump_command_replaces_the_freeze_and_counts_only_if_it_succeeds() {
-    let fleet = Fleet::start("dump", 1);
-    let bank = Bank::deploy(&fleet, "postgres", 1);
-    bank.get("/retain").expect("a setting");
-    let set_command = |command: &str| {
-        let args = ["volume", "set", "postgres", "--command", command];
-        let (code, text) = crate::support::maelctl::code_and_text(fleet.node(0), &args);
-        assert_eq!(code, 0, "{text}");
-    };
-    let dump = "/usr/lib/postgresql/*/bin/pg_basebackup -h 127.0.0.1 -U postgres -D - -Ft -X fetch -c fast";
-    set_command(&format!("sh -c '{dump}'"));
-    assert_eq!(bank.round_trip(), Ok(()));
-    let good = fleet.snapshots(0, "postgres");
-    assert_eq!(good[0]["freeze_ms"], Value::Null);
-
-    for (suffix, error) in [
-        ("; echo broken >&2; exit 3", "exit code 3: broken"),
-        ("| head -c 102400", "invalid tar archive"),
-    ] {
-        set_command(&format!("sh -c '{dump} {suffix}'"));
-        fleet.fails(0, "volume snapshot postgres", error);
-        assert_eq!(fleet.snapshots(0, "postgres"), good);
-        bank.get("/commit").expect("a commit");
-    }
-}
-
 /// Samples the peak RSS in KiB of the daemons' restic processes, until the result is dropped.
 fn watch_restic(fleet: &Fleet) -> Arc<AtomicU64> {
     let daemons = BTreeSet::from_iter(fleet.running().map(Daemon::pid));
@@ -298,7 +255,7 @@ fn watch_restic(fleet: &Fleet) -> Arc<AtomicU64> {
     peak
 }
 
-fn parameter(name: &str, default: u32) -> u32 {
+pub(super) fn parameter(name: &str, default: u32) -> u32 {
     std::env::var(name).map_or(default, |value| value.parse().expect(name))
 }
 
@@ -318,37 +275,5 @@ fn benchmark_large_databases() {
         println!("{database}: {rounds} consistent restores, restic's peak RSS {peak} MiB");
         // Only reported, because log replay repairs some unfrozen copies.
         bank.corruption_without_freeze(rounds.min(3));
-    }
-}
-
-#[test]
-#[ignore = "requires root, dockerd and restic"]
-fn benchmark_many_files() {
-    let fleet = Fleet::start("files", 3);
-    let (host, peak) = (fleet.deploy("db", "data"), watch_restic(&fleet));
-    fleet.ok(host, "volume set data --every off --max-freeze 20s");
-    let (dir, count) = (
-        fleet.volume_dir(host, "data"),
-        parameter("SNAPSHOT_FILES", 100_000),
-    );
-    let path = |file: u32| dir.join(format!("{}/{file}", file / 1000));
-    for file in 0..count {
-        std::fs::create_dir_all(path(file).with_file_name("")).expect("a directory");
-        std::fs::write(path(file), file.to_string()).expect("a file");
-    }
-    for command in [
-        "volume snapshot data",
-        "volume restore data --no-snapshot --yes",
-    ] {
-        let start = Instant::now();
-        fleet.ok(host, command);
-        let (time, peak) = (start.elapsed(), peak.swap(0, Ordering::Relaxed) / 1024);
-        println!("{count} files, {command}: {time:.1?}, restic's peak RSS {peak} MiB");
-    }
-    let snapshot = fleet.snapshots(host, "data").remove(0);
-    println!("{count} files: frozen for {} ms", snapshot["freeze_ms"]);
-    for file in 0..count {
-        let content = std::fs::read_to_string(path(file));
-        assert_eq!(content.expect("a file"), file.to_string());
     }
 }

@@ -82,13 +82,11 @@ fn former_owner_is_fenced_at_boot_and_keeps_its_diverged_copy() {
             .ok(0, "events")
             .contains("diverged copy of volume data")
     );
-    fleet.fails(1, "volume restore data --on n0 --yes", "stale copy");
-    assert!(
-        fleet
-            .ok(1, "volume export data --on n0")
-            .contains("diverged")
-    );
-    fleet.ok(1, "volume rm data --on n0");
+    let text = fleet.ok(1, "volume restore data --on n0 --yes");
+    assert_eq!(fleet.read(0, "db"), "saved");
+    let id = &text.split_once("was saved as snapshot ").expect(&text).1[..8];
+    fleet.ok(1, &format!("volume restore data --at {id} --yes"));
+    assert_eq!(fleet.read(0, "db"), "diverged");
     fleet.until("the problem is resolved", || !is_diverged());
 }
 
@@ -192,4 +190,17 @@ fn restore_saves_and_replaces_the_stale_copy_of_a_rolling_reboot() {
     let id = &text.split_once("was saved as snapshot ").expect(&text).1[..8];
     fleet.ok(target, &format!("volume restore data --at {id} --yes"));
     assert_eq!(fleet.read(target, "db"), format!("left on n{target}"));
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn the_copy_that_a_new_pin_leaves_behind_can_be_removed() {
+    let fleet = start("repin", 2);
+    fleet.ok(1, "comp set db --constraint node=n1 --wait");
+    fleet.until("the copy is listed as stale", || {
+        fleet.run(1, "volume ls").1.contains("stale copy")
+    });
+    fleet.fails(1, "volume rm data --on n1", "in use by component db");
+    fleet.ok(1, "volume rm data --on n0");
+    assert!(!fleet.volume_dir(0, "data").exists());
 }

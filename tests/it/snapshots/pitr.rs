@@ -63,9 +63,14 @@ async fn postgres_recovers_its_archived_commits_after_its_node_is_lost() {
     );
 
     let example = include_str!("../../../examples/postgres-pitr/compose.yaml");
-    laptop.write(
+    laptop.write("compose.yaml", example);
+    laptop.edit("compose.yaml", "build: .", &format!("image: {IMAGE}"));
+    // Docker looks for a user name in the image, not in the mounted /etc/passwd.
+    let user = outcome(Command::new("id").args(["-u", "postgres"])).1;
+    laptop.edit(
         "compose.yaml",
-        &example.replace("build: .", &format!("image: {IMAGE}")),
+        "user: postgres",
+        &format!("user: '{}'", user.trim()),
     );
     laptop.write(
         "start.sh",
@@ -88,9 +93,10 @@ async fn postgres_recovers_its_archived_commits_after_its_node_is_lost() {
         entrypoint.display()
     ));
     let service = json!({
-        "volumes": volumes, "tmpfs": ["/tmp:mode=1777"], "x-maelstrom": {"pull": "never"},
+        "volumes": volumes,  "x-maelstrom": {"pull": "never"},
         "environment": {
             "PATH": format!("{}:/opt", super::postgres_path()),
+            "PGBACKREST_LOCK_PATH": "/dev/shm/lock", "PGBACKREST_SPOOL_PATH": "/dev/shm/spool",
             "PGBACKREST_REPO1_S3_URI_STYLE": "path", "PGBACKREST_REPO1_STORAGE_VERIFY_TLS": "n",
         },
     });

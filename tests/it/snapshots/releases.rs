@@ -38,8 +38,8 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
         "name": "shop",
         "services": {"db": {
             "image": IMAGE, "volumes": ["data:/data"], "environment": {"BIND": "0.0.0.0"},
-            "ports": ["80:8080"], "stop_grace_period": "1s",
-            "x-maelstrom": {"pull": "never", "constraints": ["node=n0"]},
+            "expose": [8080], "stop_grace_period": "1s",
+            "x-maelstrom": {"pull": "never", "constraints": ["node=n0"], "http": {"host": "shop.localhost"}},
         }},
         "volumes": {"data": {}},
     });
@@ -89,23 +89,24 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
 
     // The file's settings apply to its own release, and are rolled back with it.
     let mut broken = file.clone();
-    broken["volumes"]["data"] = json!({"x-maelstrom": {"command": "/missing"}});
+    broken["volumes"]["data"] = json!({"x-maelstrom": {"keep": "30d"}});
+    std::fs::write(fleet.restic_file(0, "fail-backup"), "").expect("a file");
     fleet.fails(0, &apply(&broken), "add --no-snapshot");
     assert!(fleet.ok(0, &apply(&unchanged)).contains("no changes"));
     assert!(
         !fleet
             .ok(0, "volume ls -o yaml")
-            .contains("has_command: true")
+            .contains("keep_ms: 2592000000")
     );
 
     // A file without settings keeps those of `volume set`, and a retry is not an override.
-    fleet.ok(0, "volume set shop_data --command /missing");
+    fleet.ok(0, "volume set shop_data --keep 30d");
     fleet.fails(0, &apply(&file), "add --no-snapshot");
     fleet.ok(0, &format!("{} --no-snapshot", apply(&file)));
     assert!(
         fleet
             .ok(0, "volume ls -o yaml")
-            .contains("has_command: true")
+            .contains("keep_ms: 2592000000")
     );
     fleet.fails(0, "project undo shop", "add --no-snapshot");
 

@@ -64,9 +64,9 @@ fn the_schedule_replicates_changes_and_prunes_expired_snapshots() {
         fleet.write(owner, "data", &round.to_string());
         latest = await_snapshot(&fleet, owner, |next| next["id"] != latest["id"]);
     }
-    // After midnight, the first snapshot may be retained as a daily one.
-    let [first_day, last_day] = [&first, &latest].map(|one| one["taken"].as_str()?.get(..10));
-    if first_day == last_day {
+    // After the full hour, the first snapshot may be retained as an hourly one.
+    let [first_hour, last_hour] = [&first, &latest].map(|one| one["taken"].as_str()?.get(..13));
+    if first_hour == last_hour {
         assert_eq!(fleet.snapshots(owner, "data").len(), 3);
         fleet.until("the first snapshot's data is deleted", || {
             !first_packs.iter().any(|pack| pack.exists())
@@ -190,4 +190,32 @@ fn a_moved_volume_is_snapshotted_and_a_replica_on_a_down_node_is_marked() {
         let listing = fleet.run(target, "volume ls").1;
         listing.contains(&locations)
     });
+    assert!(fleet.protection(target)["backed_up_at"].is_string());
+    fleet.power_off(other);
+    fleet.until("no backup is reachable", || {
+        fleet.protection(target)["backed_up_at"].is_null()
+    });
+}
+
+#[test]
+#[ignore = "requires root, dockerd and restic"]
+fn a_volume_is_read_once_and_a_failed_upload_is_retried_without_a_new_snapshot() {
+    let fleet = Fleet::start("retry", 3);
+    let owner = fleet.deploy("db", "data");
+    let fault = fleet.restic_file(owner, "fail-copy");
+    std::fs::write(&fault, "").expect("a file");
+    fleet.write(owner, "data", "first");
+    assert!(
+        fleet
+            .ok(owner, "volume snapshot data")
+            .contains("under-replicated")
+    );
+    let first = fleet.snapshots(owner, "data").remove(0);
+    assert!(fleet.ok(owner, "volume ls").contains("injected failure"));
+
+    fleet.write(owner, "data", "second");
+    std::fs::remove_file(fault).expect("removed");
+    assert_eq!(await_snapshot(&fleet, owner, |_| true)["id"], first["id"]);
+    let log = std::fs::read_to_string(fleet.restic_file(owner, "log")).expect("a log");
+    assert_eq!(log.matches("backup").count(), 1, "{log}");
 }

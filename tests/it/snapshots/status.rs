@@ -62,20 +62,25 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
     // The peer still cannot store replicas.
     install_restic(owner);
     fleet.ok(peer, "volume set data --every 10s");
-    assert_eq!(await_output(&fleet, peer, "status", "are overdue").0, 10);
+    assert_eq!(
+        await_output(&fleet, peer, "status", "does not have restic").0,
+        10
+    );
     fleet.ok(peer, "volume set data --every off");
     await_output(&fleet, peer, "status", "Healthy");
 
     install_restic(peer);
     fleet.ok(peer, "volume set data --every 10s");
-    await_output(&fleet, peer, "volume ls", " protected");
+    fleet.until("the peer has a backup", || {
+        fleet.protection(peer)["backed_up_at"].is_string()
+    });
 
     let (url, requests) = webhook::receiver_on(netns::SWITCH, 200);
     fleet.ok(peer, &format!("alert put team {url} --on node --wait 1s"));
     fleet.power_off(owner);
     let (_, listing) = await_output(&fleet, peer, "volume ls", &format!("n{owner} (down)"));
     assert!(
-        listing.contains(" ago ") && listing.contains("restorable"),
+        listing.contains(" ago ") && listing.contains("maelctl volume restore data"),
         "{listing}"
     );
     fleet.fails(peer, "volume rm data", "is down");
