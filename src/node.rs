@@ -568,6 +568,9 @@ impl Node {
         let gate = self.view.boot_gate();
         if gate != BootGate::Open && component.has_pinned_volume() {
             Arc::make_mut(&mut component).overrides.gate = gate;
+        } else if component.home.is_none() && component.named_node().is_some() {
+            // The binding may still be on its way, and name another node that had this name.
+            Arc::make_mut(&mut component).overrides.gate = BootGate::Syncing;
         }
         Some((component, fingerprint))
     }
