@@ -473,7 +473,7 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
-    /// Returns the volume import/export handle. `None` if volumes are unsupported.
+    /// Returns the volume copier. `None` if volumes are unsupported.
     fn copier(&self) -> Option<docker::VolumeCopier> {
         None
     }
