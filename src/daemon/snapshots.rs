@@ -72,6 +72,10 @@ pub(crate) enum SnapshotError {
         bytes: u64,
         limit: u64,
     },
+    #[error(
+        "the disk filled up during the upload; free enough space for the data that changes during a snapshot"
+    )]
+    DiskFull,
     #[error("cannot store the snapshot: {0}")]
     NotStored(String),
     #[error("snapshot {id} was not replicated and is stored only on the volume's node: {causes}")]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::operation::Progress;
 use super::{SnapshotError, VolumeLock, offsite, replicas};
@@ -17,7 +18,7 @@ use crate::model::volume_move::VolumeAccess;
 use crate::observe::events::Subject;
 use crate::registry::rows::{snapshot_keys, snapshots};
 use crate::runtime::docker::CopyError;
-use crate::runtime::volume::Staged;
+use crate::runtime::volume::{Staged, StagingMethod};
 use crate::transport::token::Secret;
 
 /// Number of nodes tried per snapshot, which bounds the time lost if the fault is local.
@@ -25,6 +26,8 @@ const NODES_TRIED_MAX: usize = REPLICAS + 3;
 
 /// Bytes by which holes and hard links may expand a volume beyond the size of its disk.
 const EXPANSION_MAX: u64 = 1 << 40;
+
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The record of each volume of a snapshot, with its staging directory if it was just staged.
 type Captured = BTreeMap<String, (Snapshot, Option<PathBuf>)>;
@@ -87,7 +90,10 @@ pub(crate) async fn create(
             Some(recent) => recent,
             None => capture(services, lock, trigger, progress).await?,
         };
-        let replication = replicate(services, &mut captured, trigger, progress).await?;
+        let replication = tokio::select! {
+            stored = replicate(services, &mut captured, trigger, progress) => stored?,
+            () = until_clones_fill_the_disk(services) => return Err(SnapshotError::DiskFull),
+        };
         Ok::<_, SnapshotError>((captured, replication))
     };
     let result = Box::pin(attempt).await;
@@ -140,6 +146,20 @@ pub(crate) async fn create(
         None => {}
     }
     Ok(id)
+}
+
+/// What an application overwrites while clones exist takes its space twice. Resolves once that
+/// reaches the applications' reserve, because a full disk would stop them.
+async fn until_clones_fill_the_disk(services: &Services) {
+    if let Ok(copier) = super::copier(services)
+        && matches!(copier.staging_method().await, Ok(StagingMethod::Reflink))
+    {
+        while !matches!(copier.spare_space().await, Ok(0)) {
+            tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
+        }
+        return;
+    }
+    std::future::pending().await
 }
 
 /// The current snapshots of the locked volumes, if no new ones are due and they can be copied.

@@ -93,7 +93,7 @@ fn benchmark_busy_postgres() {
             assert_eq!(code, 0, "{command}: {text}");
         };
         // A unit of scale takes 15.7 MB.
-        run(&format!("pgbench -qi -I dtGp -s {}", gigabytes * 64));
+        run(&format!("pgbench -qi -I dtgp -s {}", gigabytes * 64));
         let mut load = exec("pgbench -n -c 4 -R 200 -T 86400")
             .spawn()
             .expect("maelctl");

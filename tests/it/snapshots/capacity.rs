@@ -1,8 +1,10 @@
 //! Snapshots and restores on disks that are nearly full.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Write as _};
 use std::time::{Duration, UNIX_EPOCH};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::Fleet;
 
@@ -43,6 +45,53 @@ fn with_reflinks_a_volume_may_fill_most_of_its_disk() {
     fleet.until("the restore fits", || fleet.run(0, &restore).0 == 0);
     assert_eq!(fleet.read(0, "db"), "second");
     assert!(fs::read(live.join("idle")).expect("a file") == vec![1; 210 << 20]);
+}
+
+#[test]
+#[ignore = "requires root, dockerd, restic and XFS"]
+fn with_reflinks_a_snapshot_gives_way_to_a_volume_that_is_overwritten() {
+    let mut fleet = Fleet::powered_off("overwrite", 1);
+    fleet.format_volumes(0, "xfs", "400M");
+    fleet.boot_all();
+    fleet.deploy("db", "data");
+    let table = fleet.volume_dir(0, "data").join("table");
+    fs::write(&table, vec![1; 170 << 20]).expect("a file");
+    let clone = fleet
+        .volume_dir(0, "data")
+        .with_file_name("maelstrom/staging/data/table");
+    let client = fleet.spawn(0, "volume snapshot data");
+    // A stopped restic stands for an upload that takes long.
+    let restic = || {
+        let all = procfs::process::all_processes()
+            .expect("processes")
+            .flatten();
+        let mut children = all.filter(|one| {
+            one.stat()
+                .is_ok_and(|stat| stat.ppid == fleet.node(0).pid().cast_signed())
+        });
+        let backup = children.find(|one| {
+            one.cmdline()
+                .is_ok_and(|line| line.iter().any(|word| word == "backup"))
+        });
+        Pid::from_raw(backup?.pid)
+    };
+    fleet.until("the upload begins", || {
+        restic().is_some_and(|pid| kill_process(pid, Signal::STOP).is_ok())
+    });
+
+    let mut file = File::options().write(true).open(&table).expect("a file");
+    for _ in 0..170 {
+        // Slower than the daemon checks the disk.
+        std::thread::sleep(Duration::from_millis(40));
+        file.write_all(&vec![2; 1 << 20])
+            .expect("room for the application");
+    }
+    let output = client.wait_with_output().expect("a status");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("the disk filled up"),
+        "{output:?}"
+    );
+    assert!(!clone.exists());
 }
 
 #[test]
