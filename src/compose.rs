@@ -14,6 +14,7 @@ mod blob;
 mod build_options;
 mod diagnostics;
 mod docker;
+mod filter;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod inputs;
@@ -39,11 +40,11 @@ mod yaml;
 pub use blob::Blob;
 pub use diagnostics::{Diagnostic, Diagnostics, Severity};
 pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
+pub use filter::Filter;
 pub use inputs::check_inputs;
 pub use mounts::LOCAL_SUFFIX;
-pub use package::is_env_file;
 pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
-pub use preview::{Preview, Withheld};
+pub use preview::Preview;
 pub use tree::{Listing, LocalTree};
 pub use variables::read_env_file;
 
@@ -94,7 +95,7 @@ pub struct ComposeFiles {
     /// The merged files. Translation resolves `include` and `extends`, which may need consent.
     root: Node,
     variables: Variables,
-    /// The env files that the caller named, which are never packaged as code.
+    /// The canonical paths of the env files that the caller named.
     env_files: BTreeSet<PathBuf>,
     profiles: BTreeSet<String>,
 }
@@ -112,7 +113,7 @@ pub struct Project {
     pub folders: BTreeMap<String, LocalTree>,
     /// Everything that needs consent. Files and builds that lack it are omitted from the project.
     pub permissions: BTreeSet<Permission>,
-    pub withheld: Withheld,
+    pub filter: Filter,
 }
 
 impl ComposeFiles {
@@ -179,13 +180,9 @@ impl ComposeFiles {
             .map_or_else(|| project_name_from_dir(&dir), str::to_owned);
         let preview = options.preview.as_ref().map(|preview| {
             let full = format!("{name}{}{preview}", ProjectSpec::PREVIEW_SEPARATOR);
-            let env_files = options.env_files.iter();
             Preview {
                 project: std::mem::replace(&mut name, full),
                 name: preview.replace('_', "-"),
-                env_files: env_files
-                    .filter_map(|file| options.working_dir.join(file).canonicalize().ok())
-                    .collect(),
             }
         });
         if let Err(error) = check_name(&name) {
@@ -215,7 +212,7 @@ impl ComposeFiles {
             env_files: options
                 .env_files
                 .iter()
-                .map(|file| mounts::normal(&options.working_dir.join(file)))
+                .filter_map(|file| options.working_dir.join(file).canonicalize().ok())
                 .collect(),
             profiles,
         })

@@ -11,6 +11,7 @@ use std::path::{Component as Part, Path, PathBuf};
 use serde_json::json;
 
 use super::service::{Service, bytes};
+use super::tree::Keep;
 use super::yaml::Node;
 use super::{ComposeFiles, Listing, LocalTree, Project};
 use crate::base::hash::hash64;
@@ -440,14 +441,14 @@ impl MountTranslator<'_> {
     fn local(&mut self, service: &mut Service<'_>, mount: &Mount<'_>, source: &str, path: &Path) {
         let (diagnostics, node) = (service.diagnostics, mount.node);
         let nested = self.nested(path).into_iter();
-        let mut withheld = self.project.withheld.clone();
-        withheld.untracked = withheld.is_preview && self.volumes.contains_key(path);
-        if withheld.contains(path) {
+        let mut filter = self.project.filter.clone();
+        filter.only_sources = filter.is_preview && self.volumes.contains_key(path);
+        if filter.is_preview && filter.is_secret(path) {
             diagnostics.warn(
                 node,
                 format!("the contents of {source} are omitted from the preview environment because they may include secrets"),
             );
-        } else if withheld.untracked {
+        } else if filter.only_sources {
             diagnostics.note(
                 node,
                 format!(
@@ -456,7 +457,7 @@ impl MountTranslator<'_> {
             );
         }
         let tree = LocalTree {
-            withheld,
+            filter,
             project_dir: self.files.dir.clone(),
             path: path.to_owned(),
             mount_points: nested
@@ -479,7 +480,7 @@ impl MountTranslator<'_> {
             !(path.is_file() || has_entries(path)) || service.may_read(path, &self.files.dir);
         let Some(name) = name else {
             if may_read {
-                self.send(service, node, &tree, &mount.target);
+                self.send(service, node, &tree, &mount.target, Keep::Privacy);
             }
             return;
         };
@@ -514,10 +515,17 @@ impl MountTranslator<'_> {
         }
     }
 
-    fn send(&mut self, service: &mut Service<'_>, node: &Node, tree: &LocalTree, target: &str) {
+    fn send(
+        &mut self,
+        service: &mut Service<'_>,
+        node: &Node,
+        tree: &LocalTree,
+        target: &str,
+        keep: Keep,
+    ) {
         match tree
             .list()
-            .and_then(|listing| Ok((listing.files_archive()?, listing)))
+            .and_then(|listing| Ok((listing.files_archive(keep)?, listing)))
         {
             Ok((blob, listing)) => {
                 service.push(
@@ -589,9 +597,10 @@ impl MountTranslator<'_> {
                     project_dir: self.files.dir.clone(),
                     path,
                     mount_points: BTreeMap::new(),
-                    withheld: self.project.withheld.clone(),
+                    filter: self.project.filter.clone(),
                 };
-                return self.send(service, declared, &tree, &target);
+                // Like a secret, a config is meant for the service, whichever user it runs as.
+                return self.send(service, declared, &tree, &target, Keep::Executable);
             }
             (Some(path), ..) => read_secret(&path)
                 .map_err(|error| format!("cannot read {}: {error}", path.display())),

@@ -1,21 +1,17 @@
 //! Translates `x-maelstrom.code` and `layers`: directories or zip files that become a component's code.
-//!
-//! A mount must look as it does under Docker Compose. A package instead omits secrets and ignored files.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component as Part, Path, PathBuf};
 
 use serde_json::json;
-use tar::{EntryType, Header};
 
+use super::filter::{MAELIGNORE, has_secret_name};
 use super::service::Service;
-use super::tree::{MAELIGNORE, Rules, at};
+use super::tree::{Item, Keep, at};
 use super::yaml::Node;
-use super::{Blob, ComposeFiles, LocalTree, Withheld};
-use crate::model::blob::CONTENT_ENTRY;
+use super::{Blob, ComposeFiles, Filter, Listing, LocalTree};
 use crate::model::units::round_bytes;
 
 /// Maximum uncompressed size, about twice that of AWS Lambda. Every edit uploads the whole package.
@@ -24,23 +20,9 @@ const SIZE_MAX: u64 = 512 << 20;
 /// How many omitted paths a note lists.
 const OMITTED_SHOWN: usize = 8;
 
-/// Whether a file of this name usually holds secrets.
-pub fn is_env_file(name: &str) -> bool {
-    let is_template = [".example", ".sample", ".template"]
-        .iter()
-        .any(|end| name.ends_with(end));
-    !is_template && (name.ends_with(".env") || name.starts_with(".env.") || name == ".envrc")
-}
-
 impl Service<'_> {
     /// Adds the code and layers to the definition, and returns their archives.
-    pub(super) fn read_packages(&mut self, files: &ComposeFiles, withheld: &Withheld) -> Vec<Blob> {
-        let env_files = self
-            .node
-            .list("env_file")
-            .iter()
-            .filter_map(|one| one.get("path").unwrap_or(one).text());
-        let env_files = BTreeSet::from_iter(env_files.map(|path| files.local_path(path)));
+    pub(super) fn read_packages(&mut self, files: &ComposeFiles, filter: &Filter) -> Vec<Blob> {
         let is_container = self.doc.get("image").is_some() || self.extension("image").is_some();
         let mut blobs = Vec::new();
         for (key, target) in [("code", "/var/task"), ("layers", "/opt")] {
@@ -57,20 +39,20 @@ impl Service<'_> {
             };
             let mut paths = Vec::from_iter(paths.into_iter().map(|path| files.local_path(path)));
             paths.retain(|path| self.may_read(path, &files.dir));
-            let mut package = Package {
-                excluded: &env_files | &files.env_files,
-                withheld: withheld.clone(),
-                ..Package::default()
-            };
+            let mut filter = filter.clone();
+            filter.only_sources = true;
             if key == "code" && self.node.get("build").is_some() {
-                // The local modules would shadow those that the build installed for the nodes' platform.
-                package
-                    .excluded
-                    .extend(paths.iter().map(|path| path.join("node_modules")));
+                // The local modules would shadow those that the build installed for the nodes' platform,
+                // so they are omitted like secrets.
+                let modules = paths.iter().map(|path| path.join("node_modules"));
+                filter
+                    .secrets
+                    .extend(modules.filter_map(|path| path.canonicalize().ok()));
             }
+            let mut package = Package::default();
             let added = paths
                 .iter()
-                .try_for_each(|path| package.add(path).map_err(at(path)));
+                .try_for_each(|path| package.add(path, &filter).map_err(at(path)));
             let blob = match added.and_then(|()| package.archive()) {
                 Ok(blob) => blob,
                 Err(error) => {
@@ -81,15 +63,13 @@ impl Service<'_> {
                     continue;
                 }
             };
-            if !package.omitted.is_empty() {
-                let mut names = Vec::from_iter(
-                    package
-                        .omitted
-                        .iter()
-                        .map(String::as_str)
-                        .take(OMITTED_SHOWN),
-                );
-                names.extend((package.omitted.len() > OMITTED_SHOWN).then_some("..."));
+            let omitted = &package.listing.omitted;
+            if !omitted.is_empty() {
+                let shown = omitted.iter().take(OMITTED_SHOWN);
+                let mut names = Vec::from_iter(shown.map(|path| path.to_string_lossy()));
+                if omitted.len() > OMITTED_SHOWN {
+                    names.push("...".into());
+                }
                 self.diagnostics.note_global(format!(
                     "not uploaded: {}; to include an excluded path, add the line `!PATH` to {MAELIGNORE}",
                     names.join(", ")
@@ -118,27 +98,14 @@ impl Service<'_> {
 /// The merged content of directories and zip files. Later entries replace earlier ones, like Lambda layers.
 #[derive(Default)]
 struct Package {
-    entries: BTreeMap<PathBuf, Entry>,
+    listing: Listing,
     size: u64,
-    /// Local paths to omit.
-    excluded: BTreeSet<PathBuf>,
-    /// Omitted even if `.maelignore` includes them.
-    withheld: Withheld,
-    /// What was omitted without being listed in `.maelignore`.
-    omitted: BTreeSet<String>,
-}
-
-enum Entry {
-    Directory,
-    Symlink(PathBuf),
-    File { path: PathBuf, size: u64, mode: u32 },
-    Unzipped { content: Vec<u8>, mode: u32 },
 }
 
 impl Package {
-    fn add(&mut self, path: &Path) -> io::Result<()> {
+    fn add(&mut self, path: &Path, filter: &Filter) -> io::Result<()> {
         match fs::metadata(path)? {
-            found if found.is_dir() => self.add_directory(path),
+            found if found.is_dir() => self.add_directory(path, filter),
             found if found.is_file() => self.add_zip(path),
             _ => Err(io::Error::other("not a directory or zip file")),
         }
@@ -156,57 +123,19 @@ impl Package {
         )))
     }
 
-    fn add_directory(&mut self, root: &Path) -> io::Result<()> {
-        // A directory that is itself ignored is build output, to which the outer rules do not apply.
+    fn add_directory(&mut self, root: &Path, filter: &Filter) -> io::Result<()> {
         let tree = LocalTree {
             path: root.to_owned(),
+            // A directory that is itself ignored is build output, to which the outer rules do not apply.
             project_dir: root.to_owned(),
             mount_points: BTreeMap::new(),
-            withheld: Withheld::default(),
+            filter: filter.clone(),
         };
-        let above = |name: &'static str| Rules::above(name, &tree).0;
-        let mut open = vec![(PathBuf::new(), above(MAELIGNORE), above(".gitignore"))];
-        while let Some((parent, mut own, mut git)) = open.pop() {
-            let dir = root.join(&parent);
-            own.enter(&dir);
-            git.enter(&dir);
-            for entry in fs::read_dir(&dir).map_err(at(&parent))? {
-                let entry = entry?;
-                let (path, name) = (entry.path(), parent.join(entry.file_name()));
-                let found = entry.metadata().map_err(at(&name))?;
-                let verdict = own.verdict(&path, found.is_dir());
-                if verdict == Some(true) || name.ends_with(".git") || name.ends_with("__pycache__")
-                {
-                    continue;
-                }
-                // Git ignores installed modules, but the code needs them.
-                let is_module = name.iter().any(|part| part == "node_modules");
-                let is_omitted = (!is_module && git.verdict(&path, found.is_dir()) == Some(true))
-                    || is_private(&name)
-                    || self.excluded.contains(&path)
-                    || (found.is_dir() && path.join("pyvenv.cfg").exists());
-                if (is_omitted && verdict.is_none()) || self.withheld.contains(&path) {
-                    self.omitted.insert(name.display().to_string());
-                    continue;
-                }
-                self.reserve(&name, if found.is_file() { found.len() } else { 0 })?;
-                if found.is_dir() {
-                    open.push((name.clone(), own.clone(), git.clone()));
-                    self.entries.insert(name, Entry::Directory);
-                } else if found.is_symlink() {
-                    self.entries
-                        .insert(name, Entry::Symlink(fs::read_link(path)?));
-                } else if found.is_file() {
-                    self.entries.insert(
-                        name,
-                        Entry::File {
-                            path,
-                            size: found.len(),
-                            mode: found.mode(),
-                        },
-                    );
-                }
-            }
+        let listing = tree.list()?;
+        self.listing.omitted.extend(listing.omitted);
+        for (name, item) in listing.items {
+            self.reserve(&name, item.size())?;
+            self.listing.items.insert(name, item);
         }
         Ok(())
     }
@@ -228,8 +157,9 @@ impl Package {
                 );
                 return Err(io::Error::other(text));
             }
-            if let Some(private) = name.ancestors().find(|one| is_private(one)) {
-                self.omitted.insert(private.display().to_string());
+            let is_omitted = |path: &&Path| has_secret_name(path) || path.ends_with(".git");
+            if let Some(omitted) = name.ancestors().find(is_omitted) {
+                self.listing.omitted.insert(omitted.to_owned());
                 continue;
             }
             let (size, mut content) = (file.size(), Vec::new());
@@ -245,91 +175,45 @@ impl Package {
                 )));
             }
             for dir in name.ancestors().skip(1) {
-                if !self.entries.contains_key(dir) {
+                if !self.listing.items.contains_key(dir) {
                     self.reserve(dir, dir.as_os_str().len() as u64)?;
-                    self.entries.insert(dir.to_owned(), Entry::Directory);
+                    self.listing.items.insert(dir.to_owned(), Item::Directory);
                 }
             }
-            let entry = if file.is_dir() {
-                Entry::Directory
+            let item = if file.is_dir() {
+                Item::Directory
             } else if file.is_symlink() {
-                Entry::Symlink(String::from_utf8(content).map_err(io::Error::other)?.into())
+                Item::Symlink(String::from_utf8(content).map_err(io::Error::other)?.into())
             } else {
-                Entry::Unzipped {
+                Item::File {
                     content,
-                    mode: file.unix_mode().unwrap_or(0o755),
+                    is_executable: file.unix_mode().is_none_or(|mode| mode & 0o100 != 0),
                 }
             };
-            self.entries.insert(name, entry);
+            self.listing.items.insert(name, item);
         }
         Ok(())
     }
 
-    /// Writes a reproducible archive, which depends only on names, contents and executable bits.
     fn archive(&mut self) -> io::Result<Blob> {
-        self.entries.insert(PathBuf::new(), Entry::Directory);
-        Blob::written(|file| {
-            let mut archive = tar::Builder::new(file);
-            for (name, entry) in &self.entries {
-                if let Some(dir) = name.parent()
-                    && !matches!(self.entries.get(dir), Some(Entry::Directory))
-                {
-                    return Err(io::Error::other(format!(
-                        "path conflict: {name:?} is inside {dir:?}, which is not a directory"
-                    )));
-                }
-                let path = PathBuf::from_iter(Path::new(CONTENT_ENTRY).iter().chain(name));
-                entry.append(&mut archive, &path).map_err(at(name))?;
+        let items = &mut self.listing.items;
+        items.insert(PathBuf::new(), Item::Directory);
+        for name in items.keys() {
+            if let Some(dir) = name.parent()
+                && !items.get(dir).is_some_and(Item::is_dir)
+            {
+                return Err(io::Error::other(format!(
+                    "path conflict: {name:?} is inside {dir:?}, which is not a directory"
+                )));
             }
-            archive.finish()
-        })
-    }
-}
-
-fn is_private(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    is_env_file(&name) || name == ".git" || name == ".npmrc"
-}
-
-impl Entry {
-    fn append(&self, archive: &mut tar::Builder<impl io::Write>, name: &Path) -> io::Result<()> {
-        let header = |kind: EntryType, size: u64, mode: u32| {
-            let mut header = Header::new_gnu();
-            header.set_entry_type(kind);
-            header.set_size(size);
-            header.set_mode(if mode & 0o100 == 0 { 0o644 } else { 0o755 });
-            header.set_uid(0);
-            header.set_gid(0);
-            header
-        };
-        match self {
-            Self::Directory => archive.append_data(
-                &mut header(EntryType::Directory, 0, 0o755),
-                name,
-                io::empty(),
-            ),
-            Self::Symlink(target) => {
-                archive.append_link(&mut header(EntryType::Symlink, 0, 0o755), name, target)
-            }
-            Self::Unzipped { content, mode } => archive.append_data(
-                &mut header(EntryType::Regular, content.len() as u64, *mode),
-                name,
-                content.as_slice(),
-            ),
-            Self::File { path, size, mode } => {
-                let mut content = File::open(path)?.take(*size);
-                archive.append_data(
-                    &mut header(EntryType::Regular, *size, *mode),
-                    name,
-                    &mut content,
-                )?;
-                if content.limit() > 0 || content.get_ref().metadata()?.len() != *size {
-                    return Err(io::Error::other(
-                        "file changed while it was being read; try again",
-                    ));
-                }
-                Ok(())
-            }
+        }
+        // The image chooses the user, who must be able to run a checkout of any owner and umask.
+        let blob = self.listing.files_archive(Keep::Executable)?;
+        match self.listing.modified() {
+            Some(path) => Err(io::Error::other(format!(
+                "{path:?} changed while it was being read; try again"
+            ))),
+            None => Ok(blob),
         }
     }
 }

@@ -2,7 +2,6 @@
 //! cannot tell where a value came from, enforces the rest of the isolation.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ignore::gitignore::GitignoreBuilder;
@@ -12,7 +11,7 @@ use super::diagnostics::Diagnostics;
 use super::mounts::is_external;
 use super::service::Service;
 use super::yaml::{Node, Value, read_text};
-use super::{ComposeFiles, Project, is_env_file};
+use super::{ComposeFiles, Filter, Project};
 use crate::base::hash::hash64;
 use crate::model::Component;
 
@@ -31,74 +30,49 @@ pub struct Preview {
     /// The name of the project that it copies.
     pub project: String,
     pub(super) name: String,
-    /// The canonical paths of the `--env-file` flags.
-    pub(super) env_files: BTreeSet<PathBuf>,
 }
 
-/// The local files that are not uploaded. Empty except for a preview.
-#[derive(Debug, Clone, Default)]
-pub struct Withheld {
-    pub(super) is_preview: bool,
-    /// Whether this includes what Git ignores, which in a writable mount is data.
-    pub(super) untracked: bool,
-    /// The canonical paths of the env files and secrets that the project names.
-    files: BTreeSet<PathBuf>,
-    /// Uploads are stored unencrypted, so the files of `--env-file` are withheld too.
-    own_env_files: BTreeSet<PathBuf>,
-}
-
-impl Withheld {
-    pub(super) fn contains(&self, path: &Path) -> bool {
-        self.is_preview
-            && (is_env_file(&path.file_name().unwrap_or_default().to_string_lossy())
-                || path.canonicalize().is_ok_and(|path| {
-                    self.files.contains(&path) || self.own_env_files.contains(&path)
-                }))
+/// Refuses a preview whose build could copy secrets into its image. Docker reads the context itself, so
+/// the upload filter cannot omit them.
+pub(super) fn check_build(service: &Service<'_>, files: &ComposeFiles, filter: &Filter) {
+    let Some(build) = service.node.get("build").filter(|_| filter.is_preview) else {
+        return;
+    };
+    // The build that `deploy` generates copies only the list of dependencies.
+    if service.extension("code").is_some() && build.get("dockerfile_inline").is_some() {
+        return;
     }
-
-    /// Reports the files that a build could copy into its image.
-    pub(super) fn check_build(&self, service: &Service<'_>, files: &ComposeFiles) {
-        let Some(build) = service.node.get("build").filter(|_| self.is_preview) else {
-            return;
-        };
-        // The build that `deploy` generates copies only the list of dependencies.
-        if service.extension("code").is_some() && build.get("dockerfile_inline").is_some() {
-            return;
+    let context = build.text().or_else(|| build.get_text("context"));
+    let Ok(dir) = files.local_path(context.unwrap_or(".")).canonicalize() else {
+        return;
+    };
+    let mut rules = GitignoreBuilder::new(&dir);
+    for line in read_text(&dir.join(".dockerignore"))
+        .unwrap_or_default()
+        .lines()
+    {
+        // Unlike Git, Docker anchors every pattern at the root.
+        let (negation, pattern) = line
+            .strip_prefix('!')
+            .map_or(("", line), |rest| ("!", rest));
+        let pattern = pattern.trim().trim_start_matches("./").trim_matches('/');
+        if !pattern.is_empty() {
+            let _ = rules.add_line(None, &format!("{negation}/{pattern}"));
         }
-        let context = build.text().or_else(|| build.get_text("context"));
-        let Ok(dir) = files.local_path(context.unwrap_or(".")).canonicalize() else {
-            return;
-        };
-        let mut rules = GitignoreBuilder::new(&dir);
-        for line in read_text(&dir.join(".dockerignore"))
-            .unwrap_or_default()
-            .lines()
+    }
+    let rules = rules.build();
+    // The files of `--env-file` are the preview's own.
+    let secrets = filter.secrets.difference(&files.env_files);
+    for path in secrets.filter_map(|path| path.strip_prefix(&dir).ok()) {
+        if !rules
+            .as_ref()
+            .is_ok_and(|rules| rules.matched_path_or_any_parents(path, false).is_ignore())
         {
-            // Unlike Git, Docker anchors every pattern at the root.
-            let (negation, pattern) = line
-                .strip_prefix('!')
-                .map_or(("", line), |rest| ("!", rest));
-            let pattern = pattern.trim().trim_start_matches("./").trim_matches('/');
-            if !pattern.is_empty() {
-                let _ = rules.add_line(None, &format!("{negation}/{pattern}"));
-            }
-        }
-        let rules = rules.build();
-        for path in self
-            .files
-            .iter()
-            .filter_map(|path| path.strip_prefix(&dir).ok())
-        {
-            if !rules
-                .as_ref()
-                .is_ok_and(|rules| rules.matched_path_or_any_parents(path, false).is_ignore())
-            {
-                let text = format!(
-                    "the build could copy {} into the preview environment's image and leak any secrets that the file contains; add the file to .dockerignore",
-                    path.display()
-                );
-                service.diagnostics.error(build, text);
-            }
+            let text = format!(
+                "the build could copy {} into the preview environment's image and leak any secrets that the file contains; add the file to .dockerignore",
+                path.display()
+            );
+            service.diagnostics.error(build, text);
         }
     }
 }
@@ -110,12 +84,7 @@ fn variable_of(secret: &str) -> String {
 
 impl Preview {
     /// Rewrites the top-level keys that would be shared with production.
-    pub(super) fn isolate(
-        &self,
-        files: &ComposeFiles,
-        top: &mut Node,
-        services: &[Service<'_>],
-    ) -> Withheld {
+    pub(super) fn isolate(top: &mut Node) {
         for key in ["volumes.*", "networks.*"] {
             top.visit(key, &mut |one| {
                 if !is_external(one) {
@@ -123,28 +92,14 @@ impl Preview {
                 }
             });
         }
-        let env_files = services.iter().flat_map(|one| one.node.list("env_file"));
-        let env_files = env_files.filter_map(|one| one.get("path").unwrap_or(one).text());
-        let mut paths =
-            Vec::from_iter(env_files.chain([".env"]).map(|path| files.local_path(path)));
         for (name, secret) in top
             .get_mut("secrets")
             .into_iter()
             .flat_map(Node::entries_mut)
         {
             if let Some(file) = secret.take("file") {
-                paths.extend(file.text().map(|path| files.local_path(path)));
                 secret.insert("environment", file.with(Value::Text(variable_of(name))));
             }
-        }
-        let paths = paths.iter().filter_map(|path| path.canonicalize().ok());
-        Withheld {
-            is_preview: true,
-            untracked: false,
-            files: paths
-                .filter(|path| !self.env_files.contains(path))
-                .collect(),
-            own_env_files: self.env_files.clone(),
         }
     }
 

@@ -11,6 +11,7 @@ use crate::model::blob::Manifest;
 
 mod loader;
 mod preview;
+mod uploads;
 
 /// Translates the given files in a temporary directory. Returns the project and its diagnostics.
 pub(super) fn read(files: &[(&str, &str)]) -> (Option<Project>, String) {

@@ -10,7 +10,10 @@ use super::diagnostics::Diagnostics;
 use super::service::Service;
 use super::topology::Topology;
 use super::yaml::{Node, Value};
-use super::{ComposeFiles, Permission, Project, keys, loader, mounts, ports, snapshots};
+use super::{
+    ComposeFiles, Filter, Permission, Preview, Project, keys, loader, mounts, ports, preview,
+    snapshots,
+};
 use crate::admin::api::ComponentSpec;
 use crate::base::hash::hash64;
 use crate::deploy::release::find_cycle;
@@ -85,20 +88,21 @@ impl ComposeFiles {
             .or_else(|| top.get_text("x-maelstrom.host"))
             .map(str::to_owned);
         let mut services = self.services(diagnostics)?;
-        if let Some(preview) = &self.preview {
-            project.withheld = preview.isolate(self, &mut top, &services);
+        project.filter = Filter::new(self, &top, &services);
+        if self.preview.is_some() {
+            Preview::isolate(&mut top);
         }
         for service in &mut services {
             let build = service.read_image(self, &top, builds);
             if builds && build.is_some() {
-                project.withheld.check_build(service, self);
+                preview::check_build(service, self, &project.filter);
             }
             let image = service.doc["image"].as_str().unwrap_or_default().to_owned();
             project.builds.extend(build.map(|build| (image, build)));
             service.read(self);
             project
                 .blobs
-                .extend(service.read_packages(self, &project.withheld));
+                .extend(service.read_packages(self, &project.filter));
         }
         mounts::translate(&mut services, self, &top, &mut project);
         project.spec.snapshot_policies = snapshots::policies(&self.name, &top, diagnostics);

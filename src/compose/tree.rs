@@ -1,30 +1,26 @@
-//! Lists and archives a local file or directory, without `.git` and the entries of `.maelignore`.
+//! Lists and archives a local file or directory, as far as its [`Filter`] allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
-use std::io::{self, Read as _, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 
-use ignore::gitignore::Gitignore;
 use tar::{EntryType, Header, HeaderMode};
 
-use super::Withheld;
 use super::blob::Blob;
+use super::filter::{Filter, GITIGNORE, MAELIGNORE, Rules};
 use crate::base::wire;
 use crate::model::blob::{CONTENT_ENTRY, Digest, VOLUMES};
 use crate::model::seed::{BINARY_PROBE, Content, Entry, INDEX_MAX, Index};
 
-pub(super) const MAELIGNORE: &str = ".maelignore";
-
-/// A local path that is mounted. A missing one is an empty directory, as in Docker.
+/// A local path that is uploaded. A missing one is an empty directory, as in Docker.
 #[derive(Debug, Clone)]
 pub struct LocalTree {
     pub path: PathBuf,
     pub project_dir: PathBuf,
-    pub withheld: Withheld,
+    pub filter: Filter,
     /// The nested paths that are mounted separately, each with whether it is a file.
     pub mount_points: BTreeMap<PathBuf, bool>,
 }
@@ -32,63 +28,39 @@ pub struct LocalTree {
 /// The entries of a [`LocalTree`], by relative path.
 #[derive(Debug, Default)]
 pub struct Listing {
-    items: BTreeMap<PathBuf, Item>,
+    pub(super) items: BTreeMap<PathBuf, Item>,
+    /// What the [`Filter`] omitted.
+    pub(super) omitted: BTreeSet<PathBuf>,
     /// The index, without its entries.
     index: Index,
 }
 
+/// A local entry, or else a placeholder or an entry of a zip file, which belong to root.
 #[derive(Debug)]
-enum Item {
+pub(super) enum Item {
     Local(PathBuf, Box<Metadata>),
-    /// An empty directory or file that belongs to root.
-    Placeholder {
-        is_file: bool,
+    Directory,
+    File {
+        content: Vec<u8>,
+        is_executable: bool,
     },
+    Symlink(PathBuf),
 }
 
-const EMPTY_DIRECTORY: Item = Item::Placeholder { is_file: false };
+const EMPTY_FILE: Item = Item::File {
+    content: Vec::new(),
+    is_executable: false,
+};
 
-/// The ignore files of one name that apply in a directory, outermost first.
-#[derive(Clone)]
-pub(super) struct Rules(&'static str, Vec<Rc<Gitignore>>);
-
-impl Rules {
-    /// Reads the files above the tree, and returns whether they exclude it.
-    pub(super) fn above(name: &'static str, tree: &LocalTree) -> (Self, bool) {
-        let path = tree.path.as_path();
-        let (mut rules, mut is_excluded) = (Self(name, Vec::new()), false);
-        for step in Vec::from_iter(path.ancestors()).into_iter().rev() {
-            is_excluded |= rules.exclude(step, !step.is_file());
-            // Rules that exclude the whole project belong to another one.
-            if is_excluded && tree.project_dir.starts_with(step) {
-                (rules.1, is_excluded) = (Vec::new(), false);
-            }
-            if step != path {
-                rules.enter(step);
-            }
-        }
-        (rules, is_excluded)
-    }
-
-    pub(super) fn enter(&mut self, dir: &Path) {
-        let file = dir.join(self.0);
-        if file.is_file() {
-            // Like Git, skip invalid patterns.
-            self.1.push(Rc::new(Gitignore::new(file).0));
-        }
-    }
-
-    fn exclude(&self, path: &Path, is_dir: bool) -> bool {
-        self.verdict(path, is_dir) == Some(true)
-    }
-
-    /// Whether the innermost matching pattern excludes `path`. `None` if no pattern matches.
-    pub(super) fn verdict(&self, path: &Path, is_dir: bool) -> Option<bool> {
-        let mut matches = self.1.iter().rev().map(|file| file.matched(path, is_dir));
-        matches
-            .find(|one| !one.is_none())
-            .map(|one| one.is_ignore())
-    }
+/// The local attributes that an archive keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Keep {
+    /// Only executable bits. Any user can read everything, and every checkout gives the same archive.
+    Executable,
+    /// Also the owner and mode of each entry that not every user can read.
+    Privacy,
+    /// All owners, modes and modification times.
+    Everything,
 }
 
 pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
@@ -109,7 +81,7 @@ impl LocalTree {
         let mut listing = Listing::default();
         match fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                listing.items.insert(PathBuf::new(), EMPTY_DIRECTORY);
+                listing.items.insert(PathBuf::new(), Item::Directory);
             }
             root => self.walk(root.map_err(at(&self.path))?, &mut listing)?,
         }
@@ -124,11 +96,10 @@ impl LocalTree {
                     listing
                         .items
                         .entry(dir.to_owned())
-                        .or_insert(EMPTY_DIRECTORY);
+                        .or_insert(Item::Directory);
                 }
-                listing
-                    .items
-                    .insert(path.to_owned(), Item::Placeholder { is_file });
+                let placeholder = if is_file { EMPTY_FILE } else { Item::Directory };
+                listing.items.insert(path.to_owned(), placeholder);
                 listing.index.mount_points.insert(path.into());
             }
         }
@@ -141,13 +112,18 @@ impl LocalTree {
                 "not a regular file or directory",
             )));
         }
-        let Listing { items, index } = listing;
-        let (own, is_excluded) = Rules::above(MAELIGNORE, self);
-        let (git, is_untracked) = Rules::above(".gitignore", self);
-        let is_withheld = |path: &Path, is_untracked: bool| {
-            self.withheld.contains(path) || (self.withheld.untracked && is_untracked)
-        };
-        let is_excluded = is_excluded || is_withheld(&self.path, is_untracked);
+        let Listing {
+            items,
+            omitted,
+            index,
+        } = listing;
+        let (own, is_listed) = Rules::above(MAELIGNORE, self);
+        let (git, is_untracked) = Rules::above(GITIGNORE, self);
+        let is_included = own.verdict(&self.path, root.is_dir()) == Some(false);
+        // The project itself is no secret, whatever its name.
+        let is_omitted = self.path != self.project_dir
+            && self.filter.omits(&self.path, is_untracked, is_included);
+        let is_excluded = is_listed || is_omitted;
         index.excluded.extend(is_excluded.then(OsString::new));
         index.untracked.extend(is_untracked.then(OsString::new));
         let mut open = Vec::new();
@@ -155,7 +131,7 @@ impl LocalTree {
             open.push((self.path.clone(), PathBuf::new(), own, git));
         }
         let root = if root.is_file() && is_excluded {
-            Item::Placeholder { is_file: true }
+            EMPTY_FILE
         } else {
             Item::Local(self.path.clone(), root.into())
         };
@@ -171,9 +147,18 @@ impl LocalTree {
                 if is_special || name.ends_with(".git") || self.mount_points.contains_key(&path) {
                     continue;
                 }
-                let is_untracked = git.exclude(&path, kind.is_dir());
-                if own.exclude(&path, kind.is_dir()) || is_withheld(&path, is_untracked) {
+                let verdict = own.verdict(&path, kind.is_dir());
+                if verdict == Some(true) {
                     index.excluded.insert(name.into());
+                    continue;
+                }
+                let is_untracked = git.verdict(&path, kind.is_dir()) == Some(true);
+                if self
+                    .filter
+                    .omits(&path, is_untracked, verdict == Some(false))
+                {
+                    index.excluded.insert(name.clone().into());
+                    omitted.insert(name);
                     continue;
                 }
                 if is_untracked {
@@ -213,7 +198,7 @@ impl Listing {
             .items
             .get(Path::new(""))
             .is_some_and(|root| !root.is_dir())
-            && let Some(file) = self.items.insert(PathBuf::new(), EMPTY_DIRECTORY)
+            && let Some(file) = self.items.insert(PathBuf::new(), Item::Directory)
         {
             self.items.insert(CONTENT_ENTRY.into(), file);
         }
@@ -246,22 +231,21 @@ impl Listing {
     /// # Errors
     /// A file cannot be read.
     pub fn seed_archive(&self, volume: &str) -> io::Result<Blob> {
-        self.archive(&Path::new(VOLUMES).join(volume), HeaderMode::Complete)
+        self.archive(&Path::new(VOLUMES).join(volume), Keep::Everything)
     }
 
-    /// Archives the tree for a `files` mount. Reproducible: depends only on names, contents and
-    /// executable bits. All entries are world-readable.
-    pub(super) fn files_archive(&self) -> io::Result<Blob> {
-        self.archive(Path::new(CONTENT_ENTRY), HeaderMode::Deterministic)
+    /// Archives the tree for a `files` mount, or as code.
+    pub(super) fn files_archive(&self, keep: Keep) -> io::Result<Blob> {
+        self.archive(Path::new(CONTENT_ENTRY), keep)
     }
 
-    fn archive(&self, prefix: &Path, mode: HeaderMode) -> io::Result<Blob> {
+    fn archive(&self, prefix: &Path, keep: Keep) -> io::Result<Blob> {
         Blob::written(|file| {
             let mut archive = tar::Builder::new(file);
             for (name, item) in &self.items {
                 // `join` would add a trailing slash to the root.
                 let path = PathBuf::from_iter(prefix.iter().chain(name));
-                item.append(&mut archive, &path, mode).map_err(at(name))?;
+                item.append(&mut archive, &path, keep).map_err(at(name))?;
             }
             archive.finish()
         })
@@ -270,47 +254,71 @@ impl Listing {
     fn local(&self) -> impl Iterator<Item = (&Path, &Metadata)> {
         self.items.values().filter_map(|item| match item {
             Item::Local(path, metadata) => Some((path.as_path(), &**metadata)),
-            Item::Placeholder { .. } => None,
+            Item::Directory | Item::File { .. } | Item::Symlink(_) => None,
         })
     }
 }
 
 impl Item {
-    fn is_dir(&self) -> bool {
+    pub(super) fn is_dir(&self) -> bool {
         match self {
             Self::Local(_, metadata) => metadata.is_dir(),
-            Self::Placeholder { is_file } => !is_file,
+            Self::Directory => true,
+            Self::File { .. } | Self::Symlink(_) => false,
+        }
+    }
+
+    /// The length of a regular file, and zero for other entries.
+    pub(super) fn size(&self) -> u64 {
+        match self {
+            Self::Local(_, metadata) if metadata.is_file() => metadata.len(),
+            Self::File { content, .. } => content.len() as u64,
+            Self::Local(..) | Self::Directory | Self::Symlink(_) => 0,
+        }
+    }
+
+    fn owner_and_mode(&self) -> ((u32, u32), u32) {
+        match self {
+            Self::Local(_, metadata) => {
+                ((metadata.uid(), metadata.gid()), metadata.mode() & 0o7777)
+            }
+            Self::File { is_executable, .. } if !is_executable => ((0, 0), 0o644),
+            Self::File { .. } | Self::Directory | Self::Symlink(_) => ((0, 0), 0o755),
+        }
+    }
+
+    fn link_target(&self) -> io::Result<Option<PathBuf>> {
+        match self {
+            Self::Local(path, metadata) if metadata.is_symlink() => fs::read_link(path).map(Some),
+            Self::Symlink(target) => Ok(Some(target.clone())),
+            Self::Local(..) | Self::Directory | Self::File { .. } => Ok(None),
+        }
+    }
+
+    /// The content of a regular file, and nothing for other entries.
+    fn open(&self) -> io::Result<Box<dyn Read + '_>> {
+        match self {
+            Self::Local(path, metadata) if metadata.is_file() => Ok(Box::new(File::open(path)?)),
+            Self::File { content, .. } => Ok(Box::new(content.as_slice())),
+            Self::Local(..) | Self::Directory | Self::Symlink(_) => Ok(Box::new(io::empty())),
         }
     }
 
     fn entry(&self) -> io::Result<Entry> {
-        let content = match self {
-            _ if self.is_dir() => Content::Directory,
-            Self::Placeholder { .. } => Content::File {
-                size: 0,
-                hash: Digest::of(io::empty())?.0,
-                is_binary: false,
-            },
-            Self::Local(path, metadata) if metadata.is_symlink() => {
-                Content::Symlink(fs::read_link(path)?.into())
-            }
-            Self::Local(path, metadata) => {
-                let (file, mut head) = (File::open(path)?, Vec::new());
-                (&file).take(BINARY_PROBE).read_to_end(&mut head)?;
-                let hash = Digest::of(head.as_slice().chain(file))?.0;
-                Content::File {
-                    size: metadata.len(),
-                    hash,
-                    is_binary: head.contains(&0),
-                }
+        let content = if self.is_dir() {
+            Content::Directory
+        } else if let Some(target) = self.link_target()? {
+            Content::Symlink(target.into())
+        } else {
+            let (mut file, mut head) = (self.open()?, Vec::new());
+            (&mut file).take(BINARY_PROBE).read_to_end(&mut head)?;
+            Content::File {
+                size: self.size(),
+                hash: Digest::of(head.as_slice().chain(file))?.0,
+                is_binary: head.contains(&0),
             }
         };
-        let (owner, mode) = match self {
-            Self::Local(_, metadata) => {
-                ((metadata.uid(), metadata.gid()), metadata.mode() & 0o7777)
-            }
-            Self::Placeholder { is_file } => ((0, 0), if *is_file { 0o644 } else { 0o755 }),
-        };
+        let (owner, mode) = self.owner_and_mode();
         Ok(Entry {
             content,
             owner,
@@ -318,40 +326,49 @@ impl Item {
         })
     }
 
+    fn header(&self, keep: Keep) -> Header {
+        let mut header = Header::new_gnu();
+        let ((user, group), mode) = self.owner_and_mode();
+        header.set_uid(user.into());
+        header.set_gid(group.into());
+        header.set_mode(mode);
+        header.set_size(self.size());
+        let public = if self.is_dir() { 0o055 } else { 0o044 };
+        let is_private = mode & public != public;
+        match self {
+            Self::Local(_, metadata) if keep == Keep::Everything => header.set_metadata(metadata),
+            Self::Local(_, metadata) if keep == Keep::Privacy && is_private => {
+                header.set_metadata(metadata);
+                // A file that was only touched must not cause a release.
+                header.set_mtime(0);
+            }
+            Self::Local(_, metadata) => {
+                header.set_metadata_in_mode(metadata, HeaderMode::Deterministic)
+            }
+            Self::Directory => header.set_entry_type(EntryType::Directory),
+            Self::File { .. } => header.set_entry_type(EntryType::Regular),
+            Self::Symlink(_) => header.set_entry_type(EntryType::Symlink),
+        }
+        header
+    }
+
     fn append(
         &self,
         archive: &mut tar::Builder<impl Write>,
         name: &Path,
-        mode: HeaderMode,
+        keep: Keep,
     ) -> io::Result<()> {
-        let mut header = Header::new_gnu();
-        let Self::Local(path, metadata) = self else {
-            header.set_entry_type(if self.is_dir() {
-                EntryType::Directory
-            } else {
-                EntryType::Regular
-            });
-            header.set_mode(self.entry()?.mode);
-            header.set_uid(0);
-            header.set_gid(0);
-            header.set_size(0);
-            return archive.append_data(&mut header, name, io::empty());
-        };
-        header.set_metadata_in_mode(metadata, mode);
-        if metadata.is_symlink() {
-            // `append_link` normalizes a target that fits in the header, which would differ from the index.
-            let target = fs::read_link(path)?;
-            if header
+        let mut header = self.header(keep);
+        // `append_link` normalizes a target that fits in the header, which would differ from the index.
+        if let Some(target) = self.link_target()?
+            && header
                 .set_link_name_literal(target.as_os_str().as_encoded_bytes())
                 .is_err()
-            {
-                return archive.append_link(&mut header, name, target);
-            }
-        } else if metadata.is_file() {
-            // The archive stays well-formed if the length changes.
-            let content = File::open(path)?.chain(io::repeat(0)).take(metadata.len());
-            return archive.append_data(&mut header, name, content);
+        {
+            return archive.append_link(&mut header, name, target);
         }
-        archive.append_data(&mut header, name, io::empty())
+        // The archive stays well-formed if the length changes.
+        let content = self.open()?.chain(io::repeat(0)).take(self.size());
+        archive.append_data(&mut header, name, content)
     }
 }

@@ -95,7 +95,7 @@ pub struct Index {
     pub entries: BTreeMap<OsString, Entry>,
     /// The paths that `.maelignore` excludes.
     pub excluded: BTreeSet<OsString>,
-    /// The paths that `.gitignore` excludes. Another checkout lacks them without having deleted them.
+    /// The paths that Git ignores. Another checkout lacks them without having deleted them.
     pub untracked: BTreeSet<OsString>,
     /// The paths on which other volumes are mounted.
     pub mount_points: BTreeSet<OsString>,

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use ignore::gitignore::GitignoreBuilder;
-use maelstrom::compose::{AllowRule, FILE_NAMES, PermissionKind, is_env_file};
+use maelstrom::compose::{AllowRule, FILE_NAMES, PermissionKind};
 use maelstrom::model::component::merge;
 use maelstrom::model::shell_words;
 use serde_json::{Value, json};
@@ -127,6 +126,13 @@ pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Fa
             );
         }
         if print {
+            // A link in a stranger's project must not reveal a file of this machine.
+            let target = file.canonicalize().map_err(unreadable(file))?;
+            if which.files.is_empty() && !target.starts_with(&dir) {
+                let problem = format!("{} resolves outside the project directory", file.display());
+                return Err(Failure::new(Exit::Failure, problem)
+                    .hint("if you trust this path, specify the Compose file with -f"));
+            }
             return context.data(&fs::read(file).map_err(unreadable(file))?);
         }
         return super::apply(apply, context).await;
@@ -190,7 +196,6 @@ impl ServiceArgs {
                 shell_words::split(line).map_or_else(|_| json!(["sh", "-c", line]), Value::from);
             json!({"x-maelstrom": {"command": words, "code": code, "max": 10}})
         } else if path.join("Dockerfile").is_file() && !names_image {
-            check_build_context(path)?;
             json!({"build": "."})
         } else if let Some(handler) = &self.handler {
             let runtime = self
@@ -242,54 +247,6 @@ impl ServiceArgs {
         }
         Ok(service)
     }
-}
-
-/// Refuses a Dockerfile that would copy `.git` or an env file, unless `.dockerignore` mentions it.
-fn check_build_context(dir: &Path) -> Result<(), Failure> {
-    let read = |name: &str| fs::read_to_string(dir.join(name));
-    let dockerfile = read("Dockerfile")
-        .map_err(unreadable(dir))?
-        .replace("\\\n", " ")
-        .to_lowercase();
-    let copies_all = dockerfile
-        .lines()
-        .filter(|line| !line.contains("--from"))
-        .any(|line| {
-            let words = Vec::from_iter(
-                line.split([' ', '\t', '[', ']', '"', ','])
-                    .filter(|word| !word.is_empty()),
-            );
-            matches!(&words[..], ["copy" | "add", sources @ .., _]
-            if sources.iter().any(|one| one.trim_matches(['.', '/', '*']).is_empty()))
-        });
-    let mut rules = GitignoreBuilder::new(dir);
-    for line in read(".dockerignore").unwrap_or_default().lines() {
-        // At the top level, Docker's patterns differ from Git's only in these affixes.
-        let _ = rules.add_line(
-            None,
-            line.trim().trim_start_matches("./").trim_end_matches('/'),
-        );
-    }
-    let rules = rules
-        .build()
-        .map_err(|error| Failure::new(Exit::Failure, format!("invalid .dockerignore: {error}")))?;
-    let mut names = file_names(dir);
-    names.retain(|name| {
-        (name == ".git" || is_env_file(name)) && rules.matched(name, false).is_none()
-    });
-    if !copies_all || names.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::new(
-        Exit::Failure,
-        format!(
-            "possible secret leak: the Dockerfile would copy {} into the image",
-            names.join(", ")
-        ),
-    )
-    .hint(
-        "nothing was changed; add each file to .dockerignore. If a file belongs in the image, list it in .dockerignore as `!NAME`",
-    ))
 }
 
 /// The error for a forgotten `--env-file`, which would remove the secrets of the running version.

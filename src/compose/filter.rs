@@ -1,0 +1,129 @@
+//! Decides which local files are uploaded.
+//!
+//! No upload has `.git` or the entries of `.maelignore`. Code and previews also omit secrets and,
+//! except in read-only mounts, what Git ignores.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+
+use super::service::Service;
+use super::yaml::{Node, read_text};
+use super::{ComposeFiles, LocalTree};
+
+pub(super) const MAELIGNORE: &str = ".maelignore";
+pub(super) const GITIGNORE: &str = ".gitignore";
+
+/// What an upload omits although `.maelignore` does not list it. By default nothing, because a mount
+/// must look as it does under Docker Compose.
+#[derive(Debug, Clone, Default)]
+pub struct Filter {
+    /// The canonical paths of the env files and secret files that the project or the caller names.
+    pub(super) secrets: BTreeSet<PathBuf>,
+    pub(super) is_preview: bool,
+    /// Set for code, and for the writable mounts of a preview, where the other files are data.
+    pub(super) only_sources: bool,
+}
+
+impl Filter {
+    /// `top` has the top-level keys.
+    pub(super) fn new(files: &ComposeFiles, top: &Node, services: &[Service<'_>]) -> Self {
+        let env_files = services.iter().flat_map(|one| one.node.list("env_file"));
+        let env_files = env_files.filter_map(|one| one.get("path").unwrap_or(one).text());
+        let secrets = top.get("secrets").map(Node::entries).unwrap_or_default();
+        let secrets = secrets.iter().filter_map(|(_, one)| one.get_text("file"));
+        let named = env_files.chain(secrets).chain([".env"]);
+        let named = named.filter_map(|path| files.local_path(path).canonicalize().ok());
+        Self {
+            secrets: named.chain(files.env_files.iter().cloned()).collect(),
+            is_preview: files.preview.is_some(),
+            only_sources: false,
+        }
+    }
+
+    pub(super) fn is_secret(&self, path: &Path) -> bool {
+        has_secret_name(path)
+            || path
+                .canonicalize()
+                .is_ok_and(|path| self.secrets.contains(&path))
+    }
+
+    /// Whether `path` is omitted. It is untracked if Git ignores it, and included if `.maelignore` has
+    /// a `!` line for it.
+    pub(super) fn omits(&self, path: &Path, is_untracked: bool, is_included: bool) -> bool {
+        if is_included || !self.only_sources {
+            // No line of `.maelignore` gives a preview the secrets of production.
+            return self.is_preview && self.is_secret(path);
+        }
+        // Git ignores installed modules, but the code needs them.
+        let is_module = path.iter().any(|part| part == "node_modules");
+        // These work only with this machine's Python, and not every project tells Git to ignore them.
+        let is_python_output = path.ends_with("__pycache__") || path.join("pyvenv.cfg").exists();
+        (is_untracked && !is_module) || is_python_output || self.is_secret(path)
+    }
+}
+
+/// Whether a file of this name usually holds secrets.
+pub(super) fn has_secret_name(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let is_template = [".example", ".sample", ".template"]
+        .iter()
+        .any(|end| name.ends_with(end));
+    let is_env_file = name.ends_with(".env") || name.starts_with(".env.") || name == ".envrc";
+    (is_env_file && !is_template) || name == ".npmrc"
+}
+
+/// The ignore files of one name that apply in a directory, outermost first.
+///
+/// The walker of the `ignore` crate cannot replace this: it applies outer rules inside an ignored root,
+/// and does not report what it skips.
+#[derive(Clone)]
+pub(super) struct Rules(&'static str, Vec<Rc<Gitignore>>);
+
+impl Rules {
+    /// Reads the files above the tree, and returns whether they exclude it.
+    pub(super) fn above(name: &'static str, tree: &LocalTree) -> (Self, bool) {
+        let path = tree.path.as_path();
+        let (mut rules, mut is_excluded) = (Self(name, Vec::new()), false);
+        for step in Vec::from_iter(path.ancestors()).into_iter().rev() {
+            is_excluded |= rules.verdict(step, !step.is_file()) == Some(true);
+            // Rules that exclude the whole project belong to another one.
+            if is_excluded && tree.project_dir.starts_with(step) {
+                (rules.1, is_excluded) = (Vec::new(), false);
+            }
+            if step != path {
+                rules.enter(step);
+            }
+        }
+        (rules, is_excluded)
+    }
+
+    pub(super) fn enter(&mut self, dir: &Path) {
+        let exclude = (self.0 == GITIGNORE).then(|| git_dir(dir).join("info/exclude"));
+        let files = exclude.into_iter().chain([dir.join(self.0)]);
+        for file in files.filter(|file| file.is_file()) {
+            let mut builder = GitignoreBuilder::new(dir);
+            // Like Git, skip invalid patterns.
+            let _ = builder.add(file);
+            self.1.extend(builder.build().ok().map(Rc::new));
+        }
+    }
+
+    /// Whether the innermost matching pattern excludes `path`. `None` if no pattern matches.
+    pub(super) fn verdict(&self, path: &Path, is_dir: bool) -> Option<bool> {
+        let mut matches = self.1.iter().rev().map(|file| file.matched(path, is_dir));
+        matches
+            .find(|one| !one.is_none())
+            .map(|one| one.is_ignore())
+    }
+}
+
+/// The repository of a checkout at `dir`. In a submodule or worktree, `.git` only points to it.
+fn git_dir(dir: &Path) -> PathBuf {
+    let pointer = read_text(&dir.join(".git")).unwrap_or_default();
+    let own = dir.join(pointer.strip_prefix("gitdir: ").unwrap_or(".git").trim());
+    let shared = read_text(&own.join("commondir")).unwrap_or_default();
+    own.join(shared.trim())
+}
