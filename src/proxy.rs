@@ -37,7 +37,6 @@ mod outcome;
 pub mod pool;
 #[cfg(feature = "daemon")]
 mod retry;
-mod revisions;
 pub mod router;
 #[cfg(feature = "daemon")]
 pub mod tcp;
@@ -61,4 +60,3 @@ pub(crate) use hop::wire::{RPC_REQUEST_MAX, put_rpc_request};
 pub use hop::{IncomingRpc, OpenStreamFuture, PeerStallWatch, PeerStream, PeerStreamOpener};
 #[cfg(feature = "daemon")]
 pub use origin::{ConnectionInfo, Origin, Scheme, TrustedProxies};
-pub use revisions::AllowedRevisions;

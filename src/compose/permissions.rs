@@ -34,6 +34,7 @@ pub enum PermissionKind {
     Devices,
     SecurityOptions,
     Ulimits,
+    Sysctls,
     Logging,
     HostNamespaces,
     Priority,
@@ -96,24 +97,12 @@ impl Permission {
                 PrivilegeKind::Priority => PermissionKind::Priority,
                 PrivilegeKind::Runtime => PermissionKind::Runtime,
                 PrivilegeKind::VolumeDriver => PermissionKind::VolumeDrivers,
-                PrivilegeKind::Logging => {
-                    // Option values are omitted, because they include tokens.
-                    let name = value.split('=').next()?;
-                    let is_rotation = [
-                        "json-file",
-                        "local",
-                        "none",
-                        "max-size",
-                        "max-file",
-                        "compress",
-                    ]
-                    .contains(&name);
-                    return (!is_rotation).then(|| new(PermissionKind::Logging, name.to_owned()));
-                }
+                PrivilegeKind::Sysctl => PermissionKind::Sysctls,
+                PrivilegeKind::Logging => PermissionKind::Logging,
             };
-            Some(new(kind, value))
+            new(kind, value)
         };
-        let mut all = Vec::from_iter(component.privileges().into_iter().filter_map(convert));
+        let mut all = Vec::from_iter(component.privileges().into_iter().map(convert));
         if let Workload::Image(image) = &component.workload {
             let ports = public_database_ports(image);
             all.extend(ports.map(|port| new(PermissionKind::DatabasePorts, port.to_string())));

@@ -30,7 +30,6 @@ use crate::base::telemetry;
 use crate::daemon::config::Config;
 use crate::model::Component;
 use crate::model::failure::Failure;
-use crate::proxy::AllowedRevisions;
 use crate::proxy::ingress::{HttpSource, Options};
 use crate::proxy::ingress::{ListenerRole, Tls};
 use crate::proxy::{self, Forwarder};
@@ -180,7 +179,6 @@ async fn proxy_connection(
     client: TcpStream,
     live: (Arc<Component>, Arc<EndpointSet>),
     port: Option<u16>,
-    revisions: AllowedRevisions,
     preamble: Vec<u8>,
     instance: Option<InstanceId>,
 ) -> Result<(), Failure> {
@@ -196,7 +194,6 @@ async fn proxy_connection(
         component,
         instance,
         port,
-        revisions,
         preamble,
     };
     let connection = proxy::tcp::Connection::new(client, destination);

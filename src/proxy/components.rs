@@ -4,10 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::activation::endpoints::EndpointSet;
-use crate::base::id::{ComponentName, SourceName};
+use crate::base::id::ComponentName;
 use crate::model::Component;
 use crate::model::cfg::CfgName;
-use crate::proxy::AllowedRevisions;
 
 /// A component and its live instances.
 pub type LiveComponent = (Arc<Component>, Arc<EndpointSet>);
@@ -16,11 +15,6 @@ pub type LiveComponent = (Arc<Component>, Arc<EndpointSet>);
 pub trait ComponentLookup: fmt::Debug + Send + Sync + 'static {
     /// The current definition and its live instances; `None` if there is no such component.
     fn live(&self, name: &ComponentName) -> Option<LiveComponent>;
-
-    /// The revisions that the author of an event source may run.
-    fn allowed_revisions(&self, _source: &SourceName) -> AllowedRevisions {
-        AllowedRevisions::Any
-    }
 
     /// A host under which clients reach the component.
     fn host(&self, name: &ComponentName) -> Option<String>;

@@ -46,7 +46,7 @@ pub struct DeferredRequest {
     /// Path and query.
     pub path: String,
     pub headers: StoredHeaders,
-    /// The `maelstrom-*` headers, including the revisions for which the request was authorized.
+    /// The `maelstrom-*` headers.
     pub event_headers: StoredHeaders,
     pub body: Bytes,
     /// Whether a function receives an HTTP event instead of the body alone.

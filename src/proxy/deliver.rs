@@ -15,7 +15,6 @@ use crate::base::time::Mono;
 use crate::model::Component;
 use crate::model::failure::{Failure, Phase};
 use crate::placement::dispatch::{DispatchAction, DispatchState, PeerRejection};
-use crate::proxy::AllowedRevisions;
 use crate::proxy::admission::{
     Admission, AdmissionOutcome, ForwardGuard, OutstandingRequest, Permit, PermitRequest,
 };
@@ -87,7 +86,6 @@ pub(super) struct Delivery<'a> {
     pub(super) is_connection: bool,
     /// The event comes from a schedule, a queue or an invocation.
     pub(super) is_internal: bool,
-    pub(super) revisions: AllowedRevisions,
     /// The client's address, for sticky requests.
     pub(super) client: Option<IpAddr>,
     /// Lock held while queued for a permit, so that TCP connections queue one at a time. A thousand
@@ -125,7 +123,6 @@ impl<'a> Delivery<'a> {
             held: 0,
             is_connection: false,
             is_internal: false,
-            revisions: AllowedRevisions::Any,
             client: None,
             queue_lock: None,
             failed: Vec::new(),
@@ -211,13 +208,6 @@ impl<'a> Delivery<'a> {
                 }
             }
             let Some(permit) = permit else { continue };
-            if !self.is_allowed(&permit) {
-                return Err(Failure::Upstream {
-                    component: self.component.name.clone(),
-                    sent: false,
-                    reason: AllowedRevisions::DENIED.to_owned(),
-                });
-            }
             self.forwarding = None;
             let instance = permit.endpoint().instance.clone();
             let attempt = sender.try_instance(self, permit, event).await?;
@@ -260,11 +250,6 @@ impl<'a> Delivery<'a> {
         let outstanding = self.admission.begin_hop(&self.component.name, node);
         self.forwarding = None;
         outstanding
-    }
-
-    fn is_allowed(&self, permit: &Permit) -> bool {
-        self.revisions
-            .contains(&permit.endpoint().meter.fingerprint)
     }
 
     /// The time until the deadline.

@@ -8,9 +8,7 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
-use super::access::{Denied, check_all_inputs, check_input, may_deliver};
 use super::edit::EditError;
-use super::rows::authors::Input;
 use super::rows::nodes::NodeModes;
 use super::rows::settings::{Setting, SettingRows};
 use super::rows::{self, Definitions, Rows as _};
@@ -23,7 +21,6 @@ use crate::model::blob::Artifact;
 use crate::model::cfg::{CfgKey, CfgName, NotTextError, SettingValue};
 use crate::model::node_mode::NodeMode;
 use crate::node::ComponentDefinitions;
-use crate::proxy::AllowedRevisions;
 use crate::proxy::components::ComponentLookup;
 use crate::proxy::router::Table;
 use crate::runtime::InstanceSpec;
@@ -43,8 +40,6 @@ pub(crate) enum SettingError {
     Decrypt(CfgKey, SecretError),
     #[error("{0} {1}")]
     Value(CfgKey, NotTextError),
-    #[error(transparent)]
-    Untrusted(#[from] Denied),
 }
 
 /// The definitions and the routing table, shared by all readers.
@@ -165,41 +160,12 @@ impl Catalog {
     /// Decrypts a component's settings for a starting instance.
     ///
     /// # Errors
-    /// A user-facing message if a setting is missing or cannot be decrypted, or if the component is
-    /// privileged and has an untrusted input.
+    /// A user-facing message if a setting is missing or cannot be decrypted.
     pub(crate) fn decrypted_settings(
         &self,
         component: &Component,
     ) -> Result<Vec<SettingValue>, SettingError> {
-        self.decrypt_settings(&self.read(), component)
-    }
-
-    /// Builds the spec of a new instance. Settings and their authors are read under one lock.
-    ///
-    /// # Errors
-    /// As [`Self::decrypted_settings`].
-    pub(crate) fn instance_spec(
-        &self,
-        id: InstanceId,
-        component: Arc<Component>,
-        fingerprint: String,
-    ) -> Result<InstanceSpec, SettingError> {
         let definitions = self.read();
-        let cfg = self.decrypt_settings(&definitions, &component)?;
-        let authors = super::access::instance_authors(&definitions, &component);
-        drop(definitions);
-        Ok(InstanceSpec {
-            authors,
-            ..InstanceSpec::new(id, self.with_login(component), fingerprint, cfg)
-        })
-    }
-
-    fn decrypt_settings(
-        &self,
-        definitions: &Definitions,
-        component: &Component,
-    ) -> Result<Vec<SettingValue>, SettingError> {
-        check_all_inputs(definitions, component)?;
         let mut values = Vec::new();
         for one in definitions.settings.resolve(component) {
             let key = || one.key.clone();
@@ -218,27 +184,46 @@ impl Catalog {
         Ok(values)
     }
 
+    /// Builds the spec of a new instance.
+    ///
+    /// # Errors
+    /// As [`Self::decrypted_settings`].
+    pub(crate) fn instance_spec(
+        &self,
+        id: InstanceId,
+        component: Arc<Component>,
+        fingerprint: String,
+    ) -> Result<InstanceSpec, SettingError> {
+        let cfg = self.decrypted_settings(&component)?;
+        Ok(InstanceSpec::new(
+            id,
+            self.with_login(component),
+            fingerprint,
+            cfg,
+        ))
+    }
+
     /// Returns the artifacts referenced by definitions, revisions and releases. Blocks for a few
     /// milliseconds per hundred components.
     pub(crate) fn artifacts(&self) -> BTreeSet<Artifact> {
         let mut all = self.read().project_artifacts();
-        self.for_each_revision(|component| all.extend(component.artifacts()));
+        self.for_each_revision(|_, component| all.extend(component.artifacts()));
         all
     }
 
     /// Visits the current and earlier definitions of all components, holding the read lock.
-    pub(crate) fn for_each_revision(&self, mut visit: impl FnMut(&Component)) {
+    pub(crate) fn for_each_revision(&self, mut visit: impl FnMut(&Definitions, &Component)) {
         let names = Vec::from_iter(self.read().names().cloned());
         for name in names {
             // Lock per component to avoid blocking the writer.
             let definitions = self.read();
             if let Some(current) = definitions.component(&name) {
-                visit(&current.value);
+                visit(&definitions, &current.value);
             }
             for revision in definitions.revisions(&name).unwrap_or_default().iter() {
                 let docs = revision.doc.iter();
                 let earlier = docs.filter_map(|doc| Component::parse_stored(&name, doc, &[]).ok());
-                earlier.for_each(|one| visit(&one));
+                earlier.for_each(|one| visit(&definitions, &one));
             }
         }
     }
@@ -255,9 +240,7 @@ impl Catalog {
     pub(crate) fn route(&self) {
         let definitions = self.read();
         let table = Table::build(definitions.sources.values().map(|source| {
-            let component = definitions
-                .component(&source.value.component)
-                .filter(|_| may_deliver(&definitions, &source.value));
+            let component = definitions.component(&source.value.component);
             let live = component.map(|entry| {
                 (
                     Arc::clone(&entry.value),
@@ -295,12 +278,6 @@ impl ComponentLookup for Catalog {
         Some((component, self.endpoint_sets.get(name)))
     }
 
-    fn allowed_revisions(&self, source: &SourceName) -> AllowedRevisions {
-        let definitions = self.read();
-        let author = definitions.authors.of(&Input::Source(source.clone()));
-        author.map(|token| token.revisions()).unwrap_or_default()
-    }
-
     fn host(&self, name: &ComponentName) -> Option<String> {
         self.read().sources.host(name).map(str::to_owned)
     }
@@ -317,9 +294,6 @@ impl ComponentLookup for Catalog {
                 definitions.settings.get(&key).map(|setting| (key, setting))
             })?;
         let row_key = SettingRows::key(&key.row_name()).ok()?;
-        if let Some(entry) = definitions.component(component) {
-            check_input(&definitions, &entry.value, &Input::Setting(key)).ok()?;
-        }
         self.cluster_key.decrypt(&row_key, setting.row()?).ok()
     }
 }

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use super::access::{self, Authors, Denied, Principal};
+use super::access::{Change, Denied, Principal};
 use super::rows::Definitions;
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Wall;
@@ -37,24 +37,14 @@ impl Edit {
         })
     }
 
-    /// Declares that the edit was computed from the stored inputs of these authors.
-    pub(crate) fn reusing(self, reused: Authors) -> Self {
-        Self::new(|definitions, now| {
-            Ok(EditOutcome {
-                reused,
-                ..self.check(definitions, now)?
-            })
-        })
-    }
-
     /// Validates and authorizes the edit. Only the result of this may be written.
     pub(super) fn authorized(
         self,
         definitions: &Definitions,
         now: Wall,
     ) -> Result<EditOutcome, EditError> {
-        let mut outcome = self.check(definitions, now)?;
-        access::authorize(definitions, &mut outcome, now)?;
+        let outcome = self.check(definitions, now)?;
+        Change::of_writes(definitions, &outcome.writes)?.check(&outcome.principal, now)?;
         Ok(outcome)
     }
 
@@ -80,10 +70,6 @@ pub(crate) struct EditOutcome {
     /// row) and `changed`.
     pub(crate) writes: Vec<Write>,
     pub(crate) principal: Principal,
-    /// The authors of the stored inputs that the edit writes again.
-    pub(crate) reused: Authors,
-    /// A volume whose data the principal is about to replace.
-    pub(crate) filled_volume: Option<String>,
     pub(crate) audit: Vec<AuditEntry>,
     pub(crate) version: Option<Version>,
     pub(crate) created: bool,

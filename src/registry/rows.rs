@@ -21,7 +21,6 @@ use crate::crdt::{
 };
 
 pub(crate) mod alerts;
-pub(crate) mod authors;
 pub(crate) mod certificates;
 pub(crate) mod components;
 pub(crate) mod image_volumes;
@@ -33,7 +32,6 @@ pub(crate) mod notification_logs;
 pub(crate) mod observations;
 pub(crate) mod offsite;
 pub(crate) mod overrides;
-pub(crate) mod owners;
 pub(crate) mod previews;
 pub(crate) mod project_nodes;
 pub(crate) mod projects;
@@ -204,8 +202,6 @@ kinds! {
     keyring: KeyringRows,
     offsite: OffsiteRows,
     tokens: TokenRows,
-    authors: AuthorRows,
-    owners: OwnerRows,
     used_tickets: UsedTicketRows,
     node_labels: NodeLabelRows,
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -15,8 +16,6 @@ use tempfile::NamedTempFile;
 use crate::base::time::Wall;
 use crate::model::blob::{Artifact, CONTENT_ENTRY, Digest, MANIFEST_MAX, Manifest};
 use crate::model::units::round_bytes;
-
-mod layers;
 
 /// How long a blob is kept after it was last needed.
 pub const BLOB_RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -188,10 +187,14 @@ impl BlobStore {
             let archive = File::open(self.path(digest))?;
             self.check_free_space(archive.metadata()?.len())?;
             let new = tempfile::tempdir_in(&self.0)?;
+            // A user of this host may have the same ID as the owner of an uploaded file.
+            fs::set_permissions(&new, fs::Permissions::from_mode(0o700))?;
             let mut archive = tar::Archive::new(io::BufReader::new(archive));
             // Do not preserve the archive's mtimes: they are constant, which would defeat a web
             // server's cache validation.
             archive.set_preserve_mtime(false);
+            // A private file must stay readable by its owner. Only root can give files away.
+            archive.set_preserve_ownerships(rustix::process::geteuid().is_root());
             archive.unpack(&new)?;
             rustix::fs::syncfs(File::open(&new)?).map_err(io::Error::from)?;
             // Ignore a failed rename if a concurrent instance start has already unpacked the same
@@ -246,6 +249,33 @@ mod tests {
         digest
     }
 
+    /// Stores the archive of a file that only user 1234 can read.
+    fn put_private_file(store: &BlobStore) -> Digest {
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut header = tar::Header::new_gnu();
+        header.set_size(2);
+        header.set_mode(0o600);
+        header.set_uid(1234);
+        header.set_gid(1234);
+        (archive.append_data(&mut header, CONTENT_ENTRY, &b"hi"[..])).expect("packed");
+        put(store, &archive.into_inner().expect("packed"))
+    }
+
+    #[test]
+    fn unpacked_file_keeps_its_owner_and_is_hidden_from_host_users() {
+        use std::os::unix::fs::MetadataExt as _;
+
+        let dir = tempfile::tempdir().expect("a folder");
+        let store = BlobStore::new(dir.path());
+        let path = store.unpacked(put_private_file(&store)).expect("unpacked");
+        let file = path.metadata().expect("a file");
+        let parent = path.with_file_name("").metadata().expect("a folder");
+        assert_eq!((file.mode() & 0o777, parent.mode() & 0o777), (0o600, 0o700));
+        if rustix::process::geteuid().is_root() {
+            assert_eq!((file.uid(), file.gid()), (1234, 1234));
+        }
+    }
+
     #[test]
     fn digest_mismatch_leaves_no_file() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -265,12 +295,7 @@ mod tests {
     fn unreferenced_blobs_and_unpacked_files_are_collected_after_a_day() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = BlobStore::new(dir.path());
-        let mut archive = tar::Builder::new(Vec::new());
-        let mut header = tar::Header::new_gnu();
-        header.set_size(2);
-        header.set_mode(0o644);
-        (archive.append_data(&mut header, CONTENT_ENTRY, &b"hi"[..])).expect("packed");
-        let files = put(&store, &archive.into_inner().expect("packed"));
+        let files = put_private_file(&store);
         let (named, begun) = (put(&store, b"named"), Wall(1_000_000));
         assert!(store.touch(files, begun) && store.touch(named, begun));
         let content = store.unpacked(files).expect("unpacked");

@@ -65,16 +65,12 @@ pub struct MeshNames {
     pub subnets: BTreeMap<String, Ipv4Addr>,
     /// The hostname to restore, if Docker was given only its first label.
     pub hostname: Option<String>,
-    /// Whether only an admin may define the instance.
-    pub is_privileged: bool,
     /// The address at which a function reaches the Invoke API.
     pub invoke_api: Option<Ipv4Addr>,
     /// Whether the instance uses host networking.
     pub is_on_host: bool,
     /// The ports on which the instance is known to listen itself.
     pub own_ports: BTreeSet<u16>,
-    /// See [`InstanceSpec::authors`].
-    pub authors: Vec<serde_json::Value>,
 }
 
 /// A mesh name and the component it resolves to.
@@ -187,7 +183,6 @@ impl MeshNames {
             project: component.direct_project().cloned(),
             subnets: BTreeMap::new(),
             hostname: qualified_hostname(component).map(str::to_owned),
-            is_privileged: component.privilege().is_some(),
             invoke_api: invokes.then(|| {
                 if is_on_host {
                     address(254)
@@ -197,7 +192,6 @@ impl MeshNames {
             }),
             is_on_host,
             own_ports: component.declared_ports().collect(),
-            authors: spec.authors.clone(),
         };
         (invokes || names.has_names() || !component.uses.is_empty()).then_some(names)
     }

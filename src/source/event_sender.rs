@@ -439,13 +439,6 @@ impl EventSender {
             timeout,
             delivery,
         } = event;
-        // Other events have a placeholder as their source, whose name a token could take.
-        let cause = event_headers.get(EVENT).map(HeaderValue::as_bytes);
-        if matches!(cause, Some(b"schedule" | b"queue")) {
-            self.components
-                .allowed_revisions(&source)
-                .write(&mut event_headers);
-        }
         let live = self.components.live(&component);
         let is_job = (live.as_ref()).is_some_and(|(component, _)| component.kind == Kind::Job);
         if let Some(id) = delivery.and_then(|id| HeaderValue::try_from(id).ok())

@@ -125,6 +125,10 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
     for (line, body) in [
         ("PUT components/shop", image("min", json!(0))),
         ("PUT sources/shop", host("shop.test", "/")),
+        (
+            "PUT components/shop-shadow",
+            image("cfg", json!(["SHARED"])),
+        ),
     ] {
         let (status, text) = call(&node, &token, line, &body);
         assert!(status < 300, "{line}: {text}");
@@ -149,6 +153,11 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         ),
         (put, image("privileged", json!(true)), "privileged"),
         (put, image("cap_add", json!(["SYS_ADMIN"])), "cap_add"),
+        (
+            put,
+            image("sysctls", json!({"net.ipv4.conf.all.proxy_arp": "1"})),
+            "a sysctl",
+        ),
         (put, image("uses", json!(["bank"])), "component bank"),
         (put, image("peers", json!(["bank"])), "component bank"),
         (
@@ -157,24 +166,24 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
             "shared setting SHARED",
         ),
         (
-            "PUT components/shop-shadow",
-            image("cfg", json!(["SHARED"])),
+            "DELETE cfg/SHARED?component=shop-shadow",
+            Value::Null,
             "shared setting SHARED",
         ),
         (
             put,
             image("volumes", json!(["shop-agent:/app"])),
-            "shop-agent with privileged",
+            "volume shop-agent, which belongs to project shop-agent",
         ),
         (
             put,
             image("uses", json!(["shop-backup"])),
-            "shop-backup with the daemon's user",
+            "component shop-backup, which belongs to project shop-backup",
         ),
         (
             "PUT projects/shop",
             json!({"components": {"bank": {"service": "x", "definition": {}}}}),
-            "component bank",
+            "project bank",
         ),
         (
             "PATCH components/shop",
@@ -184,10 +193,10 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         (
             "PUT components/bank",
             image("min", json!(0)),
-            "component bank",
+            "project bank",
         ),
-        ("GET components/bank", Value::Null, "component bank"),
-        ("GET components/bank/paths", Value::Null, "component bank"),
+        ("GET components/bank", Value::Null, "project bank"),
+        ("GET components/bank/paths", Value::Null, "project bank"),
         ("GET logs?components=shop,bank", Value::Null, "API for bank"),
         ("GET logs", Value::Null, "logs API for"),
         ("POST exec/shop-root", Value::Null, "the daemon's user"),
@@ -200,7 +209,7 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
         (
             "PUT sources/bank",
             host("shop.test", "/bank"),
-            "component bank",
+            "project bank",
         ),
         ("PUT sources/all", host("*.test", "/"), "hostname *.test"),
     ] {
@@ -276,7 +285,7 @@ fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
         assert_eq!(code, 0, "{line}: {errors}");
         output
     };
-    let token = local("token create ci --role deploy --only shop* --for 90d");
+    let token = local("token create ci --role deploy --only shop --for 90d");
     let run = |line: &str| outcome(&mut remote(token.trim(), line));
     for line in [
         "comp put shop --image shop:1 --pull never",

@@ -210,28 +210,13 @@ fn a_full_queue_rejects_only_its_own_events() {
 }
 
 #[test]
-fn queued_events_do_not_reach_a_later_privileged_revision() {
+fn removing_a_component_reports_its_dead_letters() {
     let node = Daemon::start("process");
-    let plain = json!({"kind": "job", "image": "app:1", "pull": "never"});
-    node.put("components", "app", &plain.to_string());
-    expect(0, &node, "stop app");
-    let ci = token(&node, "ci", "deploy", &["app"]);
-    id(call(
-        &node,
-        &ci,
-        "POST invoke/app?async=true&retries=0",
-        &Value::Null,
-    ));
-
-    let privileged = json!({"kind": "job", "command": ["true"]});
-    node.put("components", "app", &privileged.to_string());
-    expect(0, &node, "start app");
+    let failing = json!({"kind": "job", "command": ["false"]});
+    node.put("components", "app", &failing.to_string());
+    id(node.api("POST", "/v1/invoke/app?async=true&retries=0", ""));
 
     node.until("it is a dead letter", || queue(&node)["dlq_messages"] == 1);
-    assert_has(
-        &expect(0, &node, "queue peek app.async --dlq -o json"),
-        &["not authorized"],
-    );
     assert_has(
         &expect(0, &node, "comp rm app --yes"),
         &["dead letters of component app removed: 1"],

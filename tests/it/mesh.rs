@@ -453,8 +453,9 @@ while True:
         answer += " called " + json.load(u.urlopen(url, b"{}"))
     u.urlopen(api + event.headers["Lambda-Runtime-Aws-Request-Id"] + "/response", json.dumps(answer).encode())
 "#;
-    for name in ["outer", "inner"] {
-        let document = json!({"kind": "function", "command": ["python3", "-c", script]});
+    for (name, uses) in [("inner", json!([])), ("outer", json!(["inner"]))] {
+        let command = ["python3", "-c", script];
+        let document = json!({"kind": "function", "command": command, "uses": uses});
         node.put("components", name, &document.to_string());
     }
     let (code, text) = code_and_text(&node, &["invoke", "outer"]);

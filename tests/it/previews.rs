@@ -79,7 +79,9 @@ fn preview_runs_beside_production_and_expires_without_its_deploying_node() {
 fn node_refuses_a_preview_that_shares_anything_with_production() {
     let node = Daemon::start("process");
     let image = "localhost:1/app:1";
-    let production = json!({"image": image, "pull": "never", "volumes": ["shop--pr_taken:/a"]});
+    let production = json!({
+        "image": image, "pull": "never", "volumes": ["shop--pr_taken:/a"], "publish": ["2222:22"],
+    });
     node.put("components", "shop", &production.to_string());
     node.put(
         "sources",
@@ -87,21 +89,21 @@ fn node_refuses_a_preview_that_shares_anything_with_production() {
         r#"{"component": "shop", "http": {"host": "*.shop.example"}}"#,
     );
     let cases = json!([
-        [{"volumes": ["shop_data:/d:ro"]}, null, "external volume shop_data"],
+        [{"volumes": ["shop_data:/d:ro"]}, null, "volume shop_data, which is not named shop--pr_NAME"],
         [{"volumes": ["shop--pr_taken:/d"]}, null, "does not belong to this preview"],
-        [{"volumes": ["/etc/ssl/certs:/d"]}, null, "host path /etc/ssl/certs"],
-        [{"volumes": ["/srv:/d:ro"]}, null, "host path /srv"],
-        [{"volumes": ["/run/docker.sock:/d:ro"], "host_access": true}, null, "host path /run/docker.sock"],
-        [{"volume_drivers": [{"volume": "v", "options": {"type": "nfs"}}]}, null, "field volume_drivers"],
-        [{"publish": ["2222:22"]}, null, "host port 2222"],
-        [{"network": "host"}, null, "field network"],
-        [{"cap_add": ["SYS_ADMIN"]}, null, "field cap_add"],
-        [{"network_aliases": ["web@shop_default"]}, null, "external network shop_default"],
+        [{"volumes": ["/etc/ssl/certs:/d"]}, null, "a host path mount"],
+        [{"volumes": ["/srv:/d:ro"]}, null, "a host path mount"],
+        [{"volumes": ["/run/docker.sock:/d:ro"], "host_access": true}, null, "a host path mount"],
+        [{"volume_drivers": [{"volume": "v", "options": {"type": "nfs"}}]}, null, "a volume driver"],
+        [{"publish": ["2222:22"]}, null, "port 2222, which belongs to project shop"],
+        [{"network": "host"}, null, "a host or custom Docker network"],
+        [{"cap_add": ["SYS_ADMIN"]}, null, "use cap_add"],
+        [{"network_aliases": ["web@shop_default"]}, null, "network shop_default, which is not named shop--pr_NAME"],
         [{"uses": ["shop"]}, null, "use component shop"],
         [{"peers": ["db=shop"]}, null, "use component shop"],
         [{"cfg": ["PASSWORD"]}, null, "shared setting PASSWORD"],
-        [{}, {"path": "/api"}, "shared hostname *"],
-        [{}, {"host": "acme.shop.example"}, "shared hostname acme"],
+        [{}, {"path": "/api"}, "hostname *, which belongs to project shop"],
+        [{}, {"host": "acme.shop.example"}, "hostname acme.shop.example, which belongs to project shop"],
         [{}, {"host": "pr.example", "basic_auth": "USERS"}, "shared setting USERS"],
         [{}, {"host": "pr.example", "forward_auth": "shop/auth"}, "use component shop"],
     ]);
@@ -155,13 +157,6 @@ services:
         Some("p--a")
     );
     run("volume snapshot p--a_data");
-    let mount = json!({"image": "sample-web:1", "pull": "never", "volumes": ["p--a_data:/d"]});
-    assert_has(
-        &node
-            .api("PUT", "/v1/components/other", &mount.to_string())
-            .1,
-        &["deleted with preview"],
-    );
     let volumes = || {
         let all = std::fs::read_dir(machines.engines[0].volumes()).expect("a directory");
         all.flatten()

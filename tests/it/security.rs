@@ -1,4 +1,4 @@
-//! Regression tests for the guarantees in `SECURITY.md`.
+//! Regression tests for the promises in `SECURITY.md`.
 
 mod authorization;
 mod callers;

@@ -11,7 +11,7 @@ use crate::exit::Failure;
 
 const CREATE_EXAMPLES: &str = "\
 Examples:
-  maelctl token create ci --role deploy --only 'shop*' --for 90d
+  maelctl token create ci --role deploy --only shop --for 90d
   MAEL_TOKEN=... maelctl comp set shop --image shop:8 --wait
   maelctl token create ann --role admin --for 365d
 ";
@@ -22,7 +22,7 @@ const CREATE_AFTER_HELP: &str = "\
 
 #[derive(Debug, Subcommand)]
 #[command(
-    before_help = "Examples:\n  maelctl token create ci --role deploy --only 'shop*'\n  maelctl token revoke ci\n",
+    before_help = "Examples:\n  maelctl token create ci --role deploy --only shop\n  maelctl token revoke ci\n",
     disable_help_subcommand = true
 )]
 pub(crate) enum Token {
@@ -33,14 +33,18 @@ pub(crate) enum Token {
         #[arg(value_parser = cli::name)]
         name: String,
         /// Role of the token: `view` has read-only access without secrets, `deploy` can also change
-        /// and run components without host privileges, `certificates` can only upload certificates,
+        /// and run projects without host privileges, `certificates` can only upload certificates,
         /// and `admin` has full access
         #[arg(long, value_parser = role)]
         role: Role,
-        /// Restrict the token to components, volumes and projects with these names. A trailing `*`
+        /// Restrict the token to these projects, or components outside any project. A trailing `*`
         /// is a wildcard. The `certificates` role takes exact certificate names
         #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
         only: Vec<String>,
+        /// Let a `deploy` token use host privileges, such as bind mounts. This makes it equivalent
+        /// to root on every node
+        #[arg(long)]
+        privileged: bool,
         /// Lifetime of the token
         #[arg(long = "for", value_name = "DURATION", default_value = "90d", value_parser = cli::duration)]
         life: Duration,
@@ -73,6 +77,7 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
             name,
             role,
             only,
+            privileged,
             life,
             addresses,
         } => {
@@ -84,6 +89,7 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
                     &TokenSpec {
                         role,
                         only,
+                        privileged,
                         valid_ms,
                         addresses,
                     },
@@ -108,7 +114,14 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
             let table = context
                 .table(&list.items, |entry| &entry.name)
                 .column("NAME", |entry| &entry.name)
-                .column("ROLE", |entry| entry.role)
+                .column("ROLE", |entry| {
+                    let suffix = if entry.privileged {
+                        " (privileged)"
+                    } else {
+                        ""
+                    };
+                    format!("{}{suffix}", entry.role)
+                })
                 .column("ONLY", |entry| entry.only.join(","))
                 .column("EXPIRES", |entry| {
                     if entry.expired {

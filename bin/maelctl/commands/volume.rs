@@ -53,8 +53,7 @@ pub(crate) enum Volume {
                       volume accept` overrides the safety check, so the component starts with the \
                       volume's current contents, or with a new, empty volume if none exists. The \
                       volume's existing snapshots expire after 7 days. To recover the data instead, \
-                      run `maelctl volume restore`. Accepting a volume also lets privileged \
-                      components mount data that a `deploy` token wrote."
+                      run `maelctl volume restore`."
     )]
     Accept(VolumeSelector),
     /// Remove volumes and delete their data

@@ -105,10 +105,14 @@ impl FromStr for ApiToken {
 #[serde(deny_unknown_fields)]
 pub struct TokenSpec {
     pub role: Role,
-    /// Restricts the token to components, volumes and projects with these names. A trailing `*`
-    /// matches any suffix. For the `certificates` role, these are certificate names. Defaults to all.
+    /// Restricts the token to these projects. A component outside any project counts as a project
+    /// of its own name, and a trailing `*` matches any suffix. For the `certificates` role, these
+    /// are certificate names. Defaults to all.
     #[serde(default)]
     pub only: Vec<String>,
+    /// Lets a `deploy` token use host privileges, which makes it equivalent to root on every node.
+    #[serde(default)]
+    pub privileged: bool,
     /// The token's lifetime.
     pub valid_ms: u64,
     /// API endpoints to embed in the token, as `HOST:PORT`. Defaults to the nodes' own addresses.
@@ -122,6 +126,7 @@ pub struct TokenView {
     pub name: String,
     pub role: Role,
     pub only: Vec<String>,
+    pub privileged: bool,
     pub created_at: String,
     pub created_by: String,
     pub expires_at: String,

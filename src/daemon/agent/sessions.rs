@@ -31,7 +31,6 @@ use crate::model::session::{
 };
 use crate::model::volume_move::VolumeAccess;
 use crate::model::volume_restore::BootGate;
-use crate::proxy::AllowedRevisions;
 use crate::proxy::admission::{Admission, AdmissionOutcome, Permit, PermitRequest};
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::{Catalog, SettingError};
@@ -70,8 +69,6 @@ enum SessionError {
     VolumeMoving,
     #[error("{}", BootGate::REASON)]
     Fenced,
-    #[error("{}", AllowedRevisions::DENIED)]
-    RevisionDenied,
     #[error(
         "the volumes declared by the image do not exist yet; create them by starting the component with `maelctl start {0} --wait`"
     )]
@@ -198,7 +195,7 @@ impl ExecSessions {
         temporary: Option<&InstanceId>,
     ) -> Result<RunningCommand, SessionError> {
         let (spec, address, permit) = if let Some(id) = temporary {
-            let spec = self.spec(id, &request.revisions)?.into_temporary()?;
+            let spec = self.spec(id)?.into_temporary()?;
             if self.volume_guard.is_fenced(&spec.component).await {
                 return Err(SessionError::Fenced);
             }
@@ -222,12 +219,7 @@ impl ExecSessions {
                 None => self.wake(&request.component, None, START_TIMEOUT).await?,
             };
             let (address, permit) = self.enter(&id).await?;
-            let instance = self.instance_view(&id).await;
-            let instance = instance.ok_or_else(|| SessionError::Exited(id.clone()))?;
-            if !request.revisions.contains(&instance.fingerprint) {
-                return Err(SessionError::RevisionDenied);
-            }
-            (self.spec(&id, &request.revisions)?, address, permit)
+            (self.spec(&id)?, address, permit)
         };
         let supervisor = self.runtime.exec(&spec, address, &request.exec).await?;
         let supervisor = until_started(supervisor).await?;
@@ -254,19 +246,12 @@ impl ExecSessions {
     }
 
     /// Builds a spec from the current definition, which determines the command's user and settings.
-    fn spec(
-        &self,
-        id: &InstanceId,
-        revisions: &AllowedRevisions,
-    ) -> Result<InstanceSpec, SessionError> {
+    fn spec(&self, id: &InstanceId) -> Result<InstanceSpec, SessionError> {
         let (component, _) = self
             .catalog
             .live(&id.component())
             .ok_or(SessionError::UnknownComponent)?;
         let version = self.catalog.read().fingerprint(&component);
-        if !revisions.contains(&version) {
-            return Err(SessionError::RevisionDenied);
-        }
         Ok(self.catalog.instance_spec(id.clone(), component, version)?)
     }
 

@@ -19,7 +19,6 @@ use crate::daemon::monitor::event_log::EventLog;
 use crate::model::Source;
 use crate::observe::events::Subject;
 use crate::placement::assignments::HANDOVER_TIMEOUT;
-use crate::registry::access::may_deliver;
 use crate::registry::catalog::Catalog;
 use crate::source::worker::{EventLogReporter, Partition, SourceWorker};
 
@@ -106,9 +105,8 @@ impl SourceWorkers {
                 .iter()
                 .position(|worker| worker.takes(source))?;
             let component = definitions.component(&source.component);
-            let is_wanted = source.enabled
-                && may_deliver(&definitions, source)
-                && component.is_some_and(|found| !found.value.overrides.is_stopped);
+            let is_wanted =
+                source.enabled && component.is_some_and(|found| !found.value.overrides.is_stopped);
             is_wanted.then(|| (source.name.clone(), (kind, Arc::clone(source))))
         });
         self.sources = sources.collect();

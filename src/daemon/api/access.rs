@@ -6,9 +6,9 @@
 mod definitions;
 mod endpoints;
 mod filter;
-mod images;
-mod run;
+
 mod tls;
+mod uploads;
 mod volumes;
 
 use std::sync::Arc;
@@ -25,11 +25,12 @@ use super::Context;
 use crate::admin::api::{ApiError, ApiToken, ErrorCode, Role};
 use crate::admin::server::{ConnectionInfo, Origin, StreamOwner};
 use crate::base::clock::Clock;
-use crate::base::telemetry;
+use crate::base::{tcp_peer, telemetry};
 use crate::daemon::monitor::event_log::AUTHOR;
+use crate::registry::access::covers;
 use crate::registry::catalog::Catalog;
+use crate::registry::rows::Definitions;
 use crate::registry::rows::tokens::TokenGrant;
-use crate::supervisor::peer;
 use endpoints::authorize;
 
 pub(super) use tls::server_config;
@@ -71,17 +72,23 @@ impl Caller {
         self.token.as_ref().map_or(&[], |(_, grant)| &grant.only)
     }
 
-    /// Whether a component, volume or project name is within the caller's scope.
-    pub(super) fn has(&self, name: &str) -> bool {
-        let matches = |pattern: &String| {
-            pattern
-                .strip_suffix('*')
-                .map_or(name == pattern, |start| name.starts_with(start))
-        };
-        self.patterns().is_empty() || self.patterns().iter().any(matches)
+    /// Whether a project, or the name of a certificate, is within the caller's scope.
+    fn has(&self, name: &str) -> bool {
+        covers(self.patterns(), name)
     }
 
-    fn has_all(&self) -> bool {
+    /// Whether a component is in a project within the caller's scope.
+    pub(super) fn sees(&self, definitions: &Definitions, component: &str) -> bool {
+        self.has_all()
+            || (component.parse()).is_ok_and(|name| self.has(definitions.project_of(&name)))
+    }
+
+    /// Whether a volume is named after a project within the caller's scope.
+    pub(super) fn sees_volume(&self, definitions: &Definitions, volume: &str) -> bool {
+        self.has(definitions.project_named_in(volume, None))
+    }
+
+    pub(super) fn has_all(&self) -> bool {
         self.has("")
     }
 
@@ -168,7 +175,9 @@ pub(super) async fn check(
         .scope(caller.clone(), AUTHOR.scope(author, answer))
         .await;
     match scope_filter {
-        Some(scope_filter) => filter::apply(&caller, scope_filter, response).await,
+        Some(scope_filter) => {
+            filter::apply(&context.catalog, &caller, scope_filter, response).await
+        }
         None => Ok(response),
     }
 }
@@ -183,7 +192,7 @@ fn identify(
     let get_one = "create a token with `maelctl token create` on a node, and set the MAEL_TOKEN environment variable";
     let user = match origin {
         Origin::Socket(user) => user,
-        Origin::Tcp { peer, local } => peer::user_of(peer, local).ok(),
+        Origin::Tcp { peer, local } => tcp_peer::user_of(peer, local).ok(),
         Origin::Tls(_) => None,
     };
     let from = match origin {

@@ -27,7 +27,6 @@ use crate::model::failure::Phase;
 use crate::model::units::format_duration;
 use crate::node::status::StatusView;
 use crate::placement::scheduler;
-use crate::registry::edit::Edit;
 use crate::registry::image_digest::pin;
 use crate::registry::rollout_view;
 use crate::registry::rows::{Definitions, Entry, components, overrides};
@@ -248,9 +247,6 @@ async fn update(
     let mut checked = context.check(&name, &change, dry_run).await?;
     let job = context.job_before(&checked)?;
     let mut release = ComponentRelease::new(&checked.new, checked.has_explicit_kind, job);
-    if let (ComponentUpdate::Patch(_), Some(old)) = (&change, &checked.old) {
-        release.target.reused = context.may_patch(&old.value, &checked.new)?;
-    }
     if !no_snapshot {
         release.plan_snapshots(context, &mut checked.notes)?;
     }
@@ -305,7 +301,6 @@ async fn update(
             precondition
         };
         check_not_releasing(&context.catalog.read(), &name)?;
-        let reused = release.target.reused;
         let put = components::PutComponent {
             component: checked.new,
             has_explicit_kind: checked.has_explicit_kind,
@@ -315,7 +310,7 @@ async fn update(
             why: ChangeReason::Put,
             serves: rollout_view::serves(&context.catalog, &context.view, &name),
         };
-        context.edit(Edit::from(put).reusing(reused)).await?
+        context.edit(put.into()).await?
     };
     let response = change::put_response(name.as_str(), edited);
     Ok(PutResponse {
@@ -395,13 +390,14 @@ impl ApiContext {
         let mut new = Component::parse_with(name, &doc, &declared)
             .map_err(|invalid| ApiError::fields("the definition", invalid))?;
         self.complete(&mut new)?;
-        self.may_put(&new)?;
-        self.admit_component(&new).await?;
+        self.may_put(&new).await?;
         let has_explicit_kind = workers::has_explicit_kind(&doc);
         let new = workers::checked(&self.catalog.read(), new, has_explicit_kind)
             .map_err(change::to_api_error)?;
         let planned = self.place_host_paths(&new).await?;
         let (mut new, binding) = self.bind(new, planned.as_ref())?;
+        self.may_mount(&new, new.home.as_ref().map(|home| home.node))
+            .await?;
         new.overrides = self.catalog.read().overrides.of(name);
         let mut notes = self.notes(&new, &doc, dry_run);
         let published = self.check_published_ports(&new, &[])?;

@@ -75,7 +75,7 @@ fn place_session(
 ) -> Result<(NodeId, ExecRequest), ApiError> {
     let (component, wanted) = component_or_instance(&context.catalog, name)?;
     let name = &component.name;
-    let revisions = context.authorize_exec(&component)?;
+    context.may_run(name)?;
     let found = best_instance(&context.view, name, wanted.as_ref());
     let (node, instance) = match (found, wanted) {
         // Use the instance's node, which has the image and that instance's volumes.
@@ -101,7 +101,6 @@ fn place_session(
     let request = ExecRequest {
         component: name.clone(),
         instance,
-        revisions,
         exec,
     };
     Ok((node, request))

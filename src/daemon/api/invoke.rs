@@ -73,10 +73,8 @@ pub(super) async fn invoke(
     let Some((definition, _)) = context.catalog.live(&component) else {
         return Err(context.unknown_component(&component));
     };
+    context.may_run(&definition.name)?;
     let mut event_headers = HeaderMap::new();
-    context
-        .authorize_run(&definition.name)?
-        .write(&mut event_headers);
     event_headers.insert(EVENT, HeaderValue::from_static("call"));
     if let Some(arguments) = headers.get(ARGUMENTS_HEADER) {
         if definition.kind != Kind::Job {

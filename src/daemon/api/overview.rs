@@ -1,5 +1,6 @@
 //! The cluster overview, as a snapshot or as a stream of changes for the dashboard.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,10 +28,20 @@ pub(super) async fn get_overview(State(context): Context, _: Query<()>) -> ApiRe
     let caller = Caller::current()?;
     let request = GetSample(MetricsWindow::TenSeconds);
     let samples = context.cluster.gather_all(&request).await;
-    let is_visible = |name: &str| caller.has(name);
+    let is_visible = visibility(&context, &caller);
     Ok(Json(
         context.monitor.overview(&samples.responses, is_visible),
     ))
+}
+
+/// Which of the current components the caller sees. Holds no lock, since the monitor takes its own.
+fn visibility(context: &ApiContext, caller: &Caller) -> impl Fn(&str) -> bool + use<> {
+    let definitions = context.catalog.read();
+    let visible = (!caller.has_all()).then(|| {
+        let names = definitions.names().map(ToString::to_string);
+        BTreeSet::from_iter(names.filter(|name| caller.sees(&definitions, name)))
+    });
+    move |name| visible.as_ref().is_none_or(|names| names.contains(name))
 }
 
 /// Returns request metrics of all components for the last five minutes.
@@ -78,7 +89,7 @@ async fn send(context: &ApiContext, caller: &Caller, client: mpsc::Sender<Value>
             let latest = Arc::clone(&samples.borrow());
             let overview = context
                 .monitor
-                .overview(&latest.responses, |name| caller.has(name));
+                .overview(&latest.responses, visibility(context, caller));
             let now = serde_json::to_value(overview).unwrap_or_default();
             place.send(patch(&known, &now).unwrap_or_else(|| Map::new().into()));
             known = now;

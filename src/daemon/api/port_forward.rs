@@ -37,12 +37,9 @@ pub(super) async fn connect_to_component(
     let live = context.catalog.live(&name);
     let live = live.ok_or_else(|| context.unknown_component(&name))?;
     let port = port.and_then(|port| live.0.port_for_caller(port));
-    let revisions = context.authorize_run(&live.0.name)?;
+    context.may_run(&live.0.name)?;
     let serve = async move |pending: PendingUpgrade| {
-        let connected = context
-            .forwarder
-            .connect(&live, port, revisions, None)
-            .await;
+        let connected = context.forwarder.connect(&live, port, None).await;
         match connected {
             Ok(callee) => {
                 if let Some(client) = pending.accept().await

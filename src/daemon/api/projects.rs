@@ -22,7 +22,6 @@ use crate::model::cfg::CfgKey;
 use crate::model::component::{Kind, RestartPolicy};
 use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
-use crate::registry::rows::authors::Input;
 use crate::registry::rows::projects::{self, BeginRelease, ObservedRelease, ReleaseOwner};
 use crate::registry::rows::releases::{ProjectSnapshot, SettingRow, SnapshotKind};
 use crate::registry::rows::settings::Setting;
@@ -156,20 +155,12 @@ pub(super) async fn put_project(
     let spec: ProjectSpec = document.read()?;
     let ttl = spec.preview_ttl_seconds;
     let mut warnings = Vec::new();
-    let (mut target, mut unresolved) = context.check_spec(&name, spec, &mut warnings).await?;
+    let (mut target, unresolved) = context.check_spec(&name, spec, &mut warnings).await?;
     warnings.extend(context.plan_preview(&name, &mut target, ttl).await?);
     context.assign_addresses(&name, &mut target)?;
-    warnings.extend(context.restrict_names(&mut target)?);
     target.prune = query.prune;
-    let denied = context.admit_release(&target, query.dry_run).await?;
     let mut plan = context.release(name, target, None, &query).await?;
     plan.warnings.extend(warnings);
-    for (image, error) in denied {
-        plan.warnings.push(error.message);
-        if !unresolved.contains(&image) {
-            unresolved.push(image);
-        }
-    }
     Ok(Json(ProjectPlan { unresolved, ..plan }))
 }
 
@@ -198,7 +189,6 @@ pub(super) async fn undo_project(
         }
     })?;
     if project.release.is_open() && query.to.is_none() {
-        context.may_change_all(&project.members)?;
         let plan = ProjectPlan {
             name: name.to_string(),
             release: Some(format!("{:016x}", project.release.id)),
@@ -238,16 +228,10 @@ pub(super) async fn delete_project(
     _: Query<()>,
 ) -> ApiResult<ProjectView> {
     let project = context.project(&name)?;
-    context.may_change_all(&project.members)?;
     let view = context.project_view(&name, &project);
     let preview = context.catalog.read().previews.0.get(&name).cloned();
     let mut edits = Vec::new();
     if let Some(preview) = preview {
-        // After a failed release, the preview has volumes but the project has no members.
-        preview
-            .components
-            .iter()
-            .try_for_each(|one| context.check_scope(one))?;
         edits.push(previews::terminate(preview));
     }
     edits.extend(projects::removal(&context.catalog.read(), &name, &project));
@@ -277,9 +261,6 @@ fn keep_current_secrets(
             if let Some(current) = current.filter(|current| current != row) {
                 *row = current;
                 kept.insert(name.clone());
-                let input = Input::Setting(key);
-                target.reused.remove(&input.name());
-                target.reused.extend(definitions.authors.of_all([input]));
             }
         }
     }
@@ -301,7 +282,7 @@ fn undo_target(
     };
     let Some(number) = to else {
         let found = project.origin().and_then(|origin| {
-            let mut before = content(origin, SnapshotKind::Before)?.restored();
+            let mut before = content(origin, SnapshotKind::Before)?;
             let parent = project
                 .releases()
                 .find(|one| Some(one.number) == origin.parent);
@@ -447,14 +428,11 @@ impl ApiContext {
         if let Some(project) = &project {
             check_unlocked(&self.catalog.read(), &project.members.components)?;
         }
-        let members = project
-            .as_ref()
-            .map(|one| one.members.clone())
-            .unwrap_or_default();
         self.restart_stale_callers(&mut target);
         let (mut plan, before) =
             self.plan(&name, project.as_deref(), &mut target, undo_to.is_some())?;
-        self.may_release(&members, &target)?;
+        let owner = ReleaseOwner::Project(name.clone());
+        self.may_release(&owner, &target)?;
         check_unlocked(&self.catalog.read(), &target.members().components)?;
         let takeovers = self.find_takeovers(name.as_str(), &target).await;
         let origin = takeovers.first().map(|one| one.node);
@@ -463,10 +441,10 @@ impl ApiContext {
         }
         self.place_project(&name, &mut plan, &mut target, query.base.as_deref(), origin)
             .await?;
+        self.may_mount_all(&target).await?;
         self.plan_ports(&mut plan, &target)?;
         self.plan_seeds(&mut plan, &target);
         self.plan_policies(&mut plan, &mut target)?;
-        let owner = ReleaseOwner::Project(name);
         let snapshots = self.plan_snapshots(&owner, &mut plan, &mut target, query.no_snapshot);
         if !plan.changes.is_empty() {
             self.check_volume_nodes(snapshots.keys())?;
@@ -496,7 +474,11 @@ impl ApiContext {
             )
             .hint("`maelctl diff` lists all remaining conflicts"));
         }
-        for artifact in BTreeSet::from_iter(target.artifacts()) {
+        let artifacts = BTreeSet::from_iter(target.artifacts());
+        if undo_to.is_none() {
+            self.check_uploads(artifacts.clone()).await?;
+        }
+        for artifact in artifacts {
             let warning = self.blobs.secure(artifact).await.map_err(|reason| {
                 ApiError::new(
                     ErrorCode::Unavailable,
@@ -541,6 +523,21 @@ impl ApiContext {
         };
         self.edit(begin.into()).await?;
         Ok(plan)
+    }
+
+    /// Applies [`Self::may_mount`] to a target that has been placed.
+    async fn may_mount_all(&self, target: &ProjectSnapshot) -> Result<(), ApiError> {
+        for (name, wanted) in &target.components {
+            let new = self.catalog.read().wanted(name, wanted);
+            let new =
+                new.map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
+            // Any other binding does not keep the component on its node.
+            let binding = target.bindings.get(name).or_else(|| new.home.as_deref());
+            let pinned = binding.filter(|one| !one.volumes.is_empty() || one.named.is_some());
+            let home = pinned.map(|one| one.node);
+            self.may_mount(&new, home).await?;
+        }
+        Ok(())
     }
 
     fn project_view(&self, name: &ProjectName, project: &Project) -> ProjectView {

@@ -19,7 +19,6 @@ use crate::daemon::rpc::snapshots::StartRestore;
 use crate::model::component::check_volume_name;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
-use crate::registry::rows::owners;
 
 mod plan;
 
@@ -74,7 +73,6 @@ pub(super) async fn start_restore(
     authorize_step(&context, &step)?;
     let node = parse_node_id(&step.node_id)?;
     await_restart(&context, None).await?;
-    record_step(&context, &step).await?;
     let request = StartRestore { step, options };
     let started = context
         .cluster
@@ -120,24 +118,7 @@ fn authorize_step(context: &ApiContext, step: &RestoreStep) -> Result<(), ApiErr
             && *volume != target.name
         {
             context.may_change_volume(volume)?;
-            context.may_create_volume(&target.name)?;
         }
-    }
-    Ok(())
-}
-
-/// Has the registry writer authorize a step, and record the author and owners of the new data.
-async fn record_step(context: &ApiContext, step: &RestoreStep) -> Result<(), ApiError> {
-    for target in &step.volumes {
-        let name = target.name.clone();
-        let edit = if let VolumeContent::Snapshot { volume, .. } = &target.content
-            && *volume != name
-        {
-            owners::clone_volume(volume.clone(), name, context.volume_owners(volume))
-        } else {
-            owners::fill_volume(name)
-        };
-        context.edit(edit).await?;
     }
     Ok(())
 }

@@ -91,7 +91,11 @@ pub(super) async fn undo_component(
         .and_then(|(number, doc)| Some((number, Component::parse_stored(&name, &doc, &[]).ok()?)));
     let (mut notes, mut release) = (Vec::new(), None);
     if let Some((number, earlier)) = &earlier {
-        context.may_put(earlier)?;
+        context.may_put(earlier).await?;
+        let home = old.as_ref().and_then(|old| old.value.home.as_ref());
+        context
+            .may_mount(earlier, home.map(|home| home.node))
+            .await?;
         let release = release.insert(ComponentRelease::new(earlier, true, None));
         release.undo_to = Some(*number);
         if !no_snapshot {

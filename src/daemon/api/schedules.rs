@@ -110,8 +110,8 @@ pub(super) async fn start_run(
         planned: now,
         is_manual: true,
     };
-    let mut run = Run::new(id, RunTrigger::Manual, now);
-    run.revisions = context.authorize_run(&source.component)?;
+    let run = Run::new(id, RunTrigger::Manual, now);
+    context.may_run(&source.component)?;
     let (accepted_tx, accepted_rx) = oneshot::channel();
     let requested = run.clone();
     let update = move |history: &mut RunHistory| {

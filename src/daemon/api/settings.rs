@@ -86,7 +86,7 @@ pub(super) async fn put_setting(
     let (row, warning) = context.setting_row(&key, &value, query.secret)?;
     let note = usage_note(&context.catalog.read(), &key);
     let mut response = if query.dry_run {
-        context.preflight(|change| change.set_setting(key.clone(), Some(&row)))?;
+        context.preflight(|change| _ = change.settings.insert(key.clone(), true))?;
         check_setting(&context.catalog, &key, &row, &precondition)?
     } else {
         let (name, precondition) = (key.name.clone(), change::expected(precondition)?);

@@ -42,14 +42,20 @@ pub(super) async fn list_snapshots(
 ) -> ApiResult<List<SnapshotView>> {
     let caller = Caller::current()?;
     let mut found: Vec<(String, Snapshot)> = Vec::new();
-    for (volume, history) in context.catalog.read().snapshots.iter() {
+    let definitions = context.catalog.read();
+    for (volume, history) in definitions.snapshots.iter() {
         if query.volume.as_ref().is_none_or(|wanted| wanted == volume) {
             let visible = history.snapshots.iter().filter(|one| {
-                caller.has(volume) || one.components.iter().any(|user| caller.has(user.as_str()))
+                caller.sees_volume(&definitions, volume)
+                    || one
+                        .components
+                        .iter()
+                        .any(|user| caller.sees(&definitions, user.as_str()))
             });
             found.extend(visible.map(|one| (volume.clone(), one.clone())));
         }
     }
+    drop(definitions);
     if let Some(volume) = query.volume.filter(|_| found.is_empty()) {
         require_volume(&context, &volume)?;
     }

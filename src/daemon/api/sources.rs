@@ -77,8 +77,7 @@ pub(super) async fn put_source(
 ) -> Result<PutResponse, ApiError> {
     let new = Source::parse(&name, &doc)
         .map_err(|invalid| ApiError::fields("the definition", invalid))?;
-    context.check_scope(&new.component)?;
-    context.preflight(|change| change.set_source(name.clone(), Some(new.clone())))?;
+    context.preflight(|change| _ = change.sources.insert(name.clone(), Some(new.clone())))?;
     let old_type = (context.catalog.read().sources.get(&name)).map(|old| old.value.trigger.name());
     if let Some(old_type) = old_type.filter(|old| *old != new.trigger.name()) {
         let message = format!(

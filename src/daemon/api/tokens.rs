@@ -85,6 +85,7 @@ pub(super) async fn create_token(
         hash: access::hash(&token.secret),
         role: spec.role,
         only: spec.only,
+        is_privileged: spec.privileged,
         created,
         expires: parent.map_or(expires, |parent| parent.expires.min(expires)),
         by: AUTHOR.try_with(Clone::clone).unwrap_or_default(),
@@ -140,6 +141,8 @@ fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
     } else if spec.role == Role::Admin && !spec.only.is_empty() {
         "token scope (--only): admin tokens cannot be scoped; use the `deploy` or `view` role"
             .to_owned()
+    } else if spec.privileged && spec.role != Role::Deploy {
+        "--privileged applies only to the `deploy` role".to_owned()
     } else if !LIFETIME_RANGE.contains(&Duration::from_millis(spec.valid_ms)) {
         "the token lifetime must be between 1s and 3650d".to_owned()
     } else if spec.addresses.len() > ADDRESSES_MAX
@@ -160,6 +163,7 @@ fn view(name: &str, grant: &TokenGrant) -> TokenView {
         name: name.to_owned(),
         role: grant.role,
         only: grant.only.clone(),
+        privileged: grant.is_privileged,
         created_at: rfc3339(grant.created),
         created_by: grant.by.clone(),
         expires_at: rfc3339(grant.expires),

@@ -22,9 +22,7 @@ use crate::daemon::rpc::volumes::{FindConflict, ListVolumes, RemoveVolume, volum
 use crate::daemon::snapshots::owners;
 use crate::model::Component;
 use crate::model::volume_move::VolumeAccess;
-use crate::registry::rows::{
-    authors, image_volumes, owners, snapshot_policies, snapshots, volume_claims,
-};
+use crate::registry::rows::{image_volumes, snapshot_policies, snapshots, volume_claims};
 
 /// Timeout and poll interval for a volume's last instances to exit before it is removed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -178,19 +176,7 @@ pub(super) async fn accept_volume(
     Name(name): Name<String>,
     Query(query): Query<VolumeQuery>,
 ) -> ApiResult<VolumeView> {
-    let was_untrusted = context.edit(authors::trust_volume(&name)).await?.changed;
-    let (volume, ..) = match find_volume(&context, &name, &query).await {
-        // A token may have defined a mount of a volume that was never created.
-        Err(error) if was_untrusted && error.code == ErrorCode::NotFound => {
-            let node = context.name.to_string();
-            return Ok(Json(VolumeView {
-                name,
-                node,
-                ..VolumeView::default()
-            }));
-        }
-        found => found?,
-    };
+    let (volume, ..) = find_volume(&context, &name, &query).await?;
     if volume.stale {
         let message = format!(
             "cannot accept a stale copy of {name} (node {})",
@@ -403,8 +389,6 @@ async fn forget_volume(
         context
             .edit_as_node(snapshot_policies::reset(name.clone()))
             .await?;
-        context.edit_as_node(owners::release_volume(&name)).await?;
-        context.edit_as_node(authors::trust_volume(&name)).await?;
         context
             .edit_as_node(image_volumes::forget(name, node))
             .await?;

@@ -23,7 +23,7 @@ use crate::placement::assignments::HANDOVER_TIMEOUT;
 use crate::placement::controller::Scope;
 use crate::placement::rendezvous::Key;
 use crate::proxy::deferred::DeferredRequest;
-use crate::proxy::{AllowedRevisions, EVENT, RUN_ID};
+use crate::proxy::{EVENT, RUN_ID};
 use crate::registry::rows::queued_events::{EventState, QueuedEvent};
 use crate::source::dead_letter::{DeadLetter, RESPONSE_MAX, last_response};
 use crate::source::event_sender::{Event, EventResponse};
@@ -355,12 +355,7 @@ fn failure_record(
         response,
         attempts: event.attempts,
     };
-    let mut event_headers = http::HeaderMap::new();
-    AllowedRevisions::read(&request.event_headers.to_map()).write(&mut event_headers);
-    DeferredRequest {
-        event_headers: event_headers.iter().collect(),
-        ..record.request(Clock::wall())
-    }
+    record.request(Clock::wall())
 }
 
 /// The first retry is quick, and the second outlasts a short outage.

@@ -18,9 +18,7 @@ use crate::placement::rendezvous::Key;
 use crate::registry::edit::{Edit, EditError};
 use crate::registry::rows::previews::{self, Preview};
 use crate::registry::rows::releases::SnapshotKind;
-use crate::registry::rows::{
-    authors, image_volumes, owners, projects, snapshot_policies, snapshots, volume_claims,
-};
+use crate::registry::rows::{image_volumes, projects, snapshot_policies, snapshots, volume_claims};
 
 /// A pass only reads in-memory state, unless work is due.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -125,7 +123,7 @@ impl PreviewController {
         {
             let definitions = services.catalog.read();
             let is_replaced = definitions.previews.0.get(&preview.name) != Some(preview);
-            // Concurrent edits can give the volume a user that neither of them saw.
+            // An admin may have shared the volume with another project.
             if is_replaced
                 || definitions
                     .users(volume)
@@ -161,8 +159,6 @@ impl PreviewController {
                 *history = SnapshotHistory::default()
             }),
             snapshot_policies::reset(name()),
-            owners::release_volume(volume),
-            authors::trust_volume(volume),
         ];
         // An image may have declared a volume that no node created.
         nodes.insert(services.me.node);

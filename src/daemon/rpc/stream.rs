@@ -18,7 +18,6 @@ use crate::daemon::snapshots::session::SessionRequest;
 use crate::gossip::Peer;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::session::Exec;
-use crate::proxy::AllowedRevisions;
 use crate::proxy::tcp::TunnelId;
 use crate::proxy::{PeerStream, RPC_REQUEST_MAX, put_rpc_request};
 use crate::transport::Transport;
@@ -50,7 +49,6 @@ pub(crate) struct ExecRequest {
     pub(crate) component: ComponentName,
     /// The target instance. If `None`, the node starts an instance as it would for an event.
     pub(crate) instance: Option<InstanceId>,
-    pub(crate) revisions: AllowedRevisions,
     pub(crate) exec: Exec,
 }
 

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 
 use crate::admin::api::{ApiError, ErrorCode, INVOKE_BODY_MAX};
 use crate::admin::server::{Json, LimitedBody};
+use crate::base::id::ComponentName;
 use crate::daemon::agent::Services;
 use crate::daemon::agent::event_queue::{EventQueue, request_id};
 use crate::model::Component;
@@ -28,7 +29,7 @@ use crate::model::failure::{Failure, Phase};
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::deferred::{DeferredRequest, Enqueue as _, EnqueueError};
 use crate::proxy::{self, EVENT, RUN_ID};
-use crate::registry::access::{CallingInstance, Denied, Token};
+use crate::registry::access::{Denied, check_invoke};
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::Definitions;
 use crate::source::event_sender::{Event, EventSender};
@@ -58,18 +59,20 @@ type InvokeApiState = State<Arc<InvokeApi>>;
 pub(super) enum Caller {
     /// A client of the `lambda_api` listener.
     Listener,
-    Instance(CallingInstance),
+    Instance(ComponentName),
+    /// Another user's process that connected to the socket of an instance on the host network.
+    OtherUser,
 }
 
 impl Caller {
-    fn authorize(
-        &self,
-        definitions: &Definitions,
-        function: &Component,
-    ) -> Result<Option<Token>, Denied> {
+    fn authorize(&self, definitions: &Definitions, function: &Component) -> Result<(), Denied> {
         match self {
-            Self::Listener => Ok(None),
-            Self::Instance(instance) => instance.authorize_invoke(definitions, function),
+            Self::Listener => Ok(()),
+            Self::Instance(caller) => check_invoke(definitions, caller, &function.name),
+Self::OtherUser => Err(Denied {
+message: "access denied: this Lambda API endpoint belongs to an instance that runs as another user".to_owned(),
+hint: "use the calling instance's own `AWS_ENDPOINT_URL_LAMBDA`, or the node's `lambda_api` address".to_owned(),
+}),
         }
     }
 }
@@ -187,7 +190,7 @@ async fn invoke(
     headers: HeaderMap,
     content: Result<LimitedBody<INVOKE_BODY_MAX>, ApiError>,
 ) -> Result<Response, LambdaError> {
-    let (function, token) = context.function(&caller, &name)?;
+    let function = context.function(&caller, &name)?;
     let LimitedBody(body) = content?;
     let body = if body.is_empty() {
         Bytes::from_static(b"{}")
@@ -208,9 +211,9 @@ async fn invoke(
         .and_then(|kind| kind.to_str().ok())
         .unwrap_or("RequestResponse");
     let response = match kind {
-        "RequestResponse" => context.call(&function, token, &headers, &id, body).await?,
+        "RequestResponse" => context.call(&function, &headers, &id, body).await?,
         "Event" => {
-            id = context.call_later(&function, token, &headers, body).await?;
+            id = context.call_later(&function, &headers, body).await?;
             StatusCode::ACCEPTED.into_response()
         }
         "DryRun" => StatusCode::NO_CONTENT.into_response(),
@@ -230,7 +233,7 @@ async fn get_function(
     State(context): InvokeApiState,
     Path(name): Path<String>,
 ) -> Result<Json<Value>, LambdaError> {
-    let (function, _) = context.function(&caller, &name)?;
+    let function = context.function(&caller, &name)?;
     Ok(Json(
         json!({"Configuration": configuration(&function), "Code": {}}),
     ))
@@ -241,7 +244,7 @@ async fn get_configuration(
     State(context): InvokeApiState,
     Path(name): Path<String>,
 ) -> Result<Json<Value>, LambdaError> {
-    Ok(Json(configuration(&context.function(&caller, &name)?.0)))
+    Ok(Json(configuration(&*context.function(&caller, &name)?)))
 }
 
 async fn list_functions(
@@ -296,12 +299,8 @@ fn function_name(text: &str) -> String {
 }
 
 impl InvokeApi {
-    /// Finds a function that the caller may use, and the token on whose behalf it does.
-    fn function(
-        &self,
-        caller: &Caller,
-        name: &str,
-    ) -> Result<(Arc<Component>, Option<Token>), LambdaError> {
+    /// Finds a function that the caller may use.
+    fn function(&self, caller: &Caller, name: &str) -> Result<Arc<Component>, LambdaError> {
         let unknown = |message| {
             let kind = "ResourceNotFoundException";
             LambdaError::new(StatusCode::NOT_FOUND, kind, message)
@@ -310,8 +309,8 @@ impl InvokeApi {
         let found = found.and_then(|name| self.catalog.live(&name));
         match found {
             Some((component, _)) if component.kind == Kind::Function => {
-                let token = caller.authorize(&self.catalog.read(), &component)?;
-                Ok((component, token))
+                caller.authorize(&self.catalog.read(), &component)?;
+                Ok(component)
             }
             Some(_) => Err(unknown(format!("component {name} is not a function"))),
             None => Err(unknown(format!("function {name} not found"))),
@@ -322,15 +321,12 @@ impl InvokeApi {
     async fn call(
         &self,
         function: &Component,
-        token: Option<Token>,
         headers: &HeaderMap,
         id: &str,
         body: Bytes,
     ) -> Result<Response, LambdaError> {
         let mut event_headers = HeaderMap::new();
-        if let Some(token) = token {
-            token.revisions().write(&mut event_headers);
-        }
+
         event_headers.insert(EVENT, HeaderValue::from_static("call"));
         event_headers.extend(HeaderValue::from_str(id).ok().map(|id| (RUN_ID, id)));
         let passed = [CLIENT_CONTEXT, LOG_TYPE, CONTENT_TYPE].into_iter();
@@ -361,14 +357,9 @@ impl InvokeApi {
     async fn call_later(
         &self,
         function: &Component,
-        token: Option<Token>,
         headers: &HeaderMap,
         body: Bytes,
     ) -> Result<String, LambdaError> {
-        let mut event_headers = HeaderMap::new();
-        if let Some(token) = token {
-            token.revisions().write(&mut event_headers);
-        }
         let request = DeferredRequest {
             method: Method::POST.to_string(),
             path: "/".to_owned(),
@@ -376,7 +367,7 @@ impl InvokeApi {
                 .iter()
                 .filter(|(name, _)| **name == CLIENT_CONTEXT)
                 .collect(),
-            event_headers: event_headers.iter().collect(),
+            event_headers: HeaderMap::new().iter().collect(),
             body,
             is_http: false,
             port: None,

@@ -32,16 +32,13 @@ use crate::admin::server as admin;
 use crate::base::clock::Clock;
 use crate::base::connections::{Connections, Limits, Server};
 use crate::base::id::{ComponentName, InstanceId};
-use crate::base::workers;
+use crate::base::{tcp_peer, workers};
 use crate::daemon::agent::Services;
 use crate::model::component::Kind;
 use crate::proxy::components::ComponentLookup as _;
-use crate::proxy::ingress::{self, CallPolicy, MeshRoute};
-use crate::proxy::{AllowedRevisions, ConnectionInfo, Scheme, tcp};
-use crate::registry::access::CallingInstance;
-use crate::registry::catalog::Catalog;
+use crate::proxy::ingress::{self, MeshRoute};
+use crate::proxy::{ConnectionInfo, Scheme, tcp};
 use crate::runtime::mesh_names::{CALL_PORT, MeshNames};
-use crate::supervisor::peer;
 
 /// Maximum open mesh connections per node; further ones wait in the listen backlog. Each uses two
 /// file descriptors.
@@ -94,19 +91,9 @@ enum MeshDestination {
 #[derive(Debug)]
 struct MeshClient {
     id: InstanceId,
-    identity: CallingInstance,
     is_on_host: bool,
     routes: ArcSwap<discovery::Routes>,
     connection_limit: Arc<Semaphore>,
-}
-
-#[derive(Debug)]
-struct InstancePolicy(Arc<Catalog>, CallingInstance);
-
-impl CallPolicy for InstancePolicy {
-    fn revisions(&self, callee: &ComponentName) -> AllowedRevisions {
-        self.1.mesh_revisions(&self.0.read(), callee)
-    }
 }
 
 impl MeshServer {
@@ -197,7 +184,8 @@ impl MeshState {
         is_redirected: bool,
     ) {
         // Every local process can connect to a socket on the host network.
-        let checks_user = caller.is_on_host && socket.local_addr().is_ok_and(peer::is_supported);
+        let checks_user =
+            caller.is_on_host && socket.local_addr().is_ok_and(tcp_peer::is_supported);
         // An instance creates its sockets as its own user.
         let owner = rustix::fs::fstat(&socket).map_or(0, |stat| stat.st_uid);
         let trusted = [0, rustix::process::geteuid().as_raw(), owner];
@@ -236,11 +224,11 @@ impl MeshState {
                 scheme,
             };
             let identity = if checks_user
-                && !peer::user_of(client, local).is_ok_and(|user| trusted.contains(&user))
+                && !tcp_peer::user_of(client, local).is_ok_and(|user| trusted.contains(&user))
             {
-                caller.identity.anonymous()
+                lambda::Caller::OtherUser
             } else {
-                caller.identity.clone()
+                lambda::Caller::Instance(caller.id.component())
             };
             self.serve(
                 stream,
@@ -259,7 +247,7 @@ impl MeshState {
         stream: TcpStream,
         connection_info: ConnectionInfo,
         caller: &InstanceId,
-        identity: CallingInstance,
+        identity: lambda::Caller,
         target: &MeshDestination,
         permit: [OwnedSemaphorePermit; 2],
     ) {
@@ -271,7 +259,7 @@ impl MeshState {
         } = target
         else {
             return self.requests.serve(async move {
-                let caller = Extension(lambda::Caller::Instance(identity));
+                let caller = Extension(identity);
                 admin::serve_public(stream, this.invoke_api.clone().layer(caller), requests).await;
                 drop(permit);
             });
@@ -290,13 +278,11 @@ impl MeshState {
         let instance = instance.clone();
         let requested_port = Some(connection_info.local.port()).filter(|port| *port != CALL_PORT);
         let port = requested_port.and_then(|port| live.0.port_for_caller(port));
-        let policy = InstancePolicy(Arc::clone(&self.services.catalog), identity);
         if port.is_none() && live.0.speaks_http() {
             let call = MeshRoute {
                 caller: caller.component(),
                 callee: callee.clone(),
                 instance,
-                policy: Box::new(policy),
                 components: Arc::clone(&self.services.catalog) as Arc<_>,
             };
             return self.requests.serve(async move {
@@ -312,7 +298,6 @@ impl MeshState {
                 drop(permit);
             });
         }
-        let revisions = policy.revisions(callee);
         let caller = caller.clone();
         workers::spawn("call", async move {
             let result = super::proxy_connection(
@@ -320,7 +305,6 @@ impl MeshState {
                 stream,
                 live,
                 port,
-                revisions,
                 Vec::new(),
                 instance,
             )

@@ -21,10 +21,8 @@ use crate::model::Source;
 use crate::model::event_kind::EventKind;
 use crate::model::source::{ProxyProtocol, Tcp, Trigger};
 use crate::observe::events::Subject;
-use crate::proxy::AllowedRevisions;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::tcp;
-use crate::registry::access::may_deliver;
 use crate::runtime::mesh_names;
 
 /// Maximum open connections per source and node, as for HTTP; further ones wait in the backlog.
@@ -38,8 +36,7 @@ pub(super) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: Can
     let mut changes = services.catalog.changes();
     let mut serving: BTreeMap<u16, (Arc<Source>, DropGuard)> = BTreeMap::new();
     loop {
-        let mut wanted = services.catalog.read().sources.tcp();
-        wanted.retain(|_, source| may_deliver(&services.catalog.read(), source));
+        let wanted = services.catalog.read().sources.tcp();
         serving.retain(|port, (source, _)| wanted.get(port) == Some(source));
         ports.retain(|port| wanted.contains_key(&port));
         let mut problems = BTreeMap::new();
@@ -124,9 +121,8 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
         };
         let (services, has_logged) = (Arc::clone(&services), Arc::clone(&has_logged));
         workers::spawn("tcp connection", async move {
-            let (forwarder, revisions) = (&services.forwarder, AllowedRevisions::Any);
             let result =
-                proxy_connection(forwarder, stream, live, port, revisions, preamble, None).await;
+                proxy_connection(&services.forwarder, stream, live, port, preamble, None).await;
             // Log only the first of consecutive failures, so that arbitrary clients cannot flood
             // the event log.
             let should_log = !has_logged.swap(result.is_err(), Ordering::Relaxed);

@@ -196,8 +196,7 @@ impl Component {
 
     /// Hashes everything that a running instance depends on: non-default fields and the settings
     /// hash. Adding a field in a new version therefore replaces no instances. The hash is stable
-    /// across builds, so that adopted instances are recognized. The last digit is the
-    /// [`PrivilegeClass`](super::PrivilegeClass).
+    /// across builds, so that adopted instances are recognized.
     pub fn fingerprint(&self, settings: Option<&str>) -> String {
         let mut doc = self.part(FieldSet::Instance);
         doc.extend(settings.map(|mark| ("cfg".to_owned(), mark.into())));
@@ -237,11 +236,7 @@ impl Component {
         }
         // Strings, numbers and lists can always be serialized.
         let bytes = serde_json::to_vec(&doc).unwrap_or_default();
-        format!(
-            "{:016x}{}",
-            hash64(&bytes),
-            super::PrivilegeClass::of(self).0
-        )
+        format!("{:016x}", hash64(&bytes))
     }
 
     /// Whether the fingerprint or setting references differ from those of `old`. Labels are

@@ -1,14 +1,61 @@
-//! Detection of fields that grant host privileges.
+//! Detection of fields that grant host privileges. Roles, consent and previews all use the lists of
+//! harmless values below; any other value is a privilege.
 //!
 //! The patterns here have no `..`, so a new field does not compile until it is given a role:
 //! `field: _` opens it to `deploy`, and a field that yields a [`Privilege`] needs `admin`.
 
 use crate::model::component::{
-    Component, ContainerOptions, HealthCheckConfig, Image, Kind, LogOptions, RolloutStrategy,
-    StopConfig, Volume, VolumeKind, Workload,
+    Component, ContainerOptions, HealthCheckConfig, Image, LogOptions, RolloutStrategy, StopConfig,
+    Volume, VolumeKind, Workload,
 };
 
 const DEFAULT_CPU_SHARES: u32 = 1024;
+
+/// Host paths that may be mounted read-only. Not their contents, which can be symbolic links.
+const HARMLESS_PATHS: [&str; 6] = [
+    "/etc/localtime",
+    "/etc/timezone",
+    "/etc/ssl/certs",
+    "/usr/share/ca-certificates",
+    "/usr/share/fonts",
+    "/usr/share/zoneinfo",
+];
+
+/// The capabilities that a container has by default, and gets back after `cap_drop: [ALL]`.
+const HARMLESS_CAPABILITIES: [&str; 12] = [
+    "AUDIT_WRITE",
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "NET_BIND_SERVICE",
+    "SETFCAP",
+    "SETGID",
+    "SETPCAP",
+    "SETUID",
+    "SYS_CHROOT",
+];
+
+/// Log drivers that write to the container's own directory, and their options for rotation.
+const HARMLESS_LOG_DRIVERS: [&str; 3] = ["json-file", "local", "none"];
+const HARMLESS_LOG_OPTIONS: [&str; 3] = ["compress", "max-file", "max-size"];
+
+/// Docker accepts any network sysctl, but `proxy_arp`, for example, takes a neighbor's traffic.
+const HARMLESS_SYSCTLS: [&str; 12] = [
+    "net.core.somaxconn",
+    "net.ipv4.ip_local_port_range",
+    "net.ipv4.ip_unprivileged_port_start",
+    "net.ipv4.ping_group_range",
+    "net.ipv4.tcp_fin_timeout",
+    "net.ipv4.tcp_keepalive_intvl",
+    "net.ipv4.tcp_keepalive_probes",
+    "net.ipv4.tcp_keepalive_time",
+    "net.ipv4.tcp_max_syn_backlog",
+    "net.ipv4.tcp_syncookies",
+    "net.ipv4.tcp_tw_reuse",
+    "net.ipv6.conf.all.disable_ipv6",
+];
 
 /// A class of access to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +69,7 @@ pub enum PrivilegeKind {
     Device,
     SecurityOption,
     Ulimit,
+    Sysctl,
     Logging,
     HostNamespace,
     Priority,
@@ -41,6 +89,7 @@ impl PrivilegeKind {
             Self::Device => "devices",
             Self::SecurityOption => "security_opt",
             Self::Ulimit => "an rtprio or nice ulimit",
+            Self::Sysctl => "a sysctl that can affect other containers",
             Self::Logging => "a custom log driver or log options",
             Self::HostNamespace => "a host namespace",
             Self::Priority => "raised CPU priority or OOM killer protection",
@@ -54,54 +103,14 @@ impl PrivilegeKind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Privilege {
     pub kind: PrivilegeKind,
-    pub field: &'static str,
     /// Empty for a boolean field.
     pub value: String,
 }
 
 impl Privilege {
-    fn new(kind: PrivilegeKind, field: &'static str, value: impl Into<String>) -> Self {
+    fn new(kind: PrivilegeKind, value: impl Into<String>) -> Self {
         let value = value.into();
-        Self { kind, field, value }
-    }
-}
-
-/// What authorization needs to know about a revision. It is the last digit of the fingerprint, so
-/// it is known for adopted instances too, and no hash collision can change it.
-#[derive(Debug, Clone, Copy)]
-pub struct PrivilegeClass(pub(super) u8);
-
-impl PrivilegeClass {
-    const PRIVILEGED: u8 = 1;
-    const JOB_OR_FUNCTION: u8 = 2;
-
-    pub fn of(component: &Component) -> Self {
-        let flag = |flag, is_set: bool| if is_set { flag } else { 0 };
-        Self(
-            flag(Self::PRIVILEGED, component.privilege().is_some())
-                | flag(
-                    Self::JOB_OR_FUNCTION,
-                    matches!(component.kind, Kind::Job | Kind::Function),
-                ),
-        )
-    }
-
-    /// A malformed fingerprint counts as a privileged function.
-    pub fn of_fingerprint(fingerprint: &str) -> Self {
-        Self(
-            fingerprint
-                .get(16..)
-                .and_then(|digit| digit.parse().ok())
-                .unwrap_or(u8::MAX),
-        )
-    }
-
-    pub fn is_privileged(self) -> bool {
-        self.0 & Self::PRIVILEGED != 0
-    }
-
-    pub fn is_job_or_function(self) -> bool {
-        self.0 & Self::JOB_OR_FUNCTION != 0
+        Self { kind, value }
     }
 }
 
@@ -112,19 +121,23 @@ impl Volume {
             source,
             read_only,
             target: _,
-            // Admitted as an artifact. Only a release writes it, which counts as filling the volume.
+            // `registry::access` counts it as a write to the volume.
             seed: _,
             options: _,
         } = self;
+        // Relabeling the files would lock the node's own programs out.
+        let is_harmless = *read_only
+            && self.bind_flags().next().is_none()
+            && HARMLESS_PATHS.contains(&source.as_str());
         match kind {
-            VolumeKind::Bind => {
+            VolumeKind::Bind if !is_harmless => {
                 let parts = [source.as_str()]
                     .into_iter()
                     .chain(read_only.then_some("ro"));
                 let value = Vec::from_iter(parts.chain(self.bind_flags())).join(":");
-                Some(Privilege::new(PrivilegeKind::HostPath, "volumes", value))
+                Some(Privilege::new(PrivilegeKind::HostPath, value))
             }
-            VolumeKind::Volume | VolumeKind::Tmpfs | VolumeKind::Files => None,
+            VolumeKind::Bind | VolumeKind::Volume | VolumeKind::Tmpfs | VolumeKind::Files => None,
         }
     }
 }
@@ -166,6 +179,7 @@ impl ContainerOptions {
             gpus,
             runtime,
             volume_drivers,
+            sysctls,
             tty: _,
             stdin_open: _,
             internal: _,
@@ -182,8 +196,7 @@ impl ContainerOptions {
             hostname: _,
             read_only: _,
             cap_drop: _,
-            // Docker accepts only sysctls of the container's own namespaces.
-            sysctls: _,
+
             shm_size: _,
             pids_limit: _,
             extra_hosts: _,
@@ -191,35 +204,40 @@ impl ContainerOptions {
             publish: _,
         } = self;
         let mut all = Vec::new();
-        let mut add = |kind, field, value: &str| all.push(Privilege::new(kind, field, value));
+        let mut add = |kind, value: &str| all.push(Privilege::new(kind, value));
         if *privileged {
-            add(PrivilegeKind::Privileged, "privileged", "");
+            add(PrivilegeKind::Privileged, "");
         }
         if *host_access {
-            add(PrivilegeKind::HostAccess, "host_access", "");
+            add(PrivilegeKind::HostAccess, "");
         }
         for name in cap_add {
-            add(PrivilegeKind::Capability, "cap_add", name);
+            let short = name.to_ascii_uppercase();
+            if !HARMLESS_CAPABILITIES.contains(&short.strip_prefix("CAP_").unwrap_or(&short)) {
+                add(PrivilegeKind::Capability, name);
+            }
+        }
+        for name in sysctls
+            .keys()
+            .filter(|name| !HARMLESS_SYSCTLS.contains(&name.as_str()))
+        {
+            add(PrivilegeKind::Sysctl, name);
         }
         for device in devices {
-            add(PrivilegeKind::Device, "devices", device);
+            add(PrivilegeKind::Device, device);
         }
         for rule in device_cgroup_rules {
-            add(PrivilegeKind::Device, "device_cgroup_rules", rule);
+            add(PrivilegeKind::Device, rule);
         }
         for request in gpus {
-            add(PrivilegeKind::Device, "gpus", &request.describe());
+            add(PrivilegeKind::Device, &request.describe());
         }
         if let Some(name) = runtime {
-            add(PrivilegeKind::Runtime, "runtime", name);
+            add(PrivilegeKind::Runtime, name);
         }
         // The options of the `local` driver can mount any path or device of the node.
         for one in volume_drivers {
-            add(
-                PrivilegeKind::VolumeDriver,
-                "volume_drivers",
-                &one.describe(),
-            );
+            add(PrivilegeKind::VolumeDriver, &one.describe());
         }
         let namespaces = ["pid", "ipc", "uts", "userns_mode", "cgroup"];
         for (field, mode) in namespaces
@@ -227,7 +245,7 @@ impl ContainerOptions {
             .zip([pid, ipc, uts, userns_mode, cgroup])
         {
             if mode.as_deref() == Some("host") {
-                add(PrivilegeKind::HostNamespace, field, field);
+                add(PrivilegeKind::HostNamespace, field);
             }
         }
         for (field, is_raised) in [
@@ -236,7 +254,7 @@ impl ContainerOptions {
             ("oom_kill_disable", *oom_kill_disable),
         ] {
             if is_raised {
-                add(PrivilegeKind::Priority, field, field);
+                add(PrivilegeKind::Priority, field);
             }
         }
         for option in security_opt {
@@ -244,13 +262,13 @@ impl ContainerOptions {
                 option.strip_prefix("no-new-privileges"),
                 Some("" | ":true" | "=true")
             ) {
-                add(PrivilegeKind::SecurityOption, "security_opt", option);
+                add(PrivilegeKind::SecurityOption, option);
             }
         }
         for (name, limit) in ulimits {
             // Like CAP_SYS_NICE, these let a container starve the daemon of CPU time.
             if ["rtprio", "nice"].contains(&name.as_str()) {
-                add(PrivilegeKind::Ulimit, "ulimits", &format!("{name}={limit}"));
+                add(PrivilegeKind::Ulimit, &format!("{name}={limit}"));
             }
         }
         all
@@ -342,7 +360,7 @@ impl Component {
         let mut all = match workload {
             Workload::Image(image) => image.privileges(),
             Workload::Command(_) => {
-                return vec![Privilege::new(PrivilegeKind::DaemonUser, "command", "")];
+                return vec![Privilege::new(PrivilegeKind::DaemonUser, "")];
             }
         };
         all.extend(volumes.iter().filter_map(Volume::privilege));
@@ -350,20 +368,17 @@ impl Component {
             network
                 .iter()
                 .filter(|name| *name != "none")
-                .map(|name| Privilege::new(PrivilegeKind::Network, "network", name)),
+                .map(|name| Privilege::new(PrivilegeKind::Network, name)),
         );
-        all.extend(
-            driver
-                .iter()
-                .map(|name| Privilege::new(PrivilegeKind::Logging, "log.driver", name)),
-        );
-        all.extend(options.iter().map(|(name, value)| {
-            Privilege::new(
-                PrivilegeKind::Logging,
-                "log.options",
-                format!("{name}={value}"),
-            )
-        }));
+        let driver = driver
+            .iter()
+            .filter(|name| !HARMLESS_LOG_DRIVERS.contains(&name.as_str()));
+        all.extend(driver.map(|name| Privilege::new(PrivilegeKind::Logging, name)));
+        // The values of options are omitted, because they include tokens.
+        let options = options
+            .keys()
+            .filter(|name| !HARMLESS_LOG_OPTIONS.contains(&name.as_str()));
+        all.extend(options.map(|name| Privilege::new(PrivilegeKind::Logging, name)));
         all.sort();
         all
     }
@@ -394,12 +409,17 @@ mod tests {
         let admin = serde_json::json!({
             "pid": "host", "ipc": "host", "uts": "host", "userns_mode": "host", "cgroup": "host",
             "cpu_shares": 1025, "oom_score_adj": -1, "oom_kill_disable": true, "runtime": "runc",
-            "gpus": [{}], "device_cgroup_rules": ["b *:* rwm"],
+            "gpus": [{}], "cap_add": ["NET_RAW"], "log": {"options": {"tag": "x"}},
+            "sysctls": {"net.ipv4.conf.all.proxy_arp": "1"}, "volumes": ["/etc/localtime:/t"],
+            "device_cgroup_rules": ["b *:* rwm"],
             "volume_drivers": [{"volume": "v", "options": {"o": "bind", "device": "/"}}],
         });
         let deploy = serde_json::json!({
             "ipc": "private", "cpu_shares": 1024, "oom_score_adj": 1, "tty": true, "network": "none",
             "dns": ["192.0.2.2", "192.0.2.1"], "memswap_limit": "1GiB",
+            "cap_add": ["NET_BIND_SERVICE"], "sysctls": {"net.core.somaxconn": "4096"},
+            "log": {"driver": "json-file", "options": {"max-size": "10m"}},
+            "volumes": ["/etc/localtime:/etc/localtime:ro"],
         });
         let parse = |doc: &Value| Component::parse(&"a".parse().unwrap(), doc);
         for (fields, expected) in [(admin, true), (deploy, false)] {

@@ -911,10 +911,10 @@ fn the_fingerprint_is_the_same_in_every_release() {
     assert_eq!(
         fingerprints,
         [
-            "b85481b82284aa830",
-            "3eb848c8b7ae54ce0",
-            "bbda11a6f159823e0",
-            "281123e83ef3ba3b1"
+            "b85481b82284aa83",
+            "3eb848c8b7ae54ce",
+            "bbda11a6f159823e",
+            "281123e83ef3ba3b"
         ]
     );
 }

@@ -20,7 +20,6 @@ use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::failure::{Failure, Phase};
 use crate::placement::dispatch::{DispatchScope, DispatchState, PeerRejection};
-use crate::proxy::AllowedRevisions;
 use crate::proxy::admission::Permit;
 use crate::proxy::body::Payload;
 use crate::proxy::deliver::{AttemptOutcome, Delivery, DeliveryOutcome, ProtocolSender};
@@ -69,7 +68,6 @@ impl Forwarder {
         &self,
         live: &(Arc<Component>, Arc<EndpointSet>),
         port: Option<u16>,
-        revisions: AllowedRevisions,
         instance: Option<InstanceId>,
     ) -> Result<UpstreamConnection<'_>, Failure> {
         let component = &live.0;
@@ -82,8 +80,7 @@ impl Forwarder {
         let result = if component.overrides.is_stopped {
             Err(Failure::Stopped(component.name.clone()))
         } else {
-            self.deliver_connection(live, port, revisions, dispatch, limit)
-                .await
+            self.deliver_connection(live, port, dispatch, limit).await
         };
         match &result {
             Ok(_) => tracked.connected(),
@@ -111,8 +108,7 @@ impl Forwarder {
         let id = TunnelId::read(&head.headers)?;
         let connected = async {
             let dispatch = DispatchState::new(DispatchScope::Node, head.instance.clone());
-            let revisions = AllowedRevisions::read(&head.headers);
-            (self.deliver_connection(&live?, head.port, revisions, dispatch, head.remaining)).await
+            (self.deliver_connection(&live?, head.port, dispatch, head.remaining)).await
         };
         let (instance, permit) = match connected.await {
             Ok(DeliveryOutcome::Responded(TcpUpstream::Local(instance, permit))) => {
@@ -150,7 +146,6 @@ impl Forwarder {
         &self,
         live: &(Arc<Component>, Arc<EndpointSet>),
         port: Option<u16>,
-        revisions: AllowedRevisions,
         mut dispatch: DispatchState,
         limit: Duration,
     ) -> Result<DeliveryOutcome<TcpUpstream>, Failure> {
@@ -160,7 +155,6 @@ impl Forwarder {
         }
         let mut delivery = Delivery::new(&self.admission, live, limit, self.options.backoff);
         (delivery.held, delivery.is_connection) = (WAITING_MEMORY, true);
-        delivery.revisions = revisions;
         delivery.queue_lock = Some(self.tcp.connect_lock(&live.0.name));
         let forwarder = self;
         let sender = &mut TcpSender {
@@ -267,7 +261,6 @@ impl ProtocolSender for TcpSender<'_> {
             is_replayable: true,
         };
         let mut request = Request::new(Payload::default());
-        delivery.revisions.write(request.headers_mut());
         let admission = &self.forwarder.admission;
         let id = TunnelId {
             client: admission.node().unwrap_or(NodeId(0)),

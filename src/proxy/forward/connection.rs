@@ -73,7 +73,6 @@ impl Forwarder {
             component,
             instance,
             port,
-            revisions,
             preamble,
         }) = &connection.route
         {
@@ -83,7 +82,7 @@ impl Forwarder {
             let upstream = tokio::select! {
                 biased;
                 () = self.tcp.reached(Stage::Retiring) => None,
-                upstream = Box::pin(self.connect(live, *port, *revisions, instance.clone())) => Some(upstream?),
+                upstream = Box::pin(self.connect(live, *port, instance.clone())) => Some(upstream?),
                 // The client aborted. After a half-close it may still expect a response.
                 _ = connection.socket.ready(Interest::ERROR) => return Ok(()),
             };

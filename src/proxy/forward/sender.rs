@@ -21,7 +21,6 @@ use crate::model::failure::{Failure, Phase};
 use crate::observe::metrics::StatusClass;
 use crate::observe::outliers::Outcome;
 use crate::placement::dispatch::DispatchState;
-use crate::proxy::AllowedRevisions;
 use crate::proxy::admission::Permit;
 use crate::proxy::body::{Payload, UploadProgress};
 use crate::proxy::deliver::{AttemptOutcome, Delivery, ProtocolSender};
@@ -83,7 +82,6 @@ impl Forwarder {
             let start_by = self.admission.now().after(Duration::from_secs(seconds));
             delivery.start_by = start_by.min(delivery.deadline);
         }
-        delivery.revisions = AllowedRevisions::read(request.headers());
         delivery.client = dispatch.instance().map(|_| {
             let (proxies, unknown) = (&self.options.trusted_proxies, [0; 4].into());
             ClientKey::from(proxies.client_behind(unknown, request.headers())).address()

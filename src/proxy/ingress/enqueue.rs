@@ -62,11 +62,6 @@ pub(super) async fn enqueue(
     if let Some(Ok(host)) = target.upstream_tls.as_ref().map(HeaderValue::try_from) {
         parts.headers.insert(upstream_tls::HEADER, host);
     }
-    if let (Some(components), Some(source)) = (&options.settings, &target.source) {
-        components
-            .allowed_revisions(source)
-            .write(&mut parts.headers);
-    }
     let (reserved, ordinary): (Vec<_>, Vec<_>) = parts
         .headers
         .iter()

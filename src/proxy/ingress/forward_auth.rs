@@ -131,7 +131,6 @@ async fn ask(
     subrequest: http::Result<Request<Payload>>,
 ) -> Result<Response<Bytes>, Failure> {
     let (server, component) = (&connection.server, &auth.component);
-    // A route has no live component if its author may not send events to it or to `auth`.
     let components = server
         .options
         .settings

@@ -9,7 +9,6 @@ use tokio::net::TcpStream;
 use super::{LocalCopy, Tunnel, set_reset};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::wire;
-use crate::proxy::AllowedRevisions;
 
 /// Maximum size of an encoded [`Route`], which holds a window of data per direction.
 const STATE_MAX: usize = 4 << 20;
@@ -48,7 +47,6 @@ pub struct Destination {
     pub instance: Option<InstanceId>,
     /// `None` is the main port.
     pub port: Option<u16>,
-    pub revisions: AllowedRevisions,
     /// Sent to the instance before the client's bytes.
     pub preamble: Vec<u8>,
 }

@@ -1,44 +1,42 @@
-//! A model-based test of the registry writer. Every written value names its author, so the oracle
-//! needs neither the author and owner rows nor the code that it checks.
+//! Tests of the check in the registry writer, including a model-based one whose oracle does not use
+//! the code that it checks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::{Principal, Token};
-use crate::base::clock::Clock;
-use crate::base::id::{ClusterId, ComponentName, NodeId};
+use super::{Principal, Token, check_invoke};
+use crate::admin::api::Role;
+use crate::base::id::{ComponentName, NodeId};
 use crate::base::rng::Rng;
 use crate::base::time::Wall;
 use crate::crdt::WritePrecondition::Any;
-use crate::crdt::replica::{Options, Replica, SyncState};
 use crate::crdt::{Hlc, Registry};
-use crate::deploy::release::{Project, Release, ReleaseFailure, Stage};
+use crate::deploy::release::{Release, Stage};
 use crate::deploy::{ChangeReason, Outcome};
 use crate::model::cfg::CfgKey;
 use crate::model::{Component, Source};
-use crate::registry::catalog::Catalog;
 use crate::registry::edit::{Edit, EditError};
 use crate::registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
-use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
+use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
+use crate::registry::rows::tokens::{self, TokenGrant};
 use crate::registry::rows::{
-    Definitions, ParsedRow, components, image_volumes, owners, revisions, settings, sources,
+    Definitions, ParsedRow, components, image_volumes, revisions, settings, sources,
 };
-use crate::registry::secrets::{self, ClusterKey};
-use crate::registry::store::Store;
-use crate::registry::writer::RegistryWriter;
-use crate::transport::token::Secret;
+use crate::registry::secrets;
 
-/// `all` is an unscoped token. Other tokens are scoped to names that start with their own.
+/// `all` is an unscoped token, and `root` an unscoped, privileged one. Any other actor is a token
+/// for the project of that name.
 fn principal(actor: &str) -> Principal {
     match actor {
         "node" => Principal::System,
         "admin" => Principal::Admin,
         _ => Principal::Token(Token {
             name: actor.to_owned(),
-            only: Vec::from_iter((actor != "all").then(|| format!("{actor}*"))),
-            node_ports: BTreeSet::new(),
+            only: Vec::from_iter((!["all", "root"].contains(&actor)).then(|| actor.to_owned())),
+            is_privileged: actor == "root",
+            node_ports: [8008].into(),
         }),
     }
 }
@@ -47,10 +45,14 @@ fn name(text: &str) -> ComponentName {
     text.parse().unwrap()
 }
 
-fn put(component: &str, mut doc: Value) -> Edit {
+fn with_image(mut doc: Value) -> Value {
     doc["image"] = json!("app:1");
+    doc
+}
+
+fn put(component: &str, doc: Value) -> Edit {
     Edit::from(components::PutComponent {
-        component: Component::parse(&name(component), &doc).unwrap(),
+        component: Component::parse(&name(component), &with_image(doc)).unwrap(),
         has_explicit_kind: false,
         expect: Any,
         ends: false,
@@ -60,19 +62,24 @@ fn put(component: &str, mut doc: Value) -> Edit {
     })
 }
 
-fn put_setting(key: &str, value: &str) -> Edit {
-    settings::put(
-        CfgKey::from_row_name(key).unwrap(),
-        secrets::plain(value.as_bytes()),
-        Any,
-    )
+fn key(text: &str) -> CfgKey {
+    CfgKey::from_row_name(text).unwrap()
 }
 
-fn catalog(registry: &Registry) -> Catalog {
-    Catalog::new(
-        Definitions::of(registry),
-        ClusterKey::new(ClusterId(1), &Secret::from_bytes([1; 32])),
-    )
+fn put_setting(text: &str) -> Edit {
+    settings::put(key(text), secrets::plain(b"a:b"), Any)
+}
+
+fn put_source(source: &str, doc: &Value) -> Edit {
+    sources::put(Source::parse(&source.parse().unwrap(), doc).unwrap(), Any)
+}
+
+fn route(component: &str, http: &Value) -> Edit {
+    put_source(component, &json!({"component": component, "http": http}))
+}
+
+fn host_mount() -> Value {
+    json!({"volumes": ["/srv:/srv"]})
 }
 
 /// A registry that authorizes and applies edits like the writer, without its thread and its disk.
@@ -83,744 +90,478 @@ struct Model {
 }
 
 impl Model {
-    fn new(node: u64) -> Self {
+    fn new() -> Self {
         Self {
-            registry: Registry::restore(NodeId(node), Hlc::default(), []),
+            registry: Registry::restore(NodeId(1), Hlc::default(), []),
             definitions: Definitions::default(),
             now: Wall(1),
         }
     }
 
-    fn edit(&mut self, edit: Edit) -> Result<(), EditError> {
+    fn edit(&mut self, actor: &str, edit: Edit) -> Result<(), EditError> {
         self.now.0 += 1;
-        let writes = edit.authorized(&self.definitions, self.now)?.writes;
+        let writes = (edit
+            .by(principal(actor))
+            .authorized(&self.definitions, self.now))?
+        .writes;
         let keys = Vec::from_iter(writes.iter().map(|write| write.key.clone()));
         self.registry.write(writes, self.now)?;
         for key in &keys {
-            self.definitions
-                .set(ParsedRow::read(key, self.registry.register(key)).unwrap());
+            let row = ParsedRow::read(key, self.registry.register(key));
+            self.definitions.set(row.unwrap());
         }
         Ok(())
     }
 
-    fn merge(&mut self, other: &Self) {
-        for (key, register) in other.registry.registers() {
-            self.registry.merge(key.clone(), register.clone());
-        }
-        self.definitions = Definitions::of(&self.registry);
-    }
-}
-
-struct Node {
-    catalog: Arc<Catalog>,
-    writer: RegistryWriter,
-    _dir: tempfile::TempDir,
-}
-
-impl Node {
-    fn start() -> Self {
-        let dir = tempfile::tempdir_in("/dev/shm")
-            .or_else(|_| tempfile::tempdir())
-            .unwrap();
-        let (store, _) = Store::open(dir.path(), 1, Clock::wall()).unwrap();
-        let (registry, clock) = (
-            Registry::restore(NodeId(1), Hlc::default(), []),
-            Clock::new(),
-        );
-        let catalog = Arc::new(catalog(&registry));
-        let replica = Replica::new(
-            registry,
-            NodeId(1),
-            SyncState::default(),
-            Options::default(),
-            Rng::from_seed(1),
-            clock.now(),
-        );
-        let disk = tokio::sync::watch::Sender::new(true);
-        let (writer, _) = RegistryWriter::start(
-            replica,
-            store,
-            Arc::clone(&catalog),
-            clock,
-            Box::new(|_, _| true),
-            disk,
-        );
-        Self {
-            catalog,
-            writer,
-            _dir: dir,
-        }
+    #[track_caller]
+    fn allows(&mut self, actor: &str, edit: Edit) {
+        self.edit(actor, edit).unwrap();
     }
 
-    async fn allows(&self, actor: &str, edit: Edit) {
-        self.writer.edit(edit.by(principal(actor))).await.unwrap();
+    #[track_caller]
+    fn denies(&mut self, actor: &str, edit: Edit, reason: &str) {
+        let error = self.edit(actor, edit).unwrap_err();
+        let is_denied = matches!(error, EditError::Denied(_));
+        assert!(is_denied && error.to_string().contains(reason), "{error}");
     }
 
-    async fn denies(&self, actor: &str, edit: Edit, reason: &str) {
-        let result = self.writer.edit(edit.by(principal(actor))).await;
-        assert!(
-            matches!(&result, Err(EditError::Denied(denied)) if denied.message.contains(reason)),
-            "{result:?}"
-        );
+    /// Stores the grant of an actor's token.
+    fn issue(&mut self, actor: &str) {
+        let Principal::Token(token) = principal(actor) else {
+            panic!("{actor} has no token");
+        };
+        let grant = TokenGrant {
+            hash: actor.as_bytes().to_vec(),
+            role: Role::Deploy,
+            only: token.only,
+            is_privileged: token.is_privileged,
+            created: self.now,
+            expires: Wall(1_000_000),
+            by: String::new(),
+            parent: None,
+        };
+        self.allows("admin", tokens::create(token.name, grant));
     }
 
-    /// Begins a release of the project `shop`, whose only member is the component `shop`.
-    async fn begin_release(&self, actor: &str) {
+    /// The edit that begins a release of these definitions, by component name.
+    fn begin(&self, project: &str, services: &Value) -> Edit {
+        let services = services.as_object().unwrap().iter();
+        let components = services.map(|(component, doc)| {
+            let doc = with_image(doc.clone());
+            (
+                name(component),
+                DesiredComponent {
+                    doc,
+                    ..DesiredComponent::default()
+                },
+            )
+        });
         let target = ProjectSnapshot {
-            components: [(name("shop"), DesiredComponent::default())].into(),
+            components: components.collect(),
             ..ProjectSnapshot::default()
         };
-        let base = (None, self.catalog.read().snapshot(&target.members(), &[]));
-        let release = Release::new(None, 1, Clock::wall(), NodeId(1));
-        self.allows(
-            actor,
-            BeginRelease {
-                name: "shop".parse().unwrap(),
-                release,
-                target,
-                base,
-            }
-            .into(),
-        )
-        .await;
-    }
-
-    fn release(&self) -> ObservedRelease {
-        let name: ReleaseOwner = "shop".parse().unwrap();
-        let project = Arc::clone(self.catalog.read().projects.of(&name).unwrap());
-        ObservedRelease { name, project }
-    }
-}
-
-impl Model {
-    fn observe(&self) -> BTreeMap<String, Observed> {
-        let definitions = &self.definitions;
-        let value = |key: &str| {
-            let row = definitions
-                .settings
-                .get(&CfgKey::from_row_name(key)?)?
-                .row()?;
-            String::from_utf8(secrets::plaintext_value(row)?).ok()
-        };
-        let mut all = BTreeMap::new();
-        for component in definitions.components().map(|entry| &entry.value) {
-            let mut seen = Observed {
-                is_privileged: component.network.is_some(),
-                docs: vec![component.to_doc()],
-                authors: vec![component.env["BY"].clone()],
-                resources: component
-                    .volumes
-                    .iter()
-                    .map(|one| one.source.clone())
-                    .collect(),
-            };
-            let mut names_setting = !component.cfg.is_empty();
-            for source in definitions.sources.of(&component.name) {
-                let doc = definitions.sources[source].value.to_doc();
-                names_setting |= doc["http"]["basic_auth"].is_string();
-                seen.authors.extend(
-                    doc["http"]["path"]
-                        .as_str()
-                        .map(|path| path.replace('/', "")),
-                );
-                seen.resources
-                    .extend(doc["http"]["host"].as_str().map(str::to_owned));
-                seen.resources
-                    .extend(doc["tcp"]["listen"].as_u64().map(|port| port.to_string()));
-                seen.docs.push(doc);
-            }
-            let own = value(&format!("{}/KEY", component.name));
-            seen.authors
-                .extend(own.or_else(|| value("KEY").filter(|_| names_setting)));
-            all.insert(component.name.to_string(), seen);
-        }
-        all
-    }
-}
-
-/// A component with its sources and settings.
-#[derive(Debug, PartialEq)]
-struct Observed {
-    is_privileged: bool,
-    docs: Vec<Value>,
-    authors: Vec<String>,
-    /// Volumes, hosts and ports.
-    resources: BTreeSet<String>,
-}
-
-fn pick<T: Copy>(rng: &mut Rng, items: &[T]) -> T {
-    items[rng.below(items.len() as u64) as usize]
-}
-
-const VOLUMES: [&str; 3] = ["shop-data", "shop-files", "bank-data"];
-
-fn random_definition(rng: &mut Rng, actor: &str) -> Value {
-    let mut doc = json!({"image": "app:1", "env": {"BY": actor}});
-    for (field, value) in [
-        ("network", json!("host")),
-        ("cfg", json!(["KEY"])),
-        ("volumes", json!([format!("{}:/data", pick(rng, &VOLUMES))])),
-    ] {
-        if rng.below(3) == 0 {
-            doc[field] = value;
-        }
-    }
-    doc
-}
-
-fn random_source(rng: &mut Rng, actor: &str, component: &str) -> Source {
-    let mut doc = json!({"component": component});
-    if rng.below(3) == 0 {
-        doc["tcp"] = json!({"listen": pick(rng, &[5432, 6379])});
-    } else {
-        doc["http"] =
-            json!({"host": pick(rng, &["a.test", "b.test"]), "path": format!("/{actor}")});
-        if rng.below(3) == 0 {
-            doc["http"]["basic_auth"] = json!("KEY");
-        }
-    }
-    Source::parse(&pick(rng, &["a", "b", "c"]).parse().unwrap(), &doc).unwrap()
-}
-
-/// An actor, its edit, and the volume that the edit fills.
-type Step = (&'static str, Edit, Option<&'static str>);
-
-/// The steps of an apply or an undo of a project with one component. No plan precedes them, and a
-/// denied step does not stop the rest, so the writer alone has to uphold the invariants.
-fn release(
-    rng: &mut Rng,
-    model: &Model,
-    actor: &'static str,
-    component: &'static str,
-    by: Principal,
-) -> Vec<Step> {
-    let (definitions, owner) = (
-        &model.definitions,
-        component.parse::<ReleaseOwner>().unwrap(),
-    );
-    let project = definitions.projects.of(&owner).cloned();
-    let stored = |side| {
-        let snapshot = definitions
-            .releases
-            .get(&owner, project.as_ref()?.current()?.id, side)?;
-        Some(ProjectSnapshot::clone(snapshot))
-    };
-    let target = match (
-        rng.below(4),
-        stored(SnapshotKind::Target),
-        stored(SnapshotKind::Before),
-    ) {
-        (0, _, Some(before)) => before.restored(),
-        (1, Some(target), Some(before)) => target.applied_to(before),
-        _ => {
-            let source = random_source(rng, actor, component);
-            let setting = ("KEY".to_owned(), (&secrets::plain(actor.as_bytes())).into());
-            let wanted = DesiredComponent {
-                doc: random_definition(rng, actor),
-                settings: BTreeMap::from_iter((rng.below(2) == 0).then_some(setting)),
-                ..DesiredComponent::default()
-            };
-            ProjectSnapshot {
-                components: [(name(component), wanted)].into(),
-                sources: [(source.name.clone(), source.to_doc())].into(),
-                ..ProjectSnapshot::default()
-            }
-        }
-    };
-    let mut members = target.members();
-    members.extend(
-        project
-            .as_ref()
-            .map(|one| one.members.clone())
-            .unwrap_or_default(),
-    );
-    let before = definitions.snapshot(&members, &[]);
-    let release = Release::new(project.as_deref(), model.now.0, model.now, NodeId(1));
-    let mut observed = ObservedRelease {
-        name: owner.clone(),
-        project: Arc::new(Project::begin(None, release.clone(), members)),
-    };
-    let apply = |actor, observed: &ObservedRelease, content: &ProjectSnapshot| {
-        let member = match content.components.get(&name(component)) {
-            Some(wanted) => observed.put(
-                name(component),
-                wanted.clone(),
-                put(component, wanted.doc.clone()),
-            ),
-            None => observed.with(Some(components::remove(name(component), Any)), |_, _| {}),
-        };
-        let wanted = content
-            .sources
-            .iter()
-            .map(|(name, doc)| Source::parse(name, doc).unwrap());
-        let sources = observed.with(
-            Some(sources::apply(wanted.collect(), Vec::new())),
-            |_, _| {},
+        let owner: ReleaseOwner = project.parse().unwrap();
+        let current = self.definitions.projects.of(&owner).cloned();
+        let mut members = target.members();
+        members.extend(
+            current
+                .as_ref()
+                .map(|one| one.members.clone())
+                .unwrap_or_default(),
         );
-        [(actor, member, None), (actor, sources, None)]
-    };
-    let mut steps = Vec::from(apply(actor, &observed, &target));
-    let fails = rng.below(3) == 0;
-    let failure = ReleaseFailure {
-        component: None,
-        text: String::new(),
-    };
-    if fails {
-        let stage = Stage::GoingBack(failure.clone());
-        steps.push(("node", observed.enter(stage.clone()), None));
-        Arc::make_mut(&mut observed.project).release.stage = stage;
-        steps.extend(apply("node", &observed, &before));
+        Edit::from(BeginRelease {
+            name: owner,
+            release: Release::new(current.as_deref(), self.now.0, self.now, NodeId(1)),
+            target,
+            base: (current, self.definitions.snapshot(&members, &[])),
+        })
     }
-    let wanted = target.components.clone();
-    let finish = observed.with(None, move |definitions, project| {
-        let is_applied = wanted
-            .iter()
-            .all(|(name, one)| !definitions.differs(name, one, &project.members));
-        project.release.stage = if is_applied && !fails {
-            Stage::Done
-        } else {
-            Stage::Failed(failure)
+
+    /// Releases a project. As in the release controller, the node makes all edits but the first.
+    fn release(&mut self, actor: &str, project: &str, services: &Value) -> Result<(), EditError> {
+        self.edit(actor, self.begin(project, services))?;
+        let owner: ReleaseOwner = project.parse().unwrap();
+        let observed = ObservedRelease {
+            project: Arc::clone(self.definitions.projects.of(&owner).unwrap()),
+            name: owner,
         };
-    });
-    steps.push(("node", finish, None));
-    let begin = BeginRelease {
-        name: owner,
-        release,
-        target,
-        base: (project, before),
-    };
-    steps.insert(0, (actor, Edit::from(begin).by(by), None));
-    steps
+        let mut services = services.as_object().unwrap().iter();
+        let result = services.try_for_each(|(name, doc)| self.edit("node", put(name, doc.clone())));
+        self.allows("node", observed.enter(Stage::Done));
+        result
+    }
 }
 
-fn operation(rng: &mut Rng, model: &Model, is_enforced: bool) -> Vec<Step> {
-    let definitions = &model.definitions;
-    let actor = pick(rng, &["admin", "admin", "all", "shop", "bank"]);
-    // Without principals, the writer has nothing to enforce.
-    let by = principal(if is_enforced { actor } else { "node" });
-    let component = pick(rng, &["shop", "shop-db", "bank"]);
-    let source = pick(rng, &["a", "b", "c"]).parse().unwrap();
-    let key = if rng.below(2) == 0 {
-        "KEY".to_owned()
-    } else {
-        format!("{component}/KEY")
-    };
-    let current =
-        || revisions::current_revision(definitions, &name(component)).map_or(1, |one| one.number);
-    let back = pick(rng, &[1, 2, 3]);
-    let edit = match rng.below(23) {
-        0..=4 => put(component, random_definition(rng, actor)),
-        5..=8 => sources::put(random_source(rng, actor, component), Any),
-        9 | 10 => put_setting(&key, actor),
-        11 => settings::remove(CfgKey::from_row_name(&key).unwrap(), true, Any),
-        12 => sources::remove(source, Any),
-        13 => components::remove(name(component), Any),
-        14 => components::undo(name(component), Some(current().saturating_sub(back))),
-        15 => {
-            let volume = pick(rng, &VOLUMES);
-            return vec![(
-                actor,
-                owners::fill_volume(volume.to_owned()).by(by),
-                Some(volume),
-            )];
-        }
-        16 => sources::enable(source, rng.below(2) == 0),
-        17 | 18 => {
-            let Some(old) = definitions.component(&name(component)) else {
-                return Vec::new();
-            };
-            let patch = json!({"network": pick(rng, &[Some("host"), None])});
-            put(component, old.value.merged(&patch))
-                .reusing(definitions.authors.of_definition(&old.value))
-        }
-        19 | 20 => return release(rng, model, actor, component, by),
-        _ => {
-            let (current, problem) = (current(), "crashed".to_owned());
-            let earlier = Some(current.saturating_sub(back));
-            let edit = components::record_outcome(
-                name(component),
-                current,
-                Outcome::Failed { problem },
-                earlier,
-            );
-            return vec![("node", edit, None)];
-        }
-    };
-    vec![(actor, edit.by(by), None)]
+#[test]
+fn token_changes_the_members_of_its_project_and_no_component_with_a_similar_name() {
+    let mut model = Model::new();
+    model.allows("admin", put("shop-admin", json!({})));
+    model
+        .release("admin", "shop-prod", &json!({"shop-prod-web": {}}))
+        .unwrap();
+    let shop = json!({"shop-web": {"uses": ["shop-db"]}, "shop-db": {"volumes": ["shop_data:/d"]}});
+    model.release("shop", "shop", &shop).unwrap();
+    model.allows("shop", put("shop-web", json!({"max": 2})));
+    model.allows("shop", put_setting("shop-db/KEY"));
+
+    model.denies("shop", put("shop-admin", json!({})), "project shop-admin");
+    model.denies(
+        "shop",
+        put_setting("shop-prod-web/KEY"),
+        "project shop-prod",
+    );
+    model.denies(
+        "shop",
+        put_setting("shop-future/KEY"),
+        "project shop-future",
+    );
+    model.denies("all", put_setting("KEY"), "a shared setting");
+    for taken in ["shop-admin", "shop-prod-db", "bank"] {
+        model.denies(
+            "shop",
+            model.begin("shop", &json!({taken: {}})),
+            "use the name",
+        );
+    }
 }
 
-const VIOLATION_KINDS: usize = 5;
-
-/// Returns each kind of violation with the first seed and step that showed it.
-fn violations(is_enforced: bool) -> BTreeMap<&'static str, (u64, u32)> {
-    let (mut found, mut accepted, mut releases) = (BTreeMap::new(), 0, 0);
-    for seed in 0..20 {
-        let (mut model, mut rng, mut untrusted) =
-            (Model::new(1), Rng::from_seed(seed), BTreeSet::new());
-        let (mut pending, mut after, mut step) =
-            (Vec::<Step>::new().into_iter(), model.observe(), 0);
-        while step <= 192 {
-            if found.len() == VIOLATION_KINDS {
-                return found;
-            }
-            let Some((actor, edit, filled)) = pending.next() else {
-                pending = operation(&mut rng, &model, is_enforced).into_iter();
-                step += 1;
-                continue;
-            };
-            let mut check = |holds: bool, violation| {
-                if !holds {
-                    found.entry(violation).or_insert((seed, step));
-                }
-            };
-            if model.edit(edit).is_err() {
-                continue;
-            }
-            let before = std::mem::replace(&mut after, model.observe());
-            releases += u32::from(pending.len() > 0 && before != after);
-            if !["admin", "node"].contains(&actor) {
-                accepted += 1;
-                untrusted.extend(filled.map(str::to_owned));
-                let in_scope = |name: &str| actor == "all" || name.starts_with(actor);
-                for name in before
-                    .keys()
-                    .chain(after.keys())
-                    .filter(|name| before.get(*name) != after.get(*name))
-                {
-                    let (old, new) = (before.get(name), after.get(name));
-                    check(in_scope(name), "changed a component out of scope");
-                    check(
-                        old.iter().chain(&new).all(|one| !one.is_privileged),
-                        "changed a privileged component",
-                    );
-                    for resource in new.iter().flat_map(|new| &new.resources) {
-                        let users = Vec::from_iter(
-                            before
-                                .iter()
-                                .filter(|(_, one)| one.resources.contains(resource)),
-                        );
-                        check(
-                            users.is_empty() || users.iter().any(|(user, _)| in_scope(user)),
-                            "took a resource",
-                        );
-                    }
-                }
-            }
-            for one in after.values() {
-                if one.authors[0] != "admin" {
-                    untrusted.extend(
-                        one.resources
-                            .iter()
-                            .filter(|name| name.contains('-'))
-                            .cloned(),
-                    );
-                }
-                if one.is_privileged {
-                    check(
-                        one.authors.iter().all(|author| author == "admin"),
-                        "untrusted input",
-                    );
-                    check(one.resources.is_disjoint(&untrusted), "untrusted volume");
-                }
-            }
+#[test]
+fn token_refers_to_nothing_outside_its_project_until_an_admin_shares_it() {
+    let bank = json!({"volumes": ["bank_data:/d"], "network_aliases": ["db@bank_default"], "publish": ["7000:80"]});
+    for (field, value, reason) in [
+        ("volumes", "bank_data:/d", "belongs to project bank"),
+        ("volumes", "data:/d", "is not named shop_NAME"),
+        ("volumes", "maelstrom-abcdef-bank.www:/d", "reserved name"),
+        (
+            "network_aliases",
+            "web@bank_default",
+            "belongs to project bank",
+        ),
+        ("network_aliases", "web@proxy", "is not named shop_NAME"),
+        ("uses", "bank", "belongs to project bank"),
+        ("cfg", "KEY", "the shared setting KEY"),
+        ("publish", "7000:80", "belongs to project bank"),
+        ("publish", "8008:80", "is reserved"),
+        ("publish", "22:80", "is reserved"),
+    ] {
+        let mut model = Model::new();
+        model.allows("admin", put_setting("KEY"));
+        model.allows("admin", put("bank", bank.clone()));
+        let doc = json!({field: [value]});
+        model.denies("shop", put("shop", doc.clone()), reason);
+        model.denies(
+            "shop",
+            model.begin("shop", &json!({"shop-web": doc})),
+            reason,
+        );
+        if field != "publish" {
+            model
+                .release("admin", "shop", &json!({"shop-web": doc}))
+                .unwrap();
+            model
+                .release("shop", "shop", &json!({"shop-web": {}, "shop-api": doc}))
+                .unwrap();
         }
     }
-    assert!(accepted > 150, "tokens made only {accepted} edits");
-    assert!(releases > 100, "releases made only {releases} changes");
-    found
 }
 
 #[test]
-fn random_edits_never_escalate_privileges_or_cross_scopes() {
-    assert_eq!(violations(true), BTreeMap::new());
+fn token_cannot_widen_what_an_admin_shared() {
+    let mut model = Model::new();
+    let doc = |volume: &str, alias: &str| json!({"volumes": [volume], "network_aliases": [alias]});
+    model.allows("admin", put("bank", doc("bank_data:/d", "db@proxy")));
+    model.allows("admin", put("shop", doc("bank_data:/d:ro", "shop@proxy")));
+    model.allows("shop", put("shop", doc("bank_data:/e:ro", "shop@proxy")));
+    model.denies(
+        "shop",
+        put("shop", doc("bank_data:/d", "shop@proxy")),
+        "volume bank_data",
+    );
+    model.denies(
+        "shop",
+        put("shop", doc("bank_data:/d:ro", "db@proxy")),
+        "network proxy",
+    );
 }
 
 #[test]
-fn model_finds_every_violation_without_authorization() {
-    let found = violations(false);
-    assert_eq!(found.len(), VIOLATION_KINDS, "{found:?}");
+fn removing_a_setting_does_not_expose_the_shared_one() {
+    let mut model = Model::new();
+    model.allows("admin", put_setting("KEY"));
+    model.allows("shop", put_setting("shop/KEY"));
+    model.allows("shop", put("shop", json!({"cfg": ["KEY"]})));
+    model.denies(
+        "shop",
+        settings::remove(key("shop/KEY"), false, Any),
+        "shared setting KEY",
+    );
+    model.allows("shop", put("shop", json!({})));
+    model.allows(
+        "shop",
+        route("shop", &json!({"host": "shop.test", "basic_auth": "KEY"})),
+    );
+    model.denies(
+        "shop",
+        settings::remove(key("shop/KEY"), false, Any),
+        "shared setting KEY",
+    );
+    model.allows("shop", components::remove(name("shop"), Any));
 }
 
-#[tokio::test]
-async fn automatic_rollback_does_not_restore_privileges_after_a_token_wrote() {
-    let node = Node::start();
-    node.allows("admin", put("shop", json!({"network": "host"})))
-        .await;
-    node.allows("admin", put("shop", json!({}))).await;
-    node.allows("shop", put_setting("shop/BASH_ENV", "x")).await;
-    let current = || {
-        revisions::current_revision(&node.catalog.read(), &name("shop"))
+#[test]
+fn token_cannot_route_the_hostname_of_another_project() {
+    let mut model = Model::new();
+    model.allows("admin", put("bank", json!({})));
+    model.allows(
+        "admin",
+        route("bank", &json!({"host": "bank.test", "path": "/shop/admin"})),
+    );
+    model.allows("shop", put("shop", json!({})));
+    model.allows("shop", route("shop", &json!({"host": "shop.test"})));
+    for http in [
+        json!({"host": "bank.test"}),
+        json!({"host": "*.test"}),
+        json!({"path": "/x"}),
+    ] {
+        model.denies("shop", route("shop", &http), "belongs to project bank");
+    }
+    let auth = json!({"host": "shop.test", "forward_auth": "bank"});
+    model.denies("shop", route("shop", &auth), "component bank");
+
+    // The route below would inherit a new policy.
+    let mut shared = json!({"host": "bank.test", "path": "/shop"});
+    model.allows("admin", route("shop", &shared));
+    model.allows("shop", route("shop", &shared));
+    shared["forward_auth"] = json!("shop");
+    model.denies("shop", route("shop", &shared), "hostname bank.test");
+}
+
+#[test]
+fn token_reads_new_queues_only_with_its_own_credentials() {
+    let read = |mut sqs: Value, queue: &str| {
+        (sqs["queue"], sqs["region"]) = (json!(queue), json!("us-east-1"));
+        put_source("shop", &json!({"component": "shop", "sqs": sqs}))
+    };
+    let mut model = Model::new();
+    model.allows("admin", put("shop", json!({})));
+    model.allows("admin", put("bank", json!({})));
+    model.allows("admin", put_setting("SHARED"));
+    model.allows("admin", read(json!({"credentials": "SHARED"}), "jobs"));
+    model.denies(
+        "shop",
+        read(json!({"credentials": "SHARED"}), "payroll"),
+        "setting SHARED",
+    );
+    model.allows("shop", put_setting("shop/KEY"));
+    model.allows("shop", read(json!({"credentials": "KEY"}), "payroll"));
+    model.denies(
+        "shop",
+        read(json!({}), "payroll"),
+        "the nodes' AWS credentials",
+    );
+    let local = json!({"credentials": "KEY", "endpoint": "http://127.0.0.1:8374"});
+    model.denies(
+        "shop",
+        read(local, "payroll"),
+        "outside AWS and the cluster",
+    );
+    model.denies(
+        "shop",
+        read(json!({"endpoint": "http://bank"}), "jobs"),
+        "component bank",
+    );
+}
+
+#[test]
+fn privileged_project_is_changed_only_by_admins_and_privileged_tokens() {
+    let mut model = Model::new();
+    let shop = json!({"shop-web": {"volumes": ["data:/d"]}, "shop-backup": host_mount()});
+    model.denies("all", model.begin("shop", &shop), "a host path mount");
+    model.release("root", "shop", &shop).unwrap();
+    for edit in [
+        put("shop-web", json!({})),
+        put_setting("shop-web/KEY"),
+        route("shop-web", &json!({"host": "shop.test"})),
+        put("other", json!({"volumes": ["data:/d"]})),
+        put("other", json!({"uses": ["shop-backup"]})),
+        model.begin("shop", &json!({"shop-web": {}})),
+    ] {
+        model.denies("all", edit, "project shop");
+    }
+    model.allows("root", put("shop-web", json!({})));
+
+    // The release that removes the privilege can still be rolled back.
+    model.allows("admin", model.begin("shop", &json!({"shop-backup": {}})));
+    model.allows("node", put("shop-backup", json!({})));
+    model.denies("all", put_setting("shop-backup/BASH_ENV"), "project shop");
+}
+
+#[test]
+fn project_that_a_token_can_change_gains_no_privileges() {
+    let mut model = Model::new();
+    model.issue("all");
+    model.issue("root");
+    model.allows("admin", put("new", host_mount()));
+    let volume = json!({"volumes": ["/srv:/srv", "scripts:/s"]});
+    for (target, preparation, doc) in [
+        ("a", put("a", json!({})), host_mount()),
+        ("b", put_setting("b/BASH_ENV"), host_mount()),
+        ("c", put("caller", json!({"uses": ["c"]})), host_mount()),
+        (
+            "d",
+            put("writer", json!({"volumes": ["scripts:/s"]})),
+            volume,
+        ),
+    ] {
+        model.allows("all", preparation);
+        model.denies("admin", put(target, doc), "token all can change");
+    }
+    model.allows("all", put("e", json!({})));
+    let declared = BTreeMap::from([("/www".to_owned(), "maelstrom-abcdef-e.www".to_owned())]);
+    model.allows("node", image_volumes::declare(name("e"), declared));
+    model.allows("all", components::remove(name("e"), Any));
+    model.denies("admin", put("e", host_mount()), "token all can change");
+
+    model.allows("admin", tokens::revoke("all".to_owned()));
+    model.allows("admin", put("a", host_mount()));
+}
+
+#[test]
+fn privileged_project_adopts_no_name_that_a_token_prepared() {
+    let mut model = Model::new();
+    model.issue("all");
+    let agent = json!({"ops-agent": host_mount()});
+    model.release("admin", "ops", &agent).unwrap();
+    model.allows("all", put_setting("ops-a/BASH_ENV"));
+    model.allows("all", put("caller", json!({"uses": ["ops-b"]})));
+    for prepared in ["ops-a", "ops-b"] {
+        let release = model.begin("ops", &json!({prepared: host_mount()}));
+        model.denies("admin", release, "token all can change");
+    }
+    let fresh = json!({"ops-c": host_mount()});
+    model.release("admin", "ops", &fresh).unwrap();
+}
+
+#[test]
+fn automatic_rollback_does_not_restore_privileges_after_a_token_could_write() {
+    let mut model = Model::new();
+    model.issue("shop");
+    model.allows("admin", put("shop", host_mount()));
+    model.allows("admin", put("shop", json!({})));
+    model.allows("shop", put_setting("shop/BASH_ENV"));
+    let current = |model: &Model| {
+        revisions::current_revision(&model.definitions, &name("shop"))
             .unwrap()
             .number
     };
-    let (number, failed) = (
-        current(),
-        Outcome::Failed {
-            problem: "crashed".to_owned(),
-        },
+    let (number, problem) = (current(&model), "crashed".to_owned());
+    let failed =
+        components::record_outcome(name("shop"), number, Outcome::Failed { problem }, Some(1));
+    model.allows("node", failed);
+    assert_eq!(current(&model), number);
+    model.denies(
+        "shop",
+        components::undo(name("shop"), Some(1)),
+        "a host path mount",
     );
-    node.allows(
-        "node",
-        components::record_outcome(name("shop"), number, failed, Some(1)),
-    )
-    .await;
-    assert_eq!(current(), number);
-    node.denies(
+    model.denies(
         "admin",
         components::undo(name("shop"), Some(1)),
-        "setting shop/BASH_ENV",
-    )
-    .await;
-}
-
-#[tokio::test]
-async fn image_volumes_and_clones_keep_their_owner() {
-    let node = Node::start();
-    let mount = |volume: &str| put("shop", json!({"volumes": [format!("{volume}:/data")]}));
-    node.allows("admin", put("agent", json!({"network": "host"})))
-        .await;
-    node.allows(
-        "node",
-        image_volumes::declare(name("agent"), [("/app".into(), "agent-app".into())].into()),
-    )
-    .await;
-    node.denies("all", mount("agent-app"), "volume agent-app")
-        .await;
-    node.allows(
-        "admin",
-        owners::clone_volume(
-            "agent-app".into(),
-            "shop-copy".into(),
-            [name("agent")].into(),
-        ),
-    )
-    .await;
-    node.denies("shop", mount("shop-copy"), "volume shop-copy")
-        .await;
-}
-
-#[tokio::test]
-async fn release_steps_have_only_the_permissions_of_their_author() {
-    let node = Node::start();
-    node.begin_release("shop").await;
-    let step = node
-        .release()
-        .with(Some(put("shop", json!({"network": "host"}))), |_, _| {});
-    assert!(matches!(
-        node.writer.edit(step).await,
-        Err(EditError::Denied(_))
-    ));
-}
-
-#[tokio::test]
-async fn release_rollback_restores_authors() {
-    let node = Node::start();
-    node.allows("admin", put("shop", json!({}))).await;
-    node.allows("shop", put_setting("shop/KEY", "shop")).await;
-    node.begin_release("admin").await;
-    let step = |value| {
-        node.release()
-            .with(Some(put_setting("shop/KEY", value)), |_, _| {})
-    };
-    node.writer.edit(step("admin")).await.unwrap();
-    let failure = ReleaseFailure {
-        component: None,
-        text: String::new(),
-    };
-    node.allows("node", node.release().enter(Stage::GoingBack(failure)))
-        .await;
-    node.writer.edit(step("shop")).await.unwrap();
-    node.denies(
-        "admin",
-        put("shop", json!({"network": "host"})),
-        "setting shop/KEY",
-    )
-    .await;
-}
-
-/// Merges a token's edit with an admin's concurrent, later edit that makes `shop` privileged.
-fn merge_with_privileged(edit: Edit) -> Catalog {
-    let shop = |network: Value| {
-        put(
-            "shop",
-            json!({"network": network, "volumes": ["shop-data:/data"]}),
-        )
-    };
-    let [mut ours, mut theirs] = [1, 2].map(Model::new);
-    ours.edit(shop(Value::Null)).unwrap();
-    theirs.merge(&ours);
-    theirs.edit(edit.by(principal("shop"))).unwrap();
-    ours.now = Wall(1000);
-    ours.edit(shop(json!("host")).by(Principal::Admin)).unwrap();
-    ours.merge(&theirs);
-    catalog(&ours.registry)
-}
-
-fn route(path: &str) -> Source {
-    let doc = json!({"component": "shop", "http": {"host": "shop.test", "path": path}});
-    Source::parse(&"shop".parse().unwrap(), &doc).unwrap()
+        "token shop",
+    );
 }
 
 #[test]
-fn input_written_during_a_partition_is_withheld_from_a_privileged_instance() {
-    let start = |edit| {
-        let catalog = merge_with_privileged(edit);
-        let component = Arc::clone(&catalog.read().component(&name("shop")).unwrap().value);
-        assert!(component.network.is_some());
-        catalog.decrypted_settings(&component).map(drop)
-    };
-    for (edit, input) in [
-        (put_setting("shop/KEY", "x"), "setting shop/KEY"),
-        (sources::put(route("/"), Any), "event source shop"),
-        (owners::fill_volume("shop-data".into()), "volume shop-data"),
-        (
-            put("shop-db", json!({"volumes": ["shop-data:/data"]})),
-            "component shop-db",
-        ),
+fn instance_invokes_only_its_project_its_uses_and_its_networks() {
+    let mut model = Model::new();
+    let caller = json!({"uses": ["used"], "network_aliases": ["blog@shared"]});
+    model
+        .release("admin", "blog", &json!({"blog-web": caller, "blog-fn": {}}))
+        .unwrap();
+    model.allows(
+        "admin",
+        put("neighbor", json!({"network_aliases": ["fn@shared"]})),
+    );
+    for (callee, expected) in [
+        ("blog-fn", true),
+        ("used", true),
+        ("neighbor", true),
+        ("blog-admin", false),
     ] {
-        let error = start(edit).unwrap_err().to_string();
-        assert!(
-            error.contains(&format!("{input}, which was written by token shop")),
-            "{error}"
+        let result = check_invoke(&model.definitions, &name("blog-web"), &name(callee));
+        assert_eq!(result.is_ok(), expected, "{callee}");
+    }
+}
+
+fn pick<T: Copy>(rng: &mut Rng, items: &[T]) -> T {
+    items[usize::try_from(rng.below(items.len() as u64)).unwrap()]
+}
+
+/// Runs random edits, in which admins share nothing, and returns the first broken invariant.
+/// Every definition names its author, and every resource the project that it is meant for.
+fn violation(seed: u64, is_enforced: bool) -> Option<&'static str> {
+    const PROJECTS: [&str; 2] = ["shop", "bank"];
+    let (mut rng, mut model) = (Rng::from_seed(seed), Model::new());
+    if is_enforced {
+        PROJECTS
+            .into_iter()
+            .for_each(|project| model.issue(project));
+    }
+    for _ in 0..40 {
+        let (actor, project) = (
+            pick(&mut rng, &["admin", "shop", "bank"]),
+            pick(&mut rng, &PROJECTS),
         );
+        let other = if actor == "admin" {
+            project
+        } else {
+            pick(&mut rng, &PROJECTS)
+        };
+        let mut doc = match rng.below(5) {
+            0 => host_mount(),
+            1 => json!({"volumes": [format!("{other}_data:/d")]}),
+            2 => json!({"network_aliases": [format!("web@{other}_default")]}),
+            3 => json!({"uses": [format!("{other}-db")]}),
+            _ => json!({}),
+        };
+        doc["env"] = json!({"AUTHOR": actor});
+        let component = format!("{project}-{}", pick(&mut rng, &["web", "api"]));
+        let by = if is_enforced { actor } else { "node" };
+        let exists = model.definitions.component(&name(&component)).is_some();
+        // Denied and invalid edits are part of the test.
+        _ = match rng.below(4) {
+            0 if exists => model.edit(by, put(&component, doc)),
+            1 if exists => model.edit(by, components::undo(name(&component), None)),
+            _ => model.release(by, project, &json!({&component: doc})),
+        };
+        for project in PROJECTS {
+            let members = Vec::from_iter(model.definitions.members(project));
+            let other = if project == "shop" { "bank" } else { "shop" };
+            let is_privileged = members.iter().any(|one| one.host_paths().next().is_some());
+            if is_privileged && members.iter().any(|one| one.env["AUTHOR"] != "admin") {
+                return Some("a token's definition is in a privileged project");
+            }
+            if members
+                .iter()
+                .any(|one| one.to_doc().to_string().contains(other))
+            {
+                return Some("a definition crosses projects");
+            }
+        }
     }
-    start(put("shop", json!({}))).expect("the token's definition lost the merge");
+    None
 }
 
 #[test]
-fn source_written_during_a_partition_does_not_deliver_to_a_privileged_component() {
-    let catalog = merge_with_privileged(sources::put(route("/"), Any));
-    assert!(!super::may_deliver(&catalog.read(), &route("/")));
-}
-
-fn guarded_route(auth: &str) -> Source {
-    let doc = json!({"component": "shop", "http": {"host": "shop.test", "forward_auth": auth}});
-    Source::parse(&"shop".parse().unwrap(), &doc).unwrap()
-}
-
-#[tokio::test]
-async fn forward_auth_reaches_only_components_that_the_token_may_use() {
-    let (node, guard) = (Node::start(), |auth| sources::put(guarded_route(auth), Any));
-    for name in ["shop", "shop-auth", "bank"] {
-        node.allows("admin", put(name, json!({}))).await;
+fn random_edits_never_escalate_privileges_or_cross_projects() {
+    for seed in 0..100 {
+        assert_eq!(violation(seed, true), None, "seed {seed}");
     }
-    node.allows("admin", put("shop-host", json!({"network": "host"})))
-        .await;
-    node.denies("shop", guard("bank/"), "component bank").await;
-    node.denies("shop", guard("shop-host/"), "component shop-host")
-        .await;
-    node.allows("shop", guard("shop-auth/")).await;
-    let undeclared = node
-        .writer
-        .edit(guard("shop-host:8374/").by(Principal::Admin))
-        .await;
-    assert!(matches!(undeclared, Err(EditError::Rejected(_))));
-}
-
-#[test]
-fn token_cannot_control_the_forward_auth_of_a_privileged_component() {
-    let [mut ours, mut theirs] = [1, 2].map(Model::new);
-    ours.edit(put("shop", json!({"network": "host"}))).unwrap();
-    ours.edit(put("shop-auth", json!({}))).unwrap();
-    theirs.merge(&ours);
-    let route = guarded_route("shop-auth/");
-    let guard = || sources::put(route.clone(), Any).by(Principal::Admin);
-    let replace = || put("shop-auth", json!({"env": {"A": "b"}})).by(principal("shop"));
-    ours.edit(guard()).unwrap();
-    for edit in [
-        replace(),
-        put_setting("shop-auth/KEY", "x"),
-        components::remove(name("shop-auth"), Any),
-    ] {
-        assert!(matches!(
-            ours.edit(edit.by(principal("shop"))),
-            Err(EditError::Denied(_))
-        ));
-    }
-    assert!(super::may_deliver(&ours.definitions, &route));
-
-    theirs.edit(replace()).unwrap();
-    assert!(matches!(theirs.edit(guard()), Err(EditError::Denied(_))));
-    ours.merge(&theirs);
-    assert!(!super::may_deliver(&ours.definitions, &route));
-}
-
-fn put_queue(mut sqs: Value, queue: &str) -> Edit {
-    (sqs["queue"], sqs["region"]) = (json!(queue), json!("us-east-1"));
-    let doc = json!({"component": "shop", "sqs": sqs});
-    sources::put(Source::parse(&"shop".parse().unwrap(), &doc).unwrap(), Any)
-}
-
-#[tokio::test]
-async fn queue_servers_are_within_the_scope_and_trusted_by_privileged_consumers() {
-    let (node, read) = (Node::start(), |url| {
-        put_queue(json!({"endpoint": url}), "jobs")
-    });
-    for name in ["shop", "shop-queue", "bank"] {
-        node.allows("admin", put(name, json!({}))).await;
-    }
-    node.allows("admin", put("shop-host", json!({"network": "host"})))
-        .await;
-    node.denies("shop", read("http://bank"), "component bank")
-        .await;
-    node.denies("shop", read("http://shop-host"), "component shop-host")
-        .await;
-    node.allows("shop", read("http://shop-queue")).await;
-    node.allows("admin", read("http://shop-queue")).await;
-    node.allows("admin", put("shop", json!({"network": "host"})))
-        .await;
-    let replace = put("shop-queue", json!({"env": {"A": "b"}}));
-    node.denies("shop", replace, "component shop with").await;
-}
-
-#[tokio::test]
-async fn token_reads_new_queues_only_with_its_own_credentials() {
-    let (node, read) = (Node::start(), |secret, queue| {
-        put_queue(json!({"credentials": secret}), queue)
-    });
-    node.allows("admin", put("shop", json!({}))).await;
-    node.allows("admin", put_setting("SHARED", "a:b")).await;
-    node.allows("admin", read("SHARED", "jobs")).await;
-    node.denies("shop", read("SHARED", "payroll"), "setting SHARED")
-        .await;
-    node.allows("shop", put_setting("shop/KEY", "a:b")).await;
-    node.allows("shop", read("KEY", "payroll")).await;
-    node.denies(
-        "shop",
-        put_queue(json!({}), "payroll"),
-        "the nodes' AWS credentials",
-    )
-    .await;
-    let local = json!({"credentials": "KEY", "endpoint": "http://127.0.0.1:8374"});
-    node.denies("shop", put_queue(local, "payroll"), "sqs.endpoint")
-        .await;
-}
-
-#[test]
-fn networks_share_names_across_scopes_only_if_an_admin_joined_them() {
-    let mut model = Model::new(1);
-    let join = |model: &mut Model, actor: &str, component: &str, aliases: &[&str]| {
-        let edit = put(component, json!({"network_aliases": aliases}));
-        model.edit(edit.by(principal(actor))).unwrap();
-    };
-    let names = |model: &Model, caller: &str, is_privileged| {
-        let caller = &model.definitions.component(&name(caller)).unwrap().value;
-        let all = super::visible_names(&model.definitions, caller, is_privileged);
-        let short = all.iter().filter(|(name, _)| !name.contains('.'));
-        Vec::from_iter(short.map(|(name, member)| format!("{name}={member}"))).join(" ")
-    };
-    join(&mut model, "a", "a1", &["db@net", "early@net"]);
-    join(&mut model, "a", "a2", &["two@net"]);
-    join(&mut model, "admin", "b1", &["web@net"]);
-    join(&mut model, "admin", "c1", &["db@net"]);
-    assert_eq!(names(&model, "a2", false), "db=a1 early=a1 two=a2");
-    assert_eq!(names(&model, "a2", true), "two=a2");
-    assert_eq!(names(&model, "b1", false), "db=c1 web=b1");
-
-    // The grant survives the token's edit, but does not extend to its new alias.
-    join(&mut model, "b", "b1", &["web@net", "bank@net"]);
-    assert_eq!(names(&model, "b1", false), "bank=b1 db=c1 web=b1");
-    assert_eq!(names(&model, "c1", false), "db=c1 web=b1");
-    join(&mut model, "b", "b1", &[]);
-    assert_eq!(names(&model, "c1", false), "db=c1");
+    let found =
+        std::collections::BTreeSet::from_iter((0..100).filter_map(|seed| violation(seed, false)));
+    assert_eq!(
+        found.len(),
+        2,
+        "without authorization, the oracle finds only {found:?}"
+    );
 }

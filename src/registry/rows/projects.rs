@@ -363,10 +363,7 @@ impl From<BeginRelease> for Edit {
             };
             let text = format!("release {}{what} started", release.number);
             writes.push(ProjectRows::write(&name, Some(json_row(&project)))?);
-            Ok(EditOutcome {
-                reused: target.reused,
-                ..logged(writes, EventKind::Rollout, &name, text)
-            })
+            Ok(logged(writes, EventKind::Rollout, &name, text))
         })
     }
 }
@@ -380,7 +377,7 @@ pub(crate) struct ObservedRelease {
 }
 
 impl ObservedRelease {
-    /// Combines `edit` atomically with a project update, on behalf of the release's author.
+    /// Combines `edit` atomically with a project update.
     pub(crate) fn with(
         &self,
         edit: Option<Edit>,
@@ -396,14 +393,6 @@ impl ObservedRelease {
             let mut project = Project::clone(found.ok_or(EditError::Conflict)?);
             let edit_outcome = edit.map(|edit| edit.check(definitions, now));
             let mut edit_outcome = edit_outcome.transpose()?.unwrap_or_default();
-            let side = if project.release.stage == Stage::Rolling {
-                SnapshotKind::Target
-            } else {
-                SnapshotKind::Before
-            };
-            if let Some(snapshot) = definitions.releases.get(&name, project.release.id, side) {
-                edit_outcome.principal = snapshot.principal.clone();
-            }
             change(definitions, &mut project);
             project.release.generation += u64::from(!edit_outcome.writes.is_empty());
             if matches!(name, ReleaseOwner::Component(_)) && !project.release.is_open() {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::previews::Preview;
+use super::projects::ReleaseOwner;
 use super::{Definitions, Rows};
 use crate::base::id::{CallId, ComponentName, NodeId, SourceName};
 use crate::crdt::{Kind, Register, Row, Write};
@@ -21,7 +22,6 @@ use crate::model::component::{NodeBinding, Volume};
 use crate::model::seed::{Resolution, Seed};
 use crate::model::snapshot::PolicyUpdate;
 use crate::model::{Component, ValidationErrors};
-use crate::registry::access::{Authors, Principal};
 
 mod volumes;
 
@@ -85,11 +85,6 @@ pub(crate) struct ProjectSnapshot {
     pub(crate) call: Option<CallId>,
     /// Whether to terminate the running instances. Single-component releases only.
     pub(crate) ends_instances: bool,
-    /// On whose behalf this snapshot is applied. Set by the registry writer.
-    pub(crate) principal: Principal,
-    /// The authors of the stored inputs in a planned target. The writer stores them in `principal`.
-    #[serde(skip)]
-    pub(crate) reused: Authors,
 }
 
 /// Desired state of one component.
@@ -125,18 +120,17 @@ impl SettingRow {
 }
 
 impl ProjectSnapshot {
-    /// Decodes the snapshot that `write` stores, if it stores one.
-    pub(crate) fn written_by(write: &Write) -> Option<(SnapshotKind, Self)> {
+    /// Decodes the target of a release and its owner, if `write` stores one.
+    pub(crate) fn target_of(write: &Write) -> Option<(ReleaseOwner, Self)> {
         let row = write
             .row
             .as_ref()
             .filter(|_| write.key.kind() == ReleaseRows::KIND)?;
-        let kind = if write.key.name().ends_with("/before") {
-            SnapshotKind::Before
-        } else {
-            SnapshotKind::Target
-        };
-        Some((kind, serde_json::from_slice(&row.bytes).ok()?))
+        let (owner, _) = write.key.name().strip_suffix("/target")?.split_once('/')?;
+        Some((
+            owner.parse().ok()?,
+            serde_json::from_slice(&row.bytes).ok()?,
+        ))
     }
 
     pub(crate) fn members(&self) -> ProjectResources {
@@ -151,18 +145,9 @@ impl ProjectSnapshot {
         }
     }
 
-    /// Turns the state before a release into the target of its undo.
-    pub(crate) fn restored(self) -> Self {
-        Self {
-            reused: self.authors(),
-            ..self
-        }
-    }
-
     /// Returns the project state after applying this snapshot to `before`, including resources that
     /// are not pruned.
     pub(crate) fn applied_to(self, mut before: Self) -> Self {
-        before.reused = self.authors_after(&before);
         before
             .components
             .retain(|name, _| !self.prune && !self.components.contains_key(name));

@@ -5,7 +5,6 @@ use std::num::NonZeroU16;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::authors::Input;
 use super::{Definitions, Entry, Rows, entry, json_row, runs};
 use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Wall;
@@ -209,11 +208,8 @@ pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
             (EventKind::Disabled, "disabled")
         };
         let all = definitions.sources.all();
-        Ok(EditOutcome {
-            reused: definitions.authors.of_all([Input::Source(name)]),
-            ..replaced(definitions, &source, &all, WritePrecondition::Any, now)?
-                .logged(audit(kind, &source, text))
-        })
+        let outcome = replaced(definitions, &source, &all, WritePrecondition::Any, now)?;
+        Ok(outcome.logged(audit(kind, &source, text)))
     })
 }
 

@@ -23,8 +23,10 @@ pub(crate) struct TokenGrant {
     /// SHA-256 of the secret part of the token.
     pub(crate) hash: Vec<u8>,
     pub(crate) role: Role,
-    /// Allowed names or `prefix*` patterns. Empty allows all.
+    /// Project names or `prefix*` patterns. Empty allows all.
     pub(crate) only: Vec<String>,
+    /// Whether a `deploy` token may use host privileges.
+    pub(crate) is_privileged: bool,
     pub(crate) created: Wall,
     pub(crate) expires: Wall,
     /// The token's creator.
@@ -157,6 +159,7 @@ mod tests {
             hash: vec![hash],
             role: Role::Admin,
             only: Vec::new(),
+            is_privileged: false,
             created: Wall(0),
             expires: Wall(expires),
             by: String::new(),

@@ -20,9 +20,6 @@ use crate::runtime::{ImageDigest, RuntimeError};
 /// on it even when offline.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longer than [`REGISTRY_TIMEOUT`], because an access check has no fallback.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(6);
-
 /// See [`crate::runtime::Runtime::digest`].
 pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest, RuntimeError> {
     let name = image.reference.as_str();
@@ -86,30 +83,6 @@ pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest
     Ok(ImageDigest {
         digest,
         is_local: true,
-    })
-}
-
-/// See [`crate::runtime::Runtime::verify_pull_access`].
-pub(super) async fn verify_pull_access(client: &Client, image: &Image) -> Result<(), RuntimeError> {
-    let name = image.resolved_reference();
-    let reference = ImageReferenceParts::of(&name);
-    let (login, how) = match image.credentials {
-        Some(_) => (
-            login::find(image, &reference).await,
-            "with the component's credentials",
-        ),
-        None => (None, "without credentials"),
-    };
-    let credentials = login.map(|login| login.credentials);
-    let call = client.call("manifest inspect", VERIFY_TIMEOUT, async |docker| {
-        docker.inspect_registry_image(&name, credentials).await
-    });
-    call.await.map(drop).map_err(|error| {
-        let reason = format!(
-            "cannot verify pull access to registry {} {how} ({error})",
-            reference.registry
-        );
-        RuntimeError::new(Phase::Pull, reason)
     })
 }
 

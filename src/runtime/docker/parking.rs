@@ -223,14 +223,12 @@ impl Parked {
             component,
             version,
             cfg,
-            authors,
         } = &self.spec;
         // The node adjusts these two fields, which do not affect the container.
         let mut component = Component::clone(component);
         component.start_timeout = spec.component.start_timeout;
         component.overrides.clone_from(&spec.component.overrides);
-        component == *spec.component
-            && (version, cfg, authors) == (&spec.version, &spec.cfg, &spec.authors)
+        component == *spec.component && (version, cfg) == (&spec.version, &spec.cfg)
     }
 
     /// Repeats the steps of a normal start that depend on the host instead of the spec.

@@ -383,7 +383,6 @@ fn event(source: &Source, cron: &Cron, run: &Run) -> Event {
     add(ATTEMPT, run.attempt.to_string());
     add(CAUSE, run.cause.to_string());
     add(START_WITHIN, cron.start_deadline.as_secs().to_string());
-    run.revisions.write(&mut event_headers);
     if cron.delivery == DeliveryGuarantee::AtMostOnce {
         let (name, value) = AT_MOST_ONCE;
         event_headers.insert(name, value);

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use super::claim::CLOCK_TOLERANCE;
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
-use crate::proxy::AllowedRevisions;
 
 /// Finished attempts retained, separately for successes and other outcomes: nearly a day of an
 /// hourly job, yet small enough to replicate on every run.
@@ -116,9 +115,6 @@ pub struct Run {
     /// awaits the result.
     #[serde(default, skip_serializing_if = "is_false")]
     pub is_taken_over: bool,
-    /// The revisions that the requester of a manual run may execute.
-    #[serde(default, skip_serializing_if = "AllowedRevisions::is_any")]
-    pub revisions: AllowedRevisions,
 }
 
 impl Run {
@@ -138,7 +134,6 @@ impl Run {
             due,
             held: None,
             is_taken_over: false,
-            revisions: AllowedRevisions::Any,
         }
     }
 

@@ -479,7 +479,6 @@ pub fn may_request_run(history: &RunHistory, now: Wall) -> bool {
 fn next_attempt(run: &Run, due: Wall) -> Run {
     let mut next = Run::new(run.id(), RunTrigger::Retry, due);
     next.attempt = run.attempt.saturating_add(1);
-    next.revisions = run.revisions;
     next
 }
 

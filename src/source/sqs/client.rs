@@ -188,7 +188,6 @@ impl Clients {
         let connector = SharedHttpConnector::new(ComponentConnector {
             forwarder: sender.forwarder(),
             components: sender.components(),
-            source: source.name.clone(),
             server,
             port,
         });

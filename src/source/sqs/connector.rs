@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, Response};
 use http_body_util::{BodyExt as _, Limited};
 
 use super::client::LONG_POLL_TIMEOUT;
-use crate::base::id::{ComponentName, SourceName};
+use crate::base::id::ComponentName;
 use crate::proxy::components::ComponentLookup;
 use crate::proxy::router::RouteTarget;
 use crate::proxy::{EVENT, Forwarder, Payload};
@@ -23,7 +23,6 @@ const RESPONSE_MAX: usize = 32 << 20;
 pub(super) struct ComponentConnector {
     pub(super) forwarder: Arc<Forwarder>,
     pub(super) components: Arc<dyn ComponentLookup>,
-    pub(super) source: SourceName,
     pub(super) server: ComponentName,
     pub(super) port: Option<u16>,
 }
@@ -49,9 +48,6 @@ impl ComponentConnector {
         };
         let mut headers = HeaderMap::new();
         headers.insert(EVENT, HeaderValue::from_static("call"));
-        self.components
-            .allowed_revisions(&self.source)
-            .write(&mut headers);
         // SQS has no streaming requests.
         let body = Bytes::copy_from_slice(request.body().bytes().unwrap_or_default());
         let request = request.try_into_http1x()?.map(|_| Payload::from(body));

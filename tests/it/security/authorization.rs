@@ -1,10 +1,16 @@
-//! Inputs of privileged components, and the owners of hosts and ports.
+//! What a deploy token can do in its project, and what keeps it there.
+
+use std::process::Command;
 
 use serde_json::json;
 
+use crate::access::call;
+use crate::support::cluster::count;
 use crate::support::daemon::Daemon;
-use crate::support::maelctl::expect;
-use crate::support::workstation::{Workstation, assert_has};
+use crate::support::image::TestImage;
+use crate::support::machines::DockerHosts;
+use crate::support::maelctl::{self, expect};
+use crate::support::workstation::{Workstation, assert_has, outcome};
 
 /// The exit code of an authorization failure.
 const DENIED: i32 = 4;
@@ -19,88 +25,91 @@ fn token(node: &Daemon, arguments: &str) -> String {
 }
 
 #[test]
-fn privileged_component_gets_no_setting_that_a_token_wrote() {
+fn admin_adds_no_privileges_while_an_ordinary_token_covers_the_project() {
     let node = Daemon::start("process");
-    let ci = token(&node, "ci");
-    expect(
-        0,
-        &node,
-        &format!("{ci} cfg put BASH_ENV=x --component panel"),
-    );
-    let put = "comp put panel --image app:1 --pull never --privileged";
-    assert_has(
-        &expect(DENIED, &node, put),
-        &["BASH_ENV", "written by token ci"],
-    );
-    for line in [
-        "cfg put BASH_ENV=x --component panel",
-        put,
-        "cfg put USERS=ann:secret --secret",
-        "es put panel -c panel --http-host panel.test --basic-auth USERS",
-    ] {
-        expect(0, &node, line);
+    let ci = token(&node, "ci --only shop,panel");
+    let root = token(&node, "root --only shop --privileged");
+    let denied = |line: &str, reason: &str| assert_has(&expect(DENIED, &node, line), &[reason]);
+    let plain = "comp put shop --image app:1 --pull never";
+    let mount = format!("{plain} --volume /srv:/srv");
+    let panel = "comp put panel --image app:1 --pull never --privileged";
+    for line in [plain, "cfg put BASH_ENV=x --component panel"] {
+        expect(0, &node, &format!("{ci} {line}"));
     }
-    assert_has(
-        &expect(DENIED, &node, &format!("{ci} cfg put USERS=ci:chosen")),
-        &["may not change setting USERS"],
-    );
 
-    let shop = token(&node, "shop --only shop*");
-    expect(
-        0,
-        &node,
-        &format!("{shop} comp put shop --image shop:1 --pull never"),
-    );
-    let guess = format!("{shop} es put shop -c shop --http-host shop.test --basic-auth USERS");
-    assert_has(&expect(DENIED, &node, &guess), &["shared setting USERS"]);
+    denied(&format!("{ci} {mount}"), "with a host path mount");
+    for line in [
+        mount.as_str(),
+        &format!("{mount} --dry-run"),
+        &format!("{root} {mount}"),
+        "comp set shop --privileged",
+    ] {
+        denied(line, "token ci can change project shop");
+    }
+    denied(panel, "token ci can change project panel");
+
+    expect(0, &node, "token revoke ci");
+    expect(0, &node, panel);
+    expect(0, &node, &format!("{root} {mount}"));
+    let late = token(&node, "late --only shop");
+    for line in [plain, "cfg put BASH_ENV=x --component shop"] {
+        denied(
+            &format!("{late} {line}"),
+            "change project shop, because shop has a host path mount",
+        );
+    }
 }
 
 #[test]
-fn token_cannot_overlap_the_routes_of_another_owner_with_a_template() {
+fn token_neither_changes_nor_uses_a_shared_setting() {
     let node = Daemon::start("process");
-    let shop = token(&node, "shop --only shop*");
-    expect(
-        0,
-        &node,
-        &format!("{shop} comp put shop --image shop:1 --pull never"),
-    );
+    let ci = token(&node, "ci");
+    expect(0, &node, "cfg put USERS=ann:secret --secret");
+    expect(0, &node, "comp put shop --image shop:1 --pull never");
+    for (line, reason) in [
+        ("cfg put USERS=ci:chosen", "may not change a shared setting"),
+        (
+            "es put shop -c shop --http-host shop.test --basic-auth USERS",
+            "may not use the shared setting USERS",
+        ),
+    ] {
+        assert_has(&expect(DENIED, &node, &format!("{ci} {line}")), &[reason]);
+    }
+}
+
+#[test]
+fn token_keeps_its_route_on_a_shared_host_but_adds_none() {
+    let node = Daemon::start("process");
+    let shop = token(&node, "shop --only shop");
     for line in [
+        "comp put shop --image shop:1 --pull never",
         "comp put bank --command true",
         "es put shop -c shop --http-host a.test",
         "es put bank -c bank --http-host a.test --http-path /bank",
-        "es put pay -c bank --http-host a.test --http-path /pay/{id}",
     ] {
         expect(0, &node, line);
     }
-    for (code, route) in [
-        (DENIED, "/{x}/a/login"),
-        (DENIED, "/bank/{x}"),
-        (DENIED, "/pay"),
-        (DENIED, "/pay/7"),
-        (DENIED, "/pay/{key} --method POST"),
-        (0, "/cart/{id} --method GET"),
-    ] {
-        expect(
-            code,
-            &node,
-            &format!("{shop} es put shop-new -c shop --http-host a.test --http-path {route}"),
+    for route in ["/{x}/a/login", "/bank/{x}", "/cart"] {
+        let put = format!("{shop} es put shop-new -c shop --http-host a.test --http-path {route}");
+        assert_has(
+            &expect(DENIED, &node, &put),
+            &["hostname a.test, which belongs to project bank"],
         );
     }
-    // The routes of bank would inherit the policy of `/`.
+    // The route of bank would inherit the policy of `/`.
     let root = format!("{shop} es put shop -c shop --http-host a.test");
     expect(DENIED, &node, &format!("{root} --forward-auth shop/spy"));
     expect(0, &node, &format!("{root} --compress"));
 }
 
 #[test]
-fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
+fn token_cannot_take_the_hosts_or_ports_of_another_project() {
     let node = Daemon::start("process");
-    let [shop, bank] = ["shop", "bank"].map(|name| token(&node, &format!("{name} --only {name}*")));
+    let [shop, bank] = ["shop", "bank"].map(|name| token(&node, &format!("{name} --only {name}")));
     for line in [
         format!("{shop} comp put shop --image shop:1 --pull never"),
         format!("{bank} comp put bank --image bank:1 --pull never --publish 6379:80"),
         format!("{bank} es put bank -c bank --http-host bank.test"),
-        format!("{bank} es rm bank"),
         format!("{shop} es put shop -c shop --http-host shop.test"),
     ] {
         expect(0, &node, &line);
@@ -124,13 +133,13 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
     let ingress = node.http.port();
     denied(
         &format!("comp set shop --publish {ingress}:80"),
-        "reserved for maelstromd",
+        "which is reserved",
     );
     denied(
         &format!("es put raw -c shop --tcp {ingress}"),
-        "reserved for maelstromd",
+        "which is reserved",
     );
-    expect(0, &node, "es put bank -c bank --http-path /");
+    expect(0, &node, "es put fallback -c bank --http-path /");
     denied(
         "es put login -c shop --http-host other.test",
         "hostname other.test",
@@ -143,128 +152,142 @@ fn token_cannot_take_the_hosts_or_ports_of_another_owner() {
 }
 
 #[test]
-fn token_releases_a_project_whose_privileged_job_is_unchanged() {
+fn only_a_privileged_token_releases_a_project_with_a_privileged_member() {
     let (node, laptop) = (Daemon::start("process"), Workstation::new());
-    let write = |web: &str, backup: &str| {
+    let write = |version: &str| {
         let job = |version: &str, privileged: bool| {
             json!({
                 "image": "shop:1", "privileged": privileged, "environment": {"V": version},
                 "x-maelstrom": {"kind": "job", "pull": "never", "cron": {"schedule": "0 2 1 1 *"}},
             })
         };
-        let services = json!({"report": job(web, false), "backup": job(backup, true)});
+        let services = json!({"report": job(version, false), "backup": job("1", true)});
         laptop.write(
             "compose.yaml",
             &json!({"name": "shop", "services": services}).to_string(),
         );
     };
-    write("1", "1");
-    laptop.expect(0, &node, "apply --allow all");
-    let ci = token(&node, "ci --only shop*");
-    write("2", "1");
-    laptop.expect(0, &node, &format!("{ci} apply --allow all"));
-    write("2", "2");
+    let root = token(&node, "root --only shop --privileged");
+    write("1");
     assert_has(
-        &laptop.expect(DENIED, &node, &format!("{ci} diff")),
-        &["may not", "shop-backup", "changed env"],
+        &laptop.expect(1, &node, &format!("{root} apply")),
+        &["`--allow privileged`"],
     );
-}
+    laptop.expect(0, &node, &format!("{root} apply --allow privileged"));
 
-#[test]
-fn admin_adopts_only_what_the_request_contains() {
-    let node = Daemon::start("process");
-    let ci = token(&node, "ci");
-    let put = "comp put shop --image app:1 --pull never";
-    let escalate = "comp set shop --privileged";
-    for line in [
-        &format!("{ci} {put} --env BASH_ENV=x"),
-        "comp set shop --env A=1",
-        "comp rollout undo shop",
-    ] {
-        expect(0, &node, line);
+    let ci = token(&node, "ci --only shop");
+    write("2");
+    for line in ["apply", "rollback shop --yes", "project rm shop"] {
         assert_has(
-            &expect(DENIED, &node, escalate),
-            &["stored definition", "written by token ci", "comp show shop"],
+            &laptop.expect(DENIED, &node, &format!("{ci} {line}")),
+            &["may not change project shop, because shop-backup has privileged"],
         );
     }
-    expect(DENIED, &node, &format!("{escalate} --dry-run"));
-    expect(0, &node, &format!("{put} --privileged"));
-    expect(0, &node, "comp set shop --env A=2");
-    expect(0, &node, "comp rollout undo shop");
-    expect(0, &node, "comp rollout undo shop --to 1");
-    expect(DENIED, &node, escalate);
-
-    expect(0, &node, put);
-    expect(
-        0,
-        &node,
-        &format!("{ci} es put shop -c shop --http-host shop.test"),
-    );
-    expect(0, &node, "es disable shop");
-    assert_has(&expect(DENIED, &node, escalate), &["event source shop"]);
+    laptop.expect(0, &node, &format!("{root} apply"));
 }
 
 #[test]
-fn project_undo_and_kept_secrets_keep_their_authors() {
-    let (node, laptop) = (Daemon::start("process"), Workstation::new());
-    let ci = token(&node, "ci");
-    let apply = |privileged: bool| {
-        let job = json!({
-            "image": "shop:1", "privileged": privileged,
-            "x-maelstrom": {"kind": "job", "pull": "never", "cron": {"schedule": "0 2 1 1 *"}},
-        });
-        laptop.write(
-            "compose.yaml",
-            &json!({"name": "shop", "services": {"job": job}}).to_string(),
-        );
-        laptop.expect(0, &node, "apply --allow all");
+#[ignore = "requires Docker"]
+fn privileged_token_deploys_and_runs_a_bind_mount() {
+    let (image, node) = (TestImage::get(), Daemon::start("docker"));
+    let host = Workstation::new();
+    host.write("data/marker", "");
+    let root = token(&node, "root --only shop --privileged");
+    let job = json!({
+        "kind": "job", "image": image.name, "pull": "never",
+        "entrypoint": ["/bin/sh", "-c", "echo /host/*"],
+        "volumes": [format!("{}:/host:ro", host.path("data").display())],
+    });
+    let secret = root.trim_start_matches("--token ");
+    let (status, body) = call(&node, secret, "PUT components/shop", &job);
+    assert!(status < 300, "{body}");
+    assert_has(
+        &expect(0, &node, &format!("{root} run shop")),
+        &["/host/marker"],
+    );
+}
+
+const PRODUCTION: &str = "name: shop
+x-common: &common
+  restart: unless-stopped
+  stop_grace_period: 1s
+  secrets: [db_password]
+  logging: {driver: json-file, options: {max-size: 10m, max-file: '3'}}
+services:
+  web:
+    <<: *common
+    image: sample-ci
+    build: .
+    depends_on: [db]
+    ports: ['80:8080']
+    cap_drop: [ALL]
+    cap_add: [NET_BIND_SERVICE]
+    environment: {DB_HOST: db, DB_PASSWORD_FILE: /run/secrets/db_password}
+    volumes: ['/etc/localtime:/etc/localtime:ro', './static:/static:ro']
+  db:
+    <<: *common
+    image: sample-db:1
+    expose: [5432]
+    environment: {DB_PASSWORD_FILE: /run/secrets/db_password}
+    volumes: ['data:/data']
+secrets:
+  db_password: {file: ./password.txt}
+volumes:
+  data:
+";
+
+/// A reader that no volume pins, so that a later release could move it to any node.
+const READER: &str = "services:
+  reader:
+    image: sample-web:1
+    volumes: ['host:/host:ro']
+    x-maelstrom: {constraints: ['node!=n1']}
+volumes:
+  host:
+";
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn project_token_deploys_and_rolls_back_a_production_file_while_a_node_is_down() {
+    let machines = DockerHosts::start("ci", 3);
+    let (mut cluster, laptop) = (machines.cluster(), crate::compose::laptop());
+    let ci = token(&cluster.nodes[0], "ci --only shop");
+    // Without the consent that other tests give.
+    let run = |code: i32, node: &Daemon, line: &str| {
+        let mut command = laptop.command(&format!("{ci} {line}"));
+        command.env_remove("MAEL_ALLOW");
+        let (found, text) = outcome(command.env("MAEL_NODE", maelctl::address(node)));
+        assert_eq!(found, code, "{line}: {text}");
+        text
     };
-    apply(false);
-    expect(
-        0,
-        &node,
-        &format!("{ci} comp set shop-job --env BASH_ENV=x"),
-    );
-    apply(true);
-    for undo in ["project undo shop", "project undo shop --to 3"] {
-        expect(0, &node, undo);
-        assert_has(
-            &expect(DENIED, &node, "comp set shop-job --privileged"),
-            &["stored definition"],
-        );
-        expect(0, &node, "project undo shop --to 2");
-    }
-
-    expect(
-        0,
-        &node,
-        &format!("{ci} cfg put KEY=x --secret --component bank"),
-    );
-    let definition = json!({"command": ["true"]});
-    let spec = json!({"components": {"bank": {"service": "bank", "definition": definition, "secrets": {"KEY": null}}}});
+    let foreign = json!({"Name": "shop_host"});
+    machines.engines[1].call("POST", "/volumes/create", Some(&foreign));
+    laptop.write("reader.yaml", READER);
     assert_has(
-        &node.api("PUT", "/v1/projects/bank", &spec.to_string()).1,
-        &["setting bank/KEY, which was written by token ci"],
+        &run(DENIED, &cluster.nodes[0], "diff -f reader.yaml -p shop"),
+        &["volume shop_host on node n1, which Maelstrom did not create"],
     );
-}
 
-#[test]
-#[ignore = "requires root and Docker"]
-fn token_adds_a_service_without_changing_a_privileged_member_of_its_network() {
-    let image = crate::support::image::TestImage::get();
-    let (node, laptop) = (Daemon::start("docker"), Workstation::new());
-    let service = json!({"image": image.name, "expose": [8080], "environment": {"BIND": "0.0.0.0", "PORT": "8080"}, "stop_grace_period": "0s", "x-maelstrom": {"pull": "never"}});
-    let mut file = json!({"name": "grow", "services": {"agent": service, "old": service}});
-    file["services"]["agent"]["volumes"] = json!(["/usr/share:/host:ro"]);
-    laptop.write("compose.yaml", &file.to_string());
-    laptop.expect(0, &node, "apply");
+    cluster.kill_9(2);
+    let node = &cluster.nodes[0];
+    cluster.until("a node is down", || count(node, "down") == 1);
+    laptop.write("shop/compose.yaml", PRODUCTION);
+    laptop.write("shop/Dockerfile", "FROM sample-web:1\nENV APP_NAME=first\n");
+    laptop.write("shop/password.txt", "hush");
+    laptop.write("shop/static/style.css", "uploaded");
+    let apply = "apply -f shop/compose.yaml --host shop.test";
+    let page = || node.ask("shop.test", "/").1;
 
-    file["services"]["new"] = service;
-    laptop.write("compose.yaml", &file.to_string());
-    let apply = format!("{} apply", token(&node, "ci"));
+    run(0, node, apply);
+    assert_has(&page(), &["hello from first", "visits 1"]);
     assert_has(
-        &laptop.expect(0, &node, &apply),
-        &["grow-agent is privileged"],
+        &run(0, node, "exec shop-web -- cat /static/style.css"),
+        &["uploaded"],
     );
-    assert!(!expect(0, &node, "comp show grow-agent -o json").contains("grow-new"));
+    laptop.edit("shop/Dockerfile", "first", "second");
+    run(0, node, apply);
+    assert_has(&page(), &["hello from second", "visits 2"]);
+    run(0, node, "rollback shop --yes");
+    assert_has(&page(), &["hello from first", "visits 3"]);
+    outcome(Command::new("docker").args(["rmi", "sample-ci"]));
 }

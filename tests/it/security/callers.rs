@@ -7,7 +7,6 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::access::{call, token, with_token};
-use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::image::TestImage;
 use crate::support::maelctl::expect;
@@ -99,34 +98,46 @@ fn no_endpoint_reveals_program_output_outside_the_scope() {
 }
 
 #[test]
-fn view_role_cannot_read_headers_or_bodies_of_schedules() {
+fn view_role_reads_no_values_of_variables_settings_or_scheduled_requests() {
     let node = Daemon::start("process");
-    node.put("components", "bank", r#"{"command": "true"}"#);
+    let job = json!({"kind": "job", "command": ["true"], "env": {"URL": "hunter2"}});
     let cron = json!({"schedule": "0 0 29 2 *", "headers": {"authorization": "hunter2"}, "body": "hunter2"});
-    let source = json!({"component": "bank", "cron": cron});
-    node.put("sources", "bank", &source.to_string());
+    let project = json!({
+        "components": {"bank": {"service": "bank", "definition": job}},
+        "sources": {"bank": {"component": "bank", "cron": cron}},
+    });
+    node.put("projects", "bank", &project.to_string());
+    for line in [
+        "project show bank --wait",
+        "comp set bank --env URL=hunter22",
+        "comp put container --image app:1 --pull never --env URL=hunter2",
+        "cfg put bank=hunter2",
+        "cfg put OWN=hunter2 --component bank",
+    ] {
+        expect(0, &node, line);
+    }
     let [view, deploy] = ["view", "deploy"].map(|role| token(&node, role, role, &[]));
+    let scoped = token(&node, "scoped", "view", &["bank"]);
 
-    assert_eq!(endpoints_revealing(&node, &view, "hunter2"), [""; 0]);
-    assert!(endpoints_revealing(&node, &deploy, "hunter2").contains(&"sources".to_owned()));
+    for token in [&view, &scoped] {
+        assert_eq!(endpoints_revealing(&node, token, "hunter2"), [""; 0]);
+    }
+    let revealing = endpoints_revealing(&node, &deploy, "hunter2");
+    for path in [
+        "cfg",
+        "cfg/bank",
+        "components/bank",
+        "components/bank/revisions",
+        "projects/bank/spec",
+        "sources",
+    ] {
+        assert!(revealing.iter().any(|one| one == path), "{path}");
+    }
+    let schemas = |token: &str| call(&node, token, "GET openapi.json", &Value::Null);
+    assert!(schemas(&view) == schemas(&deploy));
 }
 
 const EXEC: &str = r#"{"command": ["id"]}"#;
-const REVISION_DENIED: &str = "the instance runs a privileged revision";
-
-/// Builds an exec, an invoke and a port-forward request for the component `shop`.
-fn run_requests(node: &Daemon) -> [String; 3] {
-    let token = token(node, "ci", "deploy", &["shop"]);
-    let upgrade = |path: &str, body: &str, protocol: &str| {
-        let headers = format!("Connection: close, upgrade\r\nUpgrade: {protocol}");
-        with_token(&token, "POST", path, body).replace("Connection: close", &headers)
-    };
-    [
-        upgrade("exec/shop", EXEC, "maelstrom-exec"),
-        with_token(&token, "POST", "invoke/shop", EXEC),
-        upgrade("components/shop/connect", "", "tcp"),
-    ]
-}
 
 fn read_rest(mut stream: TcpStream) -> String {
     let mut bytes = Vec::new();
@@ -137,7 +148,10 @@ fn read_rest(mut stream: TcpStream) -> String {
 #[test]
 fn exec_and_invoke_are_authorized_after_the_body_arrives() {
     let node = Daemon::start("process");
-    let [exec, invoke, _] = run_requests(&node);
+    let token = token(&node, "ci", "deploy", &["shop"]);
+    let upgrade = "Connection: close, upgrade\r\nUpgrade: maelstrom-exec";
+    let exec = with_token(&token, "POST", "exec/shop", EXEC).replace("Connection: close", upgrade);
+    let invoke = with_token(&token, "POST", "invoke/shop", EXEC);
     let pending = [exec, invoke].map(|request| {
         let head = request.replace(EXEC, "");
         let mut stream = send(
@@ -153,64 +167,6 @@ fn exec_and_invoke_are_authorized_after_the_body_arrives() {
     for mut stream in pending {
         stream.write_all(EXEC.as_bytes()).expect("it is sent");
         assert_has(&read_rest(stream), &["may not", "the daemon's user"]);
-    }
-}
-
-fn privileged(image: &TestImage) -> Value {
-    json!({
-        "kind": "service", "image": image.name, "pull": "never", "stop": {"grace": "0s"},
-        "env": {"BIND": "0.0.0.0"}, "cap_add": ["NET_ADMIN"],
-    })
-}
-
-/// An unprivileged service that never opens its port.
-fn never_ready(image: &TestImage) -> Value {
-    json!({
-        "kind": "service", "image": image.name, "pull": "never", "stop": {"grace": "0s"},
-        "entrypoint": ["/bin/sh", "-c", "sleep 1000"],
-    })
-}
-
-#[test]
-#[ignore = "requires Docker"]
-fn queued_requests_do_not_reach_a_later_privileged_revision() {
-    let (image, node) = (TestImage::get(), Daemon::start("docker"));
-    node.put("components", "shop", &never_ready(&image).to_string());
-    let mut queued = 0;
-    let pending = run_requests(&node).map(|request| {
-        let stream = send(&node, &request);
-        queued += 1;
-        node.until("the request is queued", || {
-            node.get_json("/v1/components/shop")["waiting"] == queued
-        });
-        stream
-    });
-    node.put("components", "shop", &privileged(&image).to_string());
-
-    for stream in pending {
-        assert_has(&read_rest(stream), &[REVISION_DENIED]);
-    }
-}
-
-#[test]
-#[ignore = "requires Docker"]
-fn requests_do_not_reach_an_earlier_privileged_revision_on_another_node() {
-    let image = TestImage::get();
-    let cluster = Cluster::start_of("earlier-revision", 2, "docker");
-    let (entry, host) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let [_, invoke, connect] = run_requests(entry);
-    let define = |mut definition: Value| {
-        (definition["min"], definition["constraints"]) = (json!(1), json!(["node=n1"]));
-        entry.put("components", "shop", &definition.to_string());
-    };
-    define(privileged(&image));
-    cluster.until("it is ready", || host.states() == ["ready"]);
-    // The new revision never becomes ready, so the old instance keeps serving.
-    define(never_ready(&image));
-
-    assert_eq!(entry.api("POST", "/v1/invoke/shop", "").0, 200);
-    for request in [invoke, connect] {
-        assert_has(&read_rest(send(entry, &request)), &[REVISION_DENIED]);
     }
 }
 
@@ -230,22 +186,4 @@ fn deploy_token_runs_an_unprivileged_component() {
             &["uid=65534"],
         );
     }
-}
-
-#[test]
-#[ignore = "requires Docker"]
-fn pending_cron_run_does_not_reach_a_later_privileged_revision() {
-    let (image, node) = (TestImage::get(), Daemon::start("docker"));
-    node.put("components", "shop", &never_ready(&image).to_string());
-    let source = json!({"component": "shop", "cron": {"schedule": "0 0 29 2 *", "retries": 1}});
-    node.put("sources", "shop", &source.to_string());
-    let token = token(&node, "ci", "deploy", &["shop"]);
-    let (status, body) = call(&node, &token, "POST sources/shop/run", &Value::Null);
-    assert_eq!(status, 200, "{body}");
-    node.put("components", "shop", &privileged(&image).to_string());
-
-    node.until("the run and its retry are denied", || {
-        let runs = node.api("GET", "/v1/sources/shop/runs", "").1;
-        runs.matches(REVISION_DENIED).count() == 2
-    });
 }

@@ -1,4 +1,4 @@
-//! What an instance can call through the Lambda API and the service mesh.
+//! What an instance can call through the Lambda API.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
@@ -18,41 +18,38 @@ fn function(image: &TestImage, uses: &[&str]) -> Value {
     json!({"kind": "function", "image": image.name, "pull": "never", "uses": uses})
 }
 
-fn privileged(image: &TestImage) -> Value {
-    let mut function = function(image, &[]);
-    function["network"] = "host".into();
-    function
-}
-
-fn put(node: &Daemon, token: &str, name: &str, definition: &Value) {
-    let (status, body) = call(node, token, &format!("PUT components/{name}"), definition);
-    assert!(status < 300, "{body}");
-}
-
-fn post(node: &Daemon, from: &str, url: &str, kind: &str) -> String {
+fn invoke(node: &Daemon, from: &str, to: &str, kind: &str) -> String {
+    let url = format!("$AWS_ENDPOINT_URL_LAMBDA/2015-03-31/functions/{to}/invocations");
     let event = json!({"do": "post", "url": url, "type": kind}).to_string();
     code_and_text(node, &["invoke", from, "-d", &event]).1
 }
 
-fn invoke(node: &Daemon, from: &str, to: &str, kind: &str) -> String {
-    let url = format!("$AWS_ENDPOINT_URL_LAMBDA/2015-03-31/functions/{to}/invocations");
-    post(node, from, &url, kind)
-}
-
 #[test]
 #[ignore = "requires root and Docker"]
-fn function_invokes_only_what_its_author_may() {
+fn function_invokes_only_its_project_and_its_uses_whoever_deployed_it() {
     assert_root();
     let (image, node) = (TestImage::of_function(), Daemon::start("docker"));
     let admin = token(&node, "admin", "admin", &[]);
-    let ci = token(&node, "ci", "deploy", &["shop*"]);
-    put(&node, &admin, "shop-root", &privileged(&image));
-    put(&node, &admin, "bank", &function(&image, &[]));
-    put(&node, &ci, "shop", &function(&image, &[]));
-    put(&node, &ci, "shop-cart", &function(&image, &[]));
+    let ci = token(&node, "ci", "deploy", &["shop"]);
+    let mut on_host = function(&image, &[]);
+    on_host["network"] = "host".into();
+    node.put("components", "root", &on_host.to_string());
+    node.put("components", "bank", &function(&image, &[]).to_string());
+    let release = |token: &str, web: &Value| {
+        let spec = json!({"components": {
+            "shop-web": {"definition": web},
+            "shop-cart": {"definition": function(&image, &[])},
+        }});
+        let (status, body) = call(&node, token, "PUT projects/shop", &spec);
+        assert_eq!(status, 200, "{body}");
+        node.until("the release is done", || {
+            node.get_json("/v1/projects/shop")["state"] == "done"
+        });
+    };
+    release(&ci, &function(&image, &[]));
 
     assert_has(
-        &invoke(&node, "shop", "shop-cart", "Event"),
+        &invoke(&node, "shop-web", "shop-cart", "Event"),
         &["status=202"],
     );
     node.until("the event is delivered", || {
@@ -61,93 +58,37 @@ fn function_invokes_only_what_its_author_may() {
             .contains("pinged")
     });
     assert_has(
-        &invoke(&node, "shop", "shop-cart", SYNC),
+        &invoke(&node, "shop-web", "shop-cart", SYNC),
         &["status=200", "done"],
     );
     for kind in [SYNC, "Event", "DryRun"] {
-        for callee in ["shop-root", "bank"] {
+        for (caller, callee) in [("shop-web", "bank"), ("bank", "root")] {
             assert_has(
-                &invoke(&node, "shop", callee, kind),
-                &["status=403", "token ci"],
+                &invoke(&node, caller, callee, kind),
+                &["status=403", "is in another project"],
             );
         }
     }
 
-    put(&node, &admin, "shop-admin", &function(&image, &[]));
-    let exec = |name| {
-        code_and_text(
-            &node,
-            &["--token", &ci, "exec", name, "--", "/bin/sh", "-c", "true"],
-        )
-    };
-    assert_has(&exec("shop-admin").1, &["different scope"]);
-    assert_eq!(exec("shop").0, 0);
-
-    assert_has(
-        &invoke(&node, "bank", "shop-root", SYNC),
-        &["status=200", "done"],
-    );
-
     // Every local user can connect to the endpoint of an instance on the host network.
-    let allowed = invoke(&node, "shop-root", "bank", SYNC);
-    assert_has(&allowed, &["status=200", "done"]);
+    let allowed = invoke(&node, "root", "root", "DryRun");
+    assert_has(&allowed, &["status=204"]);
     let borrowed = allowed
         .split(' ')
         .find(|word| word.starts_with("http://"))
         .expect("a URL");
     let mut thief = Command::new("curl");
-    thief.args([
-        "-s",
-        "--noproxy",
-        "*",
-        "-w",
-        "status=%{http_code}",
-        "-d",
-        "{}",
-        borrowed,
-    ]);
+    thief.args(["-s", "--noproxy", "*", "-w", "status=%{http_code}"]);
+    thief.args(["-d", "{}", borrowed]);
     assert_has(&outcome(thief.uid(1)).1, &["status=403", "another user"]);
 
-    let preview = json!({"preview_ttl_seconds": 3600, "components": {"bank--pr-app": {"definition": function(&image, &[])}}});
-    assert_eq!(
-        call(&node, &admin, "PUT projects/bank--pr", &preview).0,
-        200
-    );
-    node.until("a preview cannot invoke production", || {
-        invoke(&node, "bank--pr-app", "bank", SYNC).contains("is isolated")
-    });
-
     // A dependency that an admin declared survives the token's next deployment.
-    let mut granted = function(&image, &["shop-root"]);
-    put(&node, &admin, "shop-pay", &granted);
+    let mut granted = function(&image, &["root"]);
+    release(&admin, &granted);
     granted["env"] = json!({"VERSION": "2"});
-    put(&node, &ci, "shop-pay", &granted);
+    release(&ci, &granted);
     assert_has(
-        &invoke(&node, "shop-pay", "shop-root", SYNC),
+        &invoke(&node, "shop-web", "root", SYNC),
         &["status=200", "done"],
-    );
-}
-
-#[test]
-#[ignore = "requires Docker"]
-fn stale_instance_cannot_call_a_function_that_became_privileged() {
-    let (image, node) = (TestImage::of_function(), Daemon::start("docker"));
-    let admin = token(&node, "admin", "admin", &[]);
-    let ci = token(&node, "ci", "deploy", &[]);
-    put(&node, &admin, "vault", &function(&image, &[]));
-    put(&node, &ci, "stale", &function(&image, &["vault"]));
-    let mesh = || post(&node, "stale", "http://vault/ping", SYNC);
-    assert_has(&mesh(), &["status=200", "done"]);
-
-    // The admin's revision never becomes ready, so the token's instance keeps serving.
-    let mut never_ready = function(&image, &[]);
-    never_ready["entrypoint"] = json!(["/bin/sh", "-c", "sleep 1000"]);
-    put(&node, &admin, "stale", &never_ready);
-    put(&node, &admin, "vault", &privileged(&image));
-
-    assert_has(&mesh(), &["status=403", "privileged"]);
-    assert_has(
-        &invoke(&node, "stale", "vault", SYNC),
-        &["status=403", "token ci"],
     );
 }

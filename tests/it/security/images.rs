@@ -1,4 +1,4 @@
-//! Access to images, blobs, registry credentials and unmanaged volumes.
+//! Access to images, uploaded files, registry credentials and foreign Docker volumes.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::Command;
@@ -9,7 +9,6 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use crate::access::{call, token, with_token};
-use crate::support::cluster::dir;
 use crate::support::daemon::{Daemon, exchange};
 use crate::support::image::{self, TestImage};
 use crate::support::image_registry::ImageRegistry;
@@ -42,8 +41,8 @@ fn upload(node: &Daemon, token: &str, content: &str) -> String {
 }
 
 /// Uploads the configuration and manifest of a single-layer image, and returns a job that runs it.
-fn upload_image(node: &Daemon, token: &str, name: &str, layer: &str, diff_id: &str) -> Value {
-    let config = json!({"os": "linux", "config": {"Cmd": ["/none"]}, "rootfs": {"type": "layers", "diff_ids": [diff_id]}});
+fn upload_image(node: &Daemon, token: &str, name: &str, layer: &str) -> Value {
+    let config = json!({"os": "linux", "config": {"Cmd": ["/none"]}, "rootfs": {"type": "layers", "diff_ids": [layer]}});
     let config = upload(node, token, &config.to_string());
     let manifest = json!({"config": config, "layers": [layer], "RepoTags": [name]});
     let manifest = upload(node, token, &manifest.to_string());
@@ -62,53 +61,11 @@ fn registry_password_does_not_follow_the_image_to_another_registry() {
 }
 
 #[test]
-fn scoped_token_cannot_name_a_cached_image_of_another_project() {
-    let node = &Daemon::start("process");
-    expect(0, node, "comp put bank --image bank:1 --pull never");
-    expect(
-        0,
-        node,
-        "comp put shop-api --image a.test/shop:1 --pull never",
-    );
-    let ci = token(node, "ci", "deploy", &["shop*"]);
-    let put = |doc: Value| call(node, &ci, "PUT components/shop", &doc);
-    // The name of an upload grants no access to that repository.
-    let layer = upload(node, &ci, "layer");
-    assert_allowed(put(upload_image(
-        node,
-        &ci,
-        "a.test/bank:1",
-        &layer,
-        &layer,
-    )));
-    for name in [
-        "sha256:d",
-        "bank:1",
-        "docker.io/library/bank:2",
-        "a.test/bank:1",
-        &format!("a.test/bank@{layer}"),
-        &format!("app:maelstrom-{}", "0".repeat(32)),
-    ] {
-        let doc = json!({"image": name, "pull": "never"});
-        let project = json!({"components": {"shop-web": {"service": "web", "definition": doc}}});
-        assert_denied(call(node, &ci, "PUT projects/shop", &project), "use image");
-        assert_denied(put(doc), "use image");
-    }
-    assert_denied(
-        put(json!({"image": "app:1", "pinned": format!("app:1@{layer}")})),
-        "use image",
-    );
-    for name in ["app:1", "a.test/shop:1", "a.test/shop:2"] {
-        assert_allowed(put(json!({"kind": "job", "image": name, "pull": "never"})));
-    }
-}
-
-#[test]
 fn scoped_token_must_upload_a_blob_to_use_it() {
     let node = &Daemon::start("process");
     let [shop, bank] = ["shop", "bank"].map(|name| token(node, name, "deploy", &[name]));
     let secret = upload(node, &bank, "secret");
-    let theirs = upload_image(node, &bank, "bank:1", &secret, &secret);
+    let theirs = upload_image(node, &bank, "bank:1", &secret);
     assert_allowed(call(node, &bank, "PUT components/bank", &theirs));
 
     let put = |doc: &Value| call(node, &shop, "PUT components/shop", doc);
@@ -128,15 +85,9 @@ fn scoped_token_must_upload_a_blob_to_use_it() {
         "components": {"shop": {"service": "web", "definition": {"image": "app:1", "volumes": [mount]}}},
     });
     assert_denied(call(node, &shop, "PUT projects/shop", &seeded), &secret);
-    assert_denied(
-        put(&upload_image(node, &shop, "app:1", &secret, &secret)),
-        &secret,
-    );
-    let decoy = upload(node, &shop, "decoy");
-    assert_denied(
-        put(&upload_image(node, &shop, "app:1", &decoy, &secret)),
-        "diff_ids",
-    );
+    // An image must not name another project's archive as a layer.
+    let image = upload_image(node, &shop, "app:1", &secret);
+    assert_denied(put(&image), "use blob");
 
     upload(node, &shop, "secret");
     assert!(!is_missing());
@@ -145,7 +96,7 @@ fn scoped_token_must_upload_a_blob_to_use_it() {
 
 #[test]
 #[ignore = "requires Docker and docker-registry"]
-fn private_image_needs_the_credentials_of_the_token_but_no_registry_to_start() {
+fn cached_private_image_is_deployed_and_started_without_its_registry() {
     let users = "bank:$2y$05$hGsm5vydLWh0JnZV12MUiuJtHYB5K.bghlF2bpTH.4S0ti4VbIfDK";
     let registry = ImageRegistry::start(Ipv4Addr::LOCALHOST, Some(users));
     let (laptop, address) = (Workstation::new(), registry.address.to_string());
@@ -156,9 +107,7 @@ fn private_image_needs_the_credentials_of_the_token_but_no_registry_to_start() {
         base.derived(&["ENV PRIVATE=1"]),
         format!("{address}/bank:1"),
     );
-    let node = &Daemon::start_changed(dir("private-image"), "docker", |command| {
-        command.env("DOCKER_CONFIG", laptop.path(""));
-    });
+    let node = &Daemon::start("docker");
     for args in [&["tag", &private.name, &name][..], &["push", &name]] {
         let (code, text) = outcome(
             Command::new("docker")
@@ -170,12 +119,10 @@ fn private_image_needs_the_credentials_of_the_token_but_no_registry_to_start() {
 
     let ci = token(node, "ci", "deploy", &["shop"]);
     let put = |doc: &Value| call(node, &ci, "PUT components/shop", doc);
-    let mut job =
-        json!({"kind": "job", "image": name, "entrypoint": ["/bin/sh", "-c", "echo ran"]});
-    assert_denied(put(&job), "without credentials");
-    job["credentials"] = json!({"username": "bank", "password": "guess"});
-    assert_denied(put(&job), "cannot verify pull access");
-    job["credentials"]["password"] = "secret".into();
+    let job = json!({
+        "kind": "job", "image": name, "entrypoint": ["/bin/sh", "-c", "echo ran"],
+        "credentials": {"username": "bank", "password": "secret"},
+    });
     assert_allowed(put(&job));
 
     drop(registry);
@@ -193,7 +140,7 @@ fn uploaded_image_does_not_replace_the_tag_that_it_names() {
     let node = &Daemon::start("docker");
     let ci = token(node, "ci", "deploy", &[]);
     let empty_tar = upload(node, &ci, &"\0".repeat(1024));
-    let job = upload_image(node, &ci, &victim.name, &empty_tar, &empty_tar);
+    let job = upload_image(node, &ci, &victim.name, &empty_tar);
     assert_allowed(call(node, &ci, "PUT components/shop", &job));
 
     // The job fails, but only after its image was loaded.
@@ -209,18 +156,25 @@ fn uploaded_image_does_not_replace_the_tag_that_it_names() {
 
 #[test]
 #[ignore = "requires Docker"]
-fn deploy_token_cannot_mount_an_unmanaged_volume() {
-    let volume = format!("unmanaged-{}", std::process::id());
-    image::json("POST", "/volumes/create", Some(&json!({"Name": volume})));
+fn deploy_token_cannot_mount_a_volume_that_maelstrom_did_not_create() {
     let node = &Daemon::start("docker");
-    let ci = token(node, "ci", "deploy", &[]);
-    let doc = json!({"image": "app:1", "pull": "never", "volumes": [format!("{volume}:/data")]});
-    node.until("the node has listed its volumes", || {
-        call(node, &ci, "PUT components/shop?dry_run=true", &doc).0 >= 400
+    let ci = token(node, "ci", "deploy", &["shop"]);
+    // The name is within the project, and the node has had no time to report the volume.
+    let volume = format!("shop_foreign{}", std::process::id());
+    image::json("POST", "/volumes/create", Some(&json!({"Name": volume})));
+
+    let responses = ["/data", "/data:ro"].map(|target| {
+        let mount = format!("{volume}:{target}");
+        let doc = json!({"image": "app:1", "pull": "never", "volumes": [mount]});
+        let project = json!({"components": {"shop-web": {"definition": doc}}});
+        [
+            call(node, &ci, "PUT components/shop", &doc),
+            call(node, &ci, "PUT projects/shop", &project),
+        ]
     });
 
-    let response = call(node, &ci, "PUT components/shop", &doc);
-
     image::json("DELETE", &format!("/volumes/{volume}"), None);
-    assert_denied(response, "not managed by Maelstrom");
+    for response in responses.into_iter().flatten() {
+        assert_denied(response, "which Maelstrom did not create");
+    }
 }

@@ -40,7 +40,12 @@ pub(super) fn remember(dir: &Path, granted: &BTreeSet<Permission>) -> io::Result
 
 async fn deployed(name: &str, context: &Context) -> Result<Vec<Permission>, Failure> {
     let mut doc = match context.client.component(name).await {
-        Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => return Ok(Vec::new()),
+        // A component is outside a token's scope until it has joined the project.
+        Err(ClientError::Api(error))
+            if matches!(error.code, ErrorCode::NotFound | ErrorCode::Unauthorized) =>
+        {
+            return Ok(Vec::new());
+        }
         view => view?.definition,
     };
     // The masked password does not parse.

@@ -50,8 +50,6 @@ pub(crate) async fn upload_local_image(
     };
     match validate(doc).await {
         Ok(response) if response.unresolved => {}
-        // A scoped token may upload an image that it may not pull.
-        Err(ClientError::Api(error)) if error.code == ErrorCode::Unauthorized => {}
         // The real request reports any error.
         Ok(_) | Err(_) => return Ok(()),
     }

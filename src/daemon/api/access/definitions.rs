@@ -1,16 +1,18 @@
 //! Connects requests to `registry::access`, which authorizes every edit in the registry writer.
 //! Handlers run the same checks early, for dry runs and before side effects.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::Caller;
 use crate::admin::api::{ApiError, Role};
+use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::daemon::api::{ApiContext, change};
-use crate::deploy::release::ProjectResources;
 use crate::model::Component;
 use crate::model::component::{ENGINE_SOCKET_PATHS, Workload};
-use crate::registry::access::{self, Authors, Change, Principal, Token};
+use crate::registry::access::{Change, Principal, Token};
+use crate::registry::rows::projects::ReleaseOwner;
 use crate::registry::rows::releases::ProjectSnapshot;
 
 impl ApiContext {
@@ -69,6 +71,7 @@ impl ApiContext {
                 .map(|(name, _)| name.clone())
                 .unwrap_or_default(),
             only: caller.patterns().to_vec(),
+            is_privileged: caller.grant().is_some_and(|grant| grant.is_privileged),
             node_ports: status
                 .nodes
                 .values()
@@ -88,15 +91,14 @@ impl ApiContext {
         }
     }
 
-    /// Checks that the caller may modify and invoke a component. Doing so confers the component's
-    /// privileges.
-    pub(super) fn may_use(&self, caller: &Caller, name: &ComponentName) -> Result<(), ApiError> {
-        Ok(self.token(caller).may_use(&self.catalog.read(), name)?)
-    }
-
-    /// Checks that a component is within the caller's scope.
-    pub(in crate::daemon::api) fn check_scope(&self, name: &ComponentName) -> Result<(), ApiError> {
-        Caller::current()?.require("component", name.as_str())
+    /// Checks that the caller may run code in a component. The middleware's check is not enough,
+    /// because the client decides how long after it the request body arrives.
+    pub(in crate::daemon::api) fn may_run(&self, name: &ComponentName) -> Result<(), ApiError> {
+        let Principal::Token(token) = self.principal()? else {
+            return Ok(());
+        };
+        let definitions = self.catalog.read();
+        Ok(token.may_change(&definitions, definitions.project_of(name))?)
     }
 
     /// Checks that the caller may exec into an instance. An instance of an earlier revision may
@@ -127,80 +129,33 @@ impl ApiContext {
         describe: impl FnOnce(&mut Change<'_>),
     ) -> Result<(), ApiError> {
         let (principal, definitions) = (self.principal()?, self.catalog.read());
-        let mut change = Change::new(&definitions, &principal);
+        let mut change = Change::new(&definitions);
         describe(&mut change);
-        Ok(change.check()?)
+        Ok(change.check(&principal, Clock::wall())?)
     }
 
     /// Checks that the caller may write this definition outside a release.
-    pub(in crate::daemon::api) fn may_put(&self, new: &Component) -> Result<(), ApiError> {
-        self.preflight(|change| change.set_component(new.name.clone(), Some(new.clone())))?;
-        self.may_mount(new)
+    pub(in crate::daemon::api) async fn may_put(&self, new: &Component) -> Result<(), ApiError> {
+        self.preflight(|change| {
+            _ = change
+                .components
+                .insert(new.name.clone(), Some(new.clone()))
+        })?;
+        self.check_uploads(BTreeSet::from_iter(new.artifacts()))
+            .await
     }
 
-    /// Checks that `new` may keep the fields of `old`, and returns their authors.
-    pub(in crate::daemon::api) fn may_patch(
-        &self,
-        old: &Component,
-        new: &Component,
-    ) -> Result<Authors, ApiError> {
-        let (principal, definitions) = (self.principal()?, self.catalog.read());
-        let authors = definitions.authors.of_definition(old);
-        if let principal @ Principal::Derived(_) = &principal.reusing(&authors) {
-            let mut change = Change::new(&definitions, principal);
-            change.set_component(new.name.clone(), Some(new.clone()));
-            change.check()?;
-        }
-        Ok(authors)
-    }
-
-    /// Checks newly mounted volumes against those that the nodes report, which the registry lacks.
-    fn may_mount(&self, new: &Component) -> Result<(), ApiError> {
-        let caller = Caller::current()?;
-        for volume in new.named_volumes().filter(|_| caller.role() != Role::Admin) {
-            let is_mounted = self.catalog.read().components().any(|entry| {
-                entry
-                    .value
-                    .named_volumes()
-                    .any(|one| one.source == volume.source)
-            });
-            if !is_mounted {
-                self.may_change_volume(&volume.source)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that the caller may make the changes that releasing `target` makes to these members.
+    /// Checks that the registry writer would let this release begin.
     pub(in crate::daemon::api) fn may_release(
         &self,
-        members: &ProjectResources,
+        owner: &ReleaseOwner,
         target: &ProjectSnapshot,
     ) -> Result<(), ApiError> {
-        let principal = self.principal()?;
-        members
-            .components
-            .iter()
-            .try_for_each(|name| self.check_scope(name))?;
-        access::check_release(&self.catalog.read(), &principal, members, target)
+        let (principal, definitions) = (self.principal()?, self.catalog.read());
+        let mut change = Change::new(&definitions);
+        change
+            .release(owner, target)
             .map_err(change::to_api_error)?;
-        target.components.iter().try_for_each(|(name, wanted)| {
-            let new = self.catalog.read().wanted(name, wanted);
-            new.iter().try_for_each(|new| self.may_mount(new))
-        })
-    }
-
-    /// Checks that the caller may change or remove every member of a project.
-    pub(in crate::daemon::api) fn may_change_all(
-        &self,
-        members: &ProjectResources,
-    ) -> Result<(), ApiError> {
-        self.may_release(
-            members,
-            &ProjectSnapshot {
-                prune: true,
-                ..ProjectSnapshot::default()
-            },
-        )
+        Ok(change.check(&principal, Clock::wall())?)
     }
 }

@@ -95,7 +95,7 @@ const ENDPOINTS: &[(&str, &str, Role, ResourceScope)] = &[
     ("GET", "projects/{name}", View, Project),
     ("PUT DELETE", "projects/{name}", Deploy, Project),
     ("GET", "projects/{name}/releases", View, Project),
-("GET", "projects/{name}/spec", View, Project),
+    ("GET", "projects/{name}/spec", View, Project),
     ("POST", "projects/{name}/undo", Deploy, Project),
     ("GET", "queues", View, Cluster),
     // These require `admin`, because queued requests can hold private data.
@@ -163,6 +163,8 @@ fn find(method: &Method, path: &str) -> Option<(&'static str, Role, ResourceScop
 /// The response filter of a read-only endpoint. `None` for other requests.
 pub(super) fn scope_filter(method: &Method, uri: &Uri) -> Option<ScopeFilter> {
     match find(method, uri.path())? {
+        // Its schemas have the field names that are redacted in definitions.
+        ("openapi.json", ..) => None,
         (pattern, View, Cluster, _) => Some(ScopeFilter::of(pattern)),
         // `authorize` has checked the owner of the whole response.
         (_, View, ..) => Some(ScopeFilter::Unfiltered),
@@ -196,22 +198,27 @@ pub(super) fn authorize(
         serde_urlencoded::from_str(uri.query().unwrap_or_default()).unwrap_or_default();
     let component = component_of(&context.catalog, scope, &name, &query);
     if caller.role() != Admin {
-        let is_change = role != View;
-        match (&component, scope) {
-            (Some(component), _) if is_change => context.may_use(caller, component)?,
-            (Some(component), _) => caller.require("component", component.as_str())?,
-            (None, Project) => caller.require("project", &name)?,
+        let definitions = context.catalog.read();
+        let project = component.as_ref().map(|name| definitions.project_of(name));
+        match (
+            project.or_else(|| (scope == Project).then_some(&*name)),
+            scope,
+        ) {
+            (Some(project), _) if role == View => caller.require("project", project)?,
+            (Some(project), _) => context.token(caller).may_change(&definitions, project)?,
             (None, Logs) => {
                 let all = query.get("components").map_or("", String::as_str);
-                let hint =
-                    |error: ApiError| error.hint("specify components within the token's scope");
-                all.split(',')
-                    .try_for_each(|one| caller.require("the logs API for", one))
-                    .map_err(hint)?;
+                if let Some(other) = all.split(',').find(|one| !caller.sees(&definitions, one)) {
+                    let error = caller.deny(&format!("use the logs API for {other}"));
+                    return Err(error.hint("specify components within the token's scope"));
+                }
             }
             // There is no component to authorize here. The handler rejects invalid names and
             // authorizes new event sources itself.
-            (None, Cluster | Component | Instance | Metrics | Session | Source | Setting) => {}
+            (
+                None,
+                Cluster | Component | Instance | Metrics | Project | Session | Source | Setting,
+            ) => {}
         }
         if scope == Setting && component.is_none() && !caller.has_all() {
             return Err(caller.deny("use a shared setting").hint(

@@ -3,6 +3,8 @@
 //! Runs in the middleware and denies by default: from a cluster-wide endpoint that is not listed
 //! here, a scoped token gets only list items whose `component` is in its scope.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::TryStreamExt as _;
@@ -12,6 +14,8 @@ use serde_json::Value;
 use super::Caller;
 use crate::admin::api::{ApiError, ErrorCode, Role};
 use crate::admin::server::Json;
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::Definitions;
 
 const REDACTED: &str = "(redacted)";
 
@@ -19,9 +23,11 @@ const REDACTED: &str = "(redacted)";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScopeFilter {
     Unfiltered,
-    /// A list whose items name their owners in these fields.
-    Items(&'static [&'static str]),
-    /// A map in this field, keyed by owner.
+    /// A list whose items name their component in this field.
+    Items(&'static str),
+    Projects,
+    Volumes,
+    /// A map in this field, keyed by component.
     Keys(&'static str),
     Events,
 }
@@ -31,42 +37,66 @@ impl ScopeFilter {
     pub(super) fn of(pattern: &str) -> Self {
         match pattern {
             // Shared infrastructure, without definitions or program output.
-            "certificates"
-            | "nodes"
-            | "nodes/{name}"
-            | "openapi.json"
-            | "version"
-            | "volumes/{name}/move" => Self::Unfiltered,
+            "certificates" | "nodes" | "nodes/{name}" | "version" | "volumes/{name}/move" => {
+                Self::Unfiltered
+            }
             // Computed for the caller's scope, from data that is not in the response.
             "live" | "overview" | "snapshots" => Self::Unfiltered,
-            "components" | "projects" => Self::Items(&["name"]),
-            "volumes" => Self::Items(&["name", "components"]),
+            "components" => Self::Items("name"),
+            "projects" => Self::Projects,
+            "volumes" => Self::Volumes,
             "rates" => Self::Keys("rates"),
             "events" => Self::Events,
-            _ => Self::Items(&["component"]),
+            _ => Self::Items("component"),
         }
     }
 
     /// Returns `None` if the document does not have the expected shape.
-    fn retain(self, caller: &Caller, document: &mut Value) -> Option<()> {
+    fn retain(
+        self,
+        definitions: &Definitions,
+        caller: &Caller,
+        document: &mut Value,
+    ) -> Option<()> {
+        let sees = |name: &Value| {
+            name.as_str()
+                .is_some_and(|name| caller.sees(definitions, name))
+        };
+        let mut retain_items = |is_visible: &dyn Fn(&Value) -> bool| {
+            document
+                .get_mut("items")?
+                .as_array_mut()?
+                .retain(is_visible);
+            Some(())
+        };
         match self {
-            Self::Unfiltered => {}
-            Self::Items(fields) => {
-                let items = document.get_mut("items")?.as_array_mut()?;
-                items.retain(|item| fields.iter().any(|field| owns(caller, &item[*field])));
+            Self::Unfiltered => Some(()),
+            Self::Items(field) => retain_items(&|item| sees(&item[field])),
+            Self::Projects => {
+                retain_items(&|item| item["name"].as_str().is_some_and(|name| caller.has(name)))
             }
+            Self::Volumes => retain_items(&|item| {
+                let is_ours = |name| caller.sees_volume(definitions, name);
+                item["name"].as_str().is_some_and(is_ours)
+                    || item["components"]
+                        .as_array()
+                        .into_iter()
+                        .flatten()
+                        .any(sees)
+            }),
             Self::Keys(field) => {
                 let entries = document.get_mut(field)?.as_object_mut()?;
-                entries.retain(|name, _| caller.has(name));
+                entries.retain(|name, _| caller.sees(definitions, name));
+                Some(())
             }
-            Self::Events => return None,
+            Self::Events => None,
         }
-        Some(())
     }
 }
 
 /// Filters the response of a read-only endpoint.
 pub(super) async fn apply(
+    catalog: &Arc<Catalog>,
     caller: &Caller,
     filter: ScopeFilter,
     response: Response,
@@ -85,11 +115,13 @@ pub(super) async fn apply(
     let (mut head, body) = response.into_parts();
     head.headers.remove(CONTENT_LENGTH);
     if filter == ScopeFilter::Events {
-        let caller = caller.clone();
+        let (catalog, caller) = (Arc::clone(catalog), caller.clone());
         // `StreamPermit::lines` sends one event per frame.
         let events = body.into_data_stream().try_filter(move |line| {
             let event = serde_json::from_slice::<Value>(line);
-            std::future::ready(event.is_ok_and(|event| may_read_event(&caller, &event)))
+            std::future::ready(
+                event.is_ok_and(|event| may_read_event(&catalog.read(), &caller, &event)),
+            )
         });
         return Ok(Response::from_parts(head, Body::from_stream(events)));
     }
@@ -109,38 +141,43 @@ pub(super) async fn apply(
         .and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let mut document: Value = document.ok_or_else(unfilterable)?;
     filter
-        .retain(caller, &mut document)
+        .retain(&catalog.read(), caller, &mut document)
         .ok_or_else(unfilterable)?;
     if redacts {
-        redact_requests(&mut document);
+        redact_values(&mut document);
     }
     let body = Json(document).into_response().into_body();
     Ok(Response::from_parts(head, body))
 }
 
-/// Whether a name, or any name of a list, is in the caller's scope.
-fn owns(caller: &Caller, owner: &Value) -> bool {
-    match owner.as_array() {
-        Some(owners) => owners.iter().any(|owner| owns(caller, owner)),
-        None => owner.as_str().is_some_and(|name| caller.has(name)),
+fn may_read_event(definitions: &Definitions, caller: &Caller, event: &Value) -> bool {
+    let [component, what, subject] =
+        ["component", "what", "subject"].map(|field| event[field].as_str());
+    match (component, what, subject) {
+        (Some(component), ..) => caller.sees(definitions, component),
+        (None, Some("project"), Some(project)) => caller.has(project),
+        (None, Some("volume"), Some(volume)) => caller.sees_volume(definitions, volume),
+        (None, ..) => event["kind"] == "gap",
     }
 }
 
-fn may_read_event(caller: &Caller, event: &Value) -> bool {
-    match (event["component"].as_str(), event["what"].as_str()) {
-        (Some(component), _) => caller.has(component),
-        (None, Some("project" | "volume")) => owns(caller, &event["subject"]),
-        (None, _) => event["kind"] == "gap",
-    }
-}
-
-/// Redacts the headers and bodies of scheduled requests, which often hold credentials, wherever a
-/// document embeds an event source.
-fn redact_requests(value: &mut Value) {
-    for path in ["/cron/headers", "/cron/body", "/once/headers", "/once/body"] {
+/// Redacts what often holds credentials, wherever a document embeds it: environment variables, the
+/// values of settings, and the headers and bodies of scheduled requests.
+fn redact_values(value: &mut Value) {
+    let requests = ["/cron/headers", "/cron/body", "/once/headers", "/once/body"];
+    let setting = value.get("secret").map(|_| "/value");
+    for path in requests.into_iter().chain(setting) {
         value.pointer_mut(path).into_iter().for_each(redact);
     }
-    for_each_child(value, redact_requests);
+    // In a map of components or labels, `env` can be an ordinary key.
+    if value
+        .get("image")
+        .or_else(|| value.get("command"))
+        .is_some()
+    {
+        value.get_mut("env").into_iter().for_each(redact);
+    }
+    for_each_child(value, redact_values);
 }
 
 fn redact(value: &mut Value) {

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::Caller;
-use crate::admin::api::{ApiError, Role};
-use crate::base::id::ComponentName;
+use crate::admin::api::{ApiError, ErrorCode, Role};
+use crate::base::id::NodeId;
 use crate::daemon::api::ApiContext;
-use crate::daemon::rpc::volumes::volume_users;
+use crate::daemon::rpc::fencing::FindForeignVolume;
+use crate::model::Component;
 use crate::model::snapshot::SnapshotPolicy;
-use crate::registry::rows::owners::Resource;
-use crate::registry::rows::volume_restores;
+use crate::registry::access::Principal;
 
 impl Caller {
     /// Requires the admin role. `what` completes the phrase "may not ...".
@@ -24,49 +24,63 @@ impl Caller {
 }
 
 impl ApiContext {
-    /// The stored owners of a volume, and its current and former users.
-    pub(in crate::daemon::api) fn volume_owners(&self, volume: &str) -> BTreeSet<ComponentName> {
-        let users = volume_users(&self.catalog)
-            .remove(volume)
-            .unwrap_or_default();
-        let definitions = self.catalog.read();
-        let mut owners = definitions.owners.of(&Resource::Volume(volume.to_owned()));
-        owners.extend(
-            users
-                .iter()
-                .filter_map(|name| name.parse::<ComponentName>().ok()),
-        );
-        let history = definitions.snapshots.get(volume);
-        for snapshot in history.iter().flat_map(|history| &history.snapshots) {
-            owners.extend(snapshot.components.iter().cloned());
-        }
-        owners
+    /// Checks that the caller may read and replace the data of a volume and of its snapshots.
+    pub(in crate::daemon::api) fn may_change_volume(&self, volume: &str) -> Result<(), ApiError> {
+        let Principal::Token(token) = self.principal()? else {
+            return Ok(());
+        };
+        Ok(token.may_change_volume(&self.catalog.read(), volume)?)
     }
 
-    /// Checks that the caller may read and replace the data of a volume and of its snapshots. That
-    /// requires permission to change all of its current and former users or, if it has none, a
-    /// name within the caller's scope.
-    pub(in crate::daemon::api) fn may_change_volume(&self, volume: &str) -> Result<(), ApiError> {
-        let caller = Caller::current()?;
-        if caller.role() != Role::Deploy {
-            return caller.require_admin(&format!("access the data of volume {volume}"));
-        }
-        let users = self.volume_owners(volume);
-        if users.is_empty() {
-            caller.require("volume", volume)?;
-            let is_managed = !volume_restores::owners(&self.catalog.read(), volume).is_empty();
-            if !is_managed && !self.nodes_with_volume(volume).is_empty() {
-                return caller.require_admin(&format!(
-                    "access volume {volume}, which is not managed by Maelstrom"
-                ));
+    /// Checks that a token mounts no Docker volume that Maelstrom did not create, which could be
+    /// any directory of the node. `home` is the node to which the component will be bound.
+    pub(in crate::daemon::api) async fn may_mount(
+        &self,
+        new: &Component,
+        home: Option<NodeId>,
+    ) -> Result<(), ApiError> {
+        let Principal::Token(token) = self.principal()? else {
+            return Ok(());
+        };
+        let all = || &self.cluster.live_nodes() | &self.cluster.down_nodes();
+        for node in home.map_or_else(all, |home| [home].into()) {
+            let volumes = self.new_mounts(new, node);
+            if volumes.is_empty() {
+                continue;
+            }
+            let (name, found) = (self.cluster.name(node), FindForeignVolume(volumes));
+            let found = self.cluster.call(node, &found).await.map_err(|error| {
+                let message = format!(
+                    "cannot check the volumes of {} on node {name}: {error}",
+                    new.name
+                );
+                ApiError::new(ErrorCode::Unavailable, message)
+                    .hint("try again when the node is up, or deploy this change as an admin")
+            })?;
+            if let Some(volume) = found {
+                let what =
+                    format!("use volume {volume} on node {name}, which Maelstrom did not create");
+                let hint = "ask an admin to deploy this change first; this token can then deploy later updates";
+                return Err(token.deny(&what, hint).into());
             }
         }
-        users
-            .iter()
-            .try_for_each(|user| self.may_use(&caller, user))
+        Ok(())
     }
 
-    /// Checks that the caller may change the snapshot settings of a volume. A token that can damage
+    /// The volumes of `new` that the cluster has not used on `node` so far.
+    fn new_mounts(&self, new: &Component, node: NodeId) -> BTreeSet<String> {
+        let definitions = self.catalog.read();
+        let old = definitions.component(&new.name).map(|entry| &entry.value);
+        let old = old.filter(|old| old.home.as_ref().is_none_or(|home| home.node == node));
+        let mut volumes = BTreeSet::from_iter(new.named_volumes().map(|one| one.source.clone()));
+        volumes.retain(|volume| {
+            !definitions.volume_claims.is_bound(node, volume)
+                && old.is_none_or(|old| old.named_volumes().all(|had| had.source != *volume))
+        });
+        volumes
+    }
+
+    /// Checks that the caller may change the snapshot settings of its volume. A token that can damage
     /// the data must not be able to expire its snapshots too.
     pub(in crate::daemon::api) fn may_set_policy(
         &self,
@@ -78,12 +92,6 @@ impl ApiContext {
             let what = format!("shorten the snapshot retention of volume {volume}");
             return Caller::current()?.require_admin(&what);
         }
-        self.may_change_volume(volume)
-    }
-
-    /// Checks that the caller may create a volume with this name.
-    pub(in crate::daemon::api) fn may_create_volume(&self, volume: &str) -> Result<(), ApiError> {
-        Caller::current()?.require("volume", volume)?;
-        self.may_change_volume(volume)
+        Ok(())
     }
 }

@@ -1,5 +1,4 @@
-//! Gives a project's direct services their addresses, and adapts its names to the caller's
-//! permissions.
+//! Gives a project's direct services their addresses.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +9,6 @@ use crate::base::id::ProjectName;
 use crate::daemon::api::ApiContext;
 use crate::model::Component;
 use crate::model::component::{HOST_NUMBERS, Kind, RESTART_LABEL, UpdateOrder, merge};
-use crate::registry::access::Principal;
-use crate::registry::rows::authors::Input;
 use crate::registry::rows::releases::ProjectSnapshot;
 
 impl ApiContext {
@@ -68,50 +65,5 @@ impl ApiContext {
                 merge(&mut wanted.doc, &restart);
             }
         }
-    }
-
-    /// A new service changes the names of all others, but a token may not change a privileged
-    /// component, which therefore keeps its names. Returns warnings about names that are not shared.
-    pub(super) fn restrict_names(
-        &self,
-        target: &mut ProjectSnapshot,
-    ) -> Result<Vec<String>, ApiError> {
-        let mut warnings = Vec::new();
-        let principal = self.principal()?;
-        let definitions = self.catalog.read();
-        for (name, wanted) in &mut target.components {
-            let Ok(new) = definitions.wanted(name, wanted) else {
-                continue;
-            };
-            let Principal::Token(token) = &principal else {
-                if let Some(author) = definitions.authors.of(&Input::Definition(name.clone())) {
-                    for network in author.restricted_networks(&definitions, &new) {
-                        warnings.push(format!("{name} was deployed with a non-admin token; updating {name} as an admin exposes its DNS names on network {network} to components outside the scope of token {}", author.name));
-                    }
-                }
-                continue;
-            };
-            for network in token.restricted_networks(&definitions, &new) {
-                warnings.push(format!(
-                    "service discovery for {name} on network {network} is limited to components within the API token's scope until an admin updates {name}"
-                ));
-            }
-            if let Some(old) = definitions.component(name).map(|entry| &entry.value)
-                && old.privilege().is_some()
-                && old.peers != new.peers
-                && let Some(doc) = wanted.doc.as_object_mut()
-            {
-                let old = old.to_doc();
-                for field in ["peers", "uses"] {
-                    doc.remove(field);
-                    doc.extend(
-                        old.get(field)
-                            .map(|value| (field.to_owned(), value.clone())),
-                    );
-                }
-                warnings.push(format!("{name} is privileged, so this non-admin token may not update it; {name} cannot resolve the DNS names of new services until an admin applies the project"));
-            }
-        }
-        Ok(warnings)
     }
 }

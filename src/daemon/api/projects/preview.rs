@@ -1,4 +1,4 @@
-//! Plans the release of a preview. `registry::access` enforces its isolation.
+//! Plans the release of a preview. `registry::access` keeps its references within the project.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -141,7 +141,7 @@ fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, wanted) in &mut target.components {
         let doc = &mut wanted.doc;
-        // Published ports need an instance. The definition must stay valid to be refused for them.
+        // Published ports need an instance.
         if doc.get("publish").is_some() {
             continue;
         }

@@ -18,7 +18,6 @@ use crate::model::component::{Kind, RESTART_LABEL};
 use crate::model::{Component, Source};
 use crate::registry::image_digest::{UnresolvedDigest, pin};
 use crate::registry::rows::Rows as _;
-use crate::registry::rows::authors::Input;
 use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot, SettingRow};
 use crate::registry::rows::settings::{Setting, SettingRows};
 use crate::registry::workers;
@@ -45,16 +44,6 @@ impl ApiContext {
             return Err(ApiError::invalid(format!(
                 "project {project} has {count} components; a project must have 1 to {COMPONENTS_MAX}"
             )));
-        }
-        let mut kept = Vec::new();
-        for (name, component) in &spec.components {
-            let secrets = component
-                .secrets
-                .iter()
-                .filter(|(_, value)| value.is_none());
-            let keys = secrets
-                .filter_map(|(secret, _)| CfgKey::from_row_name(&format!("{name}/{secret}")));
-            kept.extend(keys.map(Input::Setting));
         }
         let checked = spec.components.into_iter().map(async |(name, spec)| {
             let name: ComponentName = parsed("components", &name)?;
@@ -106,7 +95,6 @@ impl ApiContext {
             .mounts()
             .filter_map(|mount| Some((mount.source, mount.seed?)))
             .collect();
-        content.reused = self.catalog.read().authors.of_all(kept);
         content.host = spec.host;
         content.inputs = spec.inputs;
         content.policies = spec.snapshot_policies;
@@ -121,7 +109,9 @@ impl ApiContext {
         spec: ComponentSpec,
     ) -> Result<(DesiredComponent, Option<UnresolvedDigest>), ApiError> {
         // Authorize before the stored password is sent to an image registry.
-        self.check_scope(name)?;
+        if self.catalog.read().component(name).is_some() {
+            self.may_run(name)?;
+        }
         let mut doc = spec.definition;
         if let Some(before) = self.catalog.read().component(name) {
             before.value.unmask(&mut doc);

@@ -85,14 +85,6 @@ fn resolve(
             .then_some((new, precondition))
             .ok_or_else(conflict);
     }
-    // Merging must not make an admin the author of what a token changed meanwhile.
-    let (authors, kept) = (
-        definitions.authors.of_definition(&current.value),
-        target.authors(),
-    );
-    if target.principal.is_admin() && authors.keys().any(|input| !kept.contains_key(input)) {
-        return Ok((new, precondition));
-    }
     let doc = merge(&old.to_doc(), &new.to_doc(), &current.value.to_doc());
     let merged = Component::parse_stored(name, &doc, definitions.image_volumes.of(name));
     // If the merged definition is invalid, use the release's definition unmerged, because its
@@ -123,31 +115,21 @@ mod tests {
     use crate::base::id::NodeId;
     use crate::base::time::Wall;
     use crate::crdt::{Hlc, Registry};
-    use crate::registry::rows::authors::AuthorRows;
     use crate::registry::rows::{Rows as _, json_row};
 
     #[test]
-    fn admin_release_does_not_merge_a_concurrent_change_by_a_token() {
+    fn release_keeps_a_concurrent_change_of_another_field() {
         let name: ComponentName = "shop".parse().unwrap();
         let [before, target] = ["app:1", "app:2"].map(|image| {
-            let doc =
-                json!({"components": {"shop": {"doc": {"image": image}}}, "principal": "Admin"});
+            let doc = json!({"components": {"shop": {"doc": {"image": image}}}});
             serde_json::from_value::<ProjectSnapshot>(doc).unwrap()
         });
         let scaled = json_row(&json!({"image": "app:1", "max": 7}));
-        let token = json!({"name": "ci", "only": []});
-        let author = json_row(&json!({"token": token, "at": Wall(1)}));
+        let write = components::ComponentRows::write(&name, Some(scaled)).unwrap();
         let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
-        for (write, is_merged) in [
-            (components::ComponentRows::write(&name, Some(scaled)), true),
-            (
-                AuthorRows::write(&"component shop".to_owned(), Some(author)),
-                false,
-            ),
-        ] {
-            registry.write(vec![write.unwrap()], Wall(1)).unwrap();
-            let (new, _) = resolve(&Definitions::of(&registry), &name, &before, &target).unwrap();
-            assert_eq!(new.max_instances.get() == 7, is_merged);
-        }
+        registry.write(vec![write], Wall(1)).unwrap();
+        let (new, _) = resolve(&Definitions::of(&registry), &name, &before, &target).unwrap();
+        assert_eq!(new.max_instances.get(), 7);
+        assert_eq!(new.to_doc()["image"], "app:2");
     }
 }

@@ -26,7 +26,6 @@ use crate::base::telemetry;
 use crate::daemon::lifecycle::listeners::BACKLOG;
 use crate::model::component::{PORT, Workload};
 use crate::proxy::components::ComponentLookup as _;
-use crate::registry::access::CallingInstance;
 use crate::runtime::mesh_names::{CALL_PORT, Callee, MeshNames, REDIRECT_TARGET, write_dns_table};
 use crate::supervisor::dns::DnsTable;
 
@@ -73,7 +72,6 @@ pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, 
         is_redirected: dir.join(REDIRECTED).exists(),
         shared,
         client: Arc::new(MeshClient {
-            identity: CallingInstance::new(id.component(), &names.authors),
             is_on_host: names.is_on_host,
             routes: ArcSwap::default(),
             connection_limit: Arc::new(Semaphore::new(INSTANCE_CONNECTIONS_MAX)),

@@ -10,7 +10,6 @@ use crate::daemon::agent::Services;
 use crate::model::instance::InstanceState;
 use crate::registry::access::visible_names;
 use crate::registry::rows::Definitions;
-use crate::registry::rows::authors::Input;
 use crate::runtime::mesh_names::{MeshNames, dynamic_address, host_address};
 use crate::supervisor::dns::{DnsTable, OWN_ADDRESS};
 
@@ -32,17 +31,11 @@ impl Directory {
     /// Returns the current directory of an instance of `caller`.
     pub(super) fn read(services: &Services, caller: &ComponentName, mesh: &MeshNames) -> Self {
         let definitions = services.catalog.read();
-        // A token must not choose the names of a privileged instance of an earlier revision.
-        let is_trusted = !mesh.is_privileged
-            || definitions
-                .authors
-                .of(&Input::Definition(caller.clone()))
-                .is_none();
         let current = definitions
             .component(caller)
-            .filter(|_| is_trusted && !mesh.peers.is_empty());
+            .filter(|_| !mesh.peers.is_empty());
         let mut names = current
-            .map(|entry| visible_names(&definitions, &entry.value, mesh.is_privileged))
+            .map(|entry| visible_names(&definitions, &entry.value))
             .unwrap_or_default();
         if names.is_empty() {
             // The instance is being removed or replaced, and needs its names until it exits.

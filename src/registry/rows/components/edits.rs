@@ -128,7 +128,7 @@ pub(crate) fn record_outcome(
                 let writes = roll_back(definitions, &name, rollback_to, reason, now)?.writes;
                 // The writer would reject the whole edit, and the failure would never be recorded.
                 if let Err(denied) =
-                    Change::of_writes(definitions, &Principal::System, &writes)?.check()
+                    Change::of_writes(definitions, &writes)?.check(&Principal::System, now)
                 {
                     let problem = format!(
                         "not rolled back, because {}; rollout failure: {problem}",
@@ -256,7 +256,7 @@ fn roll_back(
     why: impl FnOnce(u32) -> ChangeReason,
     now: Wall,
 ) -> Result<EditOutcome, EditError> {
-    let current = definitions.require_component(name)?;
+    definitions.require_component(name)?;
     let (to, doc) = revisions::rollback_target(definitions, name, to)?;
     let declared = definitions.image_volumes.of(name);
     let component = Component::parse_stored(name, &doc, declared).map_err(EditError::Invalid)?;
@@ -268,10 +268,7 @@ fn roll_back(
         false,
         now,
     )?;
-    Ok(EditOutcome {
-        reused: definitions.authors.of_revision(&component, current),
-        ..EditOutcome::of(writes)
-    })
+    Ok(EditOutcome::of(writes))
 }
 
 /// Builds the writes that store a new definition and record the replaced one in the revision

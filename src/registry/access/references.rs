@@ -1,0 +1,346 @@
+//! What a definition refers to, and whether that is within the projects of a token or a preview.
+
+use std::fmt;
+
+use super::{Change, Denied, Token};
+use crate::base::id::ComponentName;
+use crate::model::cfg::{CfgKey, CfgName};
+use crate::model::component::VolumeKind;
+use crate::model::source::{Http, Sqs, Trigger};
+use crate::model::{Component, Source};
+use crate::runtime::mesh_names::CALL_PORT;
+
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+
+/// The default port of the admin API, and the port of the service mesh.
+const RESERVED_PORTS: [u16; 2] = [8374, CALL_PORT];
+
+/// The prefix of the volumes that nodes name: their own, and those that images declare.
+const NODE_VOLUME_PREFIX: &str = "maelstrom-";
+
+/// Something that a definition uses, and that could belong to another project.
+#[derive(Debug)]
+pub(super) enum Reference<'a> {
+    Volume {
+        name: &'a str,
+        is_written: bool,
+    },
+    Network {
+        name: &'a str,
+        alias: &'a str,
+    },
+    Component(ComponentName),
+    /// A shared setting, and the queue that it is the key for.
+    Setting {
+        name: &'a CfgName,
+        queue: Option<&'a Sqs>,
+    },
+    /// A fixed port on the nodes.
+    Port(u16),
+    /// A queue that needs the nodes' credentials or their network access.
+    Queue(&'a Sqs),
+    Route(&'a Http),
+}
+
+impl Reference<'_> {
+    /// Whether a project may have this reference because it already has `old`.
+    fn is_granted_by(&self, old: &Self, is_own_network: impl Fn(&str) -> bool) -> bool {
+        let queue = |sqs: &Sqs| {
+            let place = (sqs.queue.clone(), sqs.endpoint.clone(), sqs.region.clone());
+            (place, sqs.prefix, sqs.uses_node_credentials())
+        };
+        match (self, old) {
+            (
+                Self::Volume { name, is_written },
+                Self::Volume {
+                    name: had,
+                    is_written: was,
+                },
+            ) => name == had && (*was || !is_written),
+            // A new alias on another project's network could take over one of its names.
+            (
+                Self::Network { name, alias },
+                Self::Network {
+                    name: had,
+                    alias: was,
+                },
+            ) => name == had && (alias == was || is_own_network(name)),
+            (Self::Component(name), Self::Component(had)) => name == had,
+            (
+                Self::Setting { name, queue: new },
+                Self::Setting {
+                    name: had,
+                    queue: was,
+                },
+            ) => name == had && new.map(queue) == was.map(queue),
+            (Self::Port(port), Self::Port(had)) => port == had,
+            (Self::Queue(new), Self::Queue(had)) => queue(new) == queue(had),
+            // Routes below a prefix inherit its access policy, even those of other projects.
+            (Self::Route(new), Self::Route(had)) => {
+                new.host == had.host && new.has_same_pattern(had) && new.guards == had.guards
+            }
+            _ => false,
+        }
+    }
+}
+
+impl fmt::Display for Reference<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Volume { name, .. } => write!(f, "volume {name}"),
+            Self::Network { name, .. } => write!(f, "network {name}"),
+            Self::Component(name) => write!(f, "component {name}"),
+            Self::Setting { name, .. } => write!(f, "the shared setting {name}"),
+            Self::Port(port) => write!(f, "port {port}"),
+            Self::Queue(sqs) => write!(f, "queue {}", sqs.queue),
+            Self::Route(http) => write!(f, "hostname {}", http.host.as_deref().unwrap_or("*")),
+        }
+    }
+}
+
+/// The projects that new references must stay within.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Scope<'a> {
+    Token(&'a Token),
+    Preview(&'a str),
+}
+
+impl Scope<'_> {
+    /// `what` completes the phrase "may not ...".
+    pub(super) fn deny(self, what: &str) -> Denied {
+        match self {
+            Self::Token(token) => token.deny(
+                what,
+                "use one of the project's own instead, or ask an admin to deploy this change first; this token can then deploy later updates",
+            ),
+            Self::Preview(name) => Denied {
+                message: format!("preview environment {name} is isolated, so it may not {what}"),
+                hint: "for previews, pass a Compose override file with -f that replaces this field or removes it with `!reset`".to_owned(),
+            },
+        }
+    }
+
+    /// Checks a reference that `project` does not have yet.
+    pub(super) fn check(
+        self,
+        change: &Change<'_>,
+        project: Option<&str>,
+        reference: &Reference<'_>,
+    ) -> Result<(), Denied> {
+        let before = change.before;
+        let deny = |reason: &str| Err(self.deny(&format!("use {reference}, which {reason}")));
+        let users: Vec<ComponentName> = match *reference {
+            Reference::Volume { name, .. } => {
+                let mut users = before.users(name);
+                // The image volumes of a removed component go to the next one of its name.
+                users.retain(|one| {
+                    before.component(one).is_some() || name.starts_with(NODE_VOLUME_PREFIX)
+                });
+                if users.is_empty() && name.starts_with(NODE_VOLUME_PREFIX) {
+                    return deny("has a reserved name");
+                }
+                users.into_iter().collect()
+            }
+            Reference::Network { name, .. } => {
+                let members = before.network_members(name);
+                members.map(|(member, _)| member.clone()).collect()
+            }
+            Reference::Component(ref name) => vec![name.clone()],
+            Reference::Setting { .. } => return deny("belongs to no project"),
+            Reference::Queue(sqs) if sqs.uses_node_credentials() => {
+                return deny("would be read with the nodes' AWS credentials");
+            }
+            Reference::Queue(_) => return deny("is on a server outside AWS and the cluster"),
+            Reference::Port(port) => {
+                if port < FIRST_UNPRIVILEGED_PORT
+                    || RESERVED_PORTS.contains(&port)
+                    || matches!(self, Self::Token(token) if token.node_ports.contains(&port))
+                {
+                    return deny("is reserved");
+                }
+                change.port_users(port)
+            }
+            Reference::Route(http) => change.host_users(http, self),
+        };
+        let mut owners = Vec::from_iter(users.iter().map(|name| change.project_of(name)));
+        if let Reference::Volume { name, .. } | Reference::Network { name, .. } = *reference
+            && owners.is_empty()
+        {
+            owners.push(before.project_named_in(name, project));
+        }
+        let is_outside = |owner: &&str| match self {
+            Self::Token(token) => token.may_change(before, owner).is_err(),
+            Self::Preview(name) => *owner != name,
+        };
+        match (owners.into_iter().find(is_outside), reference, project) {
+            (None, ..) => Ok(()),
+            (Some(_), Reference::Volume { .. } | Reference::Network { .. }, Some(project))
+                if users.is_empty() =>
+            {
+                deny(&format!("is not named {project}_NAME"))
+            }
+            (Some(owner), ..) => deny(&format!("belongs to project {owner}")),
+        }
+    }
+}
+
+impl Change<'_> {
+    /// Checks the references that the change adds to a project.
+    pub(super) fn check_references(&self, scope: Scope<'_>, project: &str) -> Result<(), Denied> {
+        let is_ours = |name: &ComponentName| self.project_of(name) == project;
+        let (members, unchanged) = (
+            Vec::from_iter(self.before.members(project)),
+            Self::new(self.before),
+        );
+        let sources = Vec::from_iter(self.old_sources().filter(|one| is_ours(&one.component)));
+        let granted = members.iter().flat_map(|one| unchanged.of_component(one));
+        let granted = granted.chain(sources.iter().flat_map(|one| unchanged.of_source(one)));
+        let granted = Vec::from_iter(granted);
+
+        // Without its own setting, an unchanged definition falls back to the shared one.
+        let kept = members
+            .iter()
+            .filter(|one| !self.components.contains_key(&one.name));
+        let components = kept.copied().chain(self.components.values().flatten());
+        let components = components.filter(|one| is_ours(&one.name));
+        let mut wanted = Vec::from_iter(components.flat_map(|one| self.of_component(one)));
+        let new_sources = self
+            .sources
+            .values()
+            .flatten()
+            .filter(|one| is_ours(&one.component));
+        wanted.extend(new_sources.flat_map(|one| self.of_source(one)));
+        // A release changes the settings before the sources, and its author can stall it in between.
+        let remaining = sources
+            .iter()
+            .filter(|one| !matches!(self.sources.get(&one.name), Some(None)));
+        wanted.extend(remaining.flat_map(|one| self.of_source(one)).filter(|one| {
+            matches!(one, Reference::Setting { name, .. } if self.before.settings.get(&shared(name)).is_some())
+        }));
+        wanted.extend(self.seeded.iter().map(|name| Reference::Volume {
+            name,
+            is_written: true,
+        }));
+
+        let is_own_network =
+            |name: &str| self.before.project_named_in(name, Some(project)) == project;
+        wanted
+            .iter()
+            .filter(|new| {
+                !granted
+                    .iter()
+                    .any(|old| new.is_granted_by(old, is_own_network))
+            })
+            .try_for_each(|new| scope.check(self, Some(project), new))
+    }
+
+    pub(super) fn of_component<'c>(&self, component: &'c Component) -> Vec<Reference<'c>> {
+        let volumes = component
+            .volumes
+            .iter()
+            .filter(|one| one.kind == VolumeKind::Volume);
+        let mut all = Vec::from_iter(volumes.map(|one| Reference::Volume {
+            name: &one.source,
+            is_written: !one.read_only || one.seed.is_some(),
+        }));
+        all.extend(
+            component
+                .network_aliases
+                .iter()
+                .map(|one| Reference::Network {
+                    name: &one.network,
+                    alias: &one.name,
+                }),
+        );
+        let used = component.uses.iter().chain(&component.peers);
+        let callees = used.map(|one| &one.component).chain(&component.before);
+        all.extend(
+            callees
+                .chain(&component.dead_letter)
+                .cloned()
+                .map(Reference::Component),
+        );
+        all.extend(host_ports(component).map(Reference::Port));
+        let settings = component.cfg.iter().map(|one| &one.name);
+        let settings = settings.filter(|name| !self.has_own_setting(&component.name, name));
+        all.extend(settings.map(|name| Reference::Setting { name, queue: None }));
+        all
+    }
+
+    pub(super) fn of_source<'c>(&self, source: &'c Source) -> Vec<Reference<'c>> {
+        let (settings, queue) = (source.credentials().into_iter(), source.sqs());
+        let settings = settings.filter(|name| !self.has_own_setting(&source.component, name));
+        let mut all = Vec::from_iter(settings.map(|name| Reference::Setting { name, queue }));
+        all.extend(source.dependency().map(Reference::Component));
+        all.extend(match &source.trigger {
+            Trigger::Http(http) => Some(Reference::Route(http)),
+            Trigger::Tcp(tcp) => tcp.listen.map(|port| Reference::Port(port.get())),
+            // The requests come from the node, which reaches more than a container does.
+            Trigger::Sqs(sqs) => {
+                let is_external = sqs.endpoint.is_some() && sqs.server().is_none();
+                (is_external || sqs.uses_node_credentials()).then_some(Reference::Queue(sqs))
+            }
+            Trigger::Cron(_) => None,
+        });
+        all
+    }
+
+    /// Whether a component has its own value for a setting after the change.
+    fn has_own_setting(&self, component: &ComponentName, name: &CfgName) -> bool {
+        let key = CfgKey {
+            component: Some(component.clone()),
+            name: name.clone(),
+        };
+        let written = self.settings.get(&key).copied();
+        written.unwrap_or_else(|| self.before.settings.get(&key).is_some())
+    }
+
+    fn port_users(&self, port: u16) -> Vec<ComponentName> {
+        let listens = |source: &&Source| matches!(&source.trigger, Trigger::Tcp(tcp) if tcp.listen.is_some_and(|one| one.get() == port));
+        let sources = self.old_sources().filter(listens).map(|one| &one.component);
+        let programs = self.old_components();
+        let programs = programs.filter(|one| host_ports(one).any(|used| used == port));
+        sources
+            .chain(programs.map(|one| &one.name))
+            .cloned()
+            .collect()
+    }
+
+    /// The components whose routes, even disabled ones, match a hostname that `new` matches.
+    fn host_users(&self, new: &Http, scope: Scope<'_>) -> Vec<ComponentName> {
+        let overlaps = |source: &&Source| {
+            let Trigger::Http(old) = &source.trigger else {
+                return false;
+            };
+            match (&old.host, &new.host) {
+                (Some(old), Some(new)) => matches_host(old, new) || matches_host(new, old),
+                // A route without a host serves unknown hostnames, which a preview does not guard.
+                (None, Some(_)) => matches!(scope, Scope::Token(_)),
+                (_, None) => true,
+            }
+        };
+        let routes = self.old_sources().filter(overlaps);
+        routes.map(|one| one.component.clone()).collect()
+    }
+}
+
+fn shared(name: &CfgName) -> CfgKey {
+    CfgKey {
+        component: None,
+        name: name.clone(),
+    }
+}
+
+/// The fixed ports that a component opens on its node.
+fn host_ports(component: &Component) -> impl Iterator<Item = u16> {
+    let published = component.workload.published_ports().iter();
+    component
+        .declared_ports()
+        .filter(|_| component.uses_host_network())
+        .chain(published.map(|mapping| mapping.host_port.get()))
+}
+
+fn matches_host(pattern: &str, host: &str) -> bool {
+    let domain = pattern.strip_prefix('*');
+    domain.map_or(pattern == host, |domain| host.ends_with(domain))
+}
