@@ -26,6 +26,8 @@ pub mod man;
 #[path = "../tests/support/reference.rs"]
 #[cfg(all(test, feature = "client"))]
 pub(crate) mod reference;
+#[cfg(feature = "daemon")]
+pub(crate) mod tcp_peer;
 #[cfg(feature = "client")]
 pub(crate) mod tcp_table;
 #[cfg(feature = "daemon")]

@@ -56,9 +56,6 @@ pub struct InstanceSpec {
     pub version: String,
     /// The settings of the instance with their values.
     pub cfg: Vec<SettingValue>,
-    /// The API tokens that wrote the instance's inputs. Opaque to the runtime, which stores them
-    /// for the service mesh.
-    pub authors: Vec<serde_json::Value>,
 }
 
 impl InstanceSpec {
@@ -92,7 +89,6 @@ impl InstanceSpec {
             component,
             version,
             cfg,
-            authors: Vec::new(),
         }
     }
 
@@ -147,7 +143,6 @@ impl InstanceSpec {
             component: Arc::new(component.expect("a component")),
             version: "v1".into(),
             cfg: Vec::new(),
-            authors: Vec::new(),
         }
     }
 }
@@ -373,6 +368,12 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// The secret without which the supervisor of a job or function accepts no request.
+    fn supervisor_secret(&self, id: &InstanceId) -> String {
+        let _ = id;
+        String::new()
+    }
+
     /// Sets the source of `pull: cluster` images and `files` mounts. Called once, before the first
     /// start.
     fn set_blobs(&self, blobs: std::sync::Weak<dyn BlobFetcher>) {
@@ -398,20 +399,6 @@ pub trait Runtime: fmt::Debug + Send + Sync + 'static {
         let mut error = RuntimeError::new(Phase::Pull, reason);
         error.unavailable = true;
         Box::pin(async { Err(error) })
-    }
-
-    /// Checks that the registry serves an image to its own credentials, or anonymously. Uses
-    /// neither the node's login nor its image cache.
-    fn verify_pull_access<'a>(
-        &'a self,
-        image: &'a Image,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        let _ = image;
-        let reason = format!(
-            "this node's {} runtime cannot query image registries",
-            self.name()
-        );
-        Box::pin(async { Err(RuntimeError::new(Phase::Pull, reason)) })
     }
 
     /// Lists the images on this node by tag or digest. Returns `None` if the runtime does not

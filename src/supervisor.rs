@@ -15,7 +15,6 @@ pub mod gate;
 mod job;
 mod log;
 mod mounts;
-pub mod peer;
 mod process;
 mod server;
 mod settings;
@@ -31,6 +30,7 @@ use std::process::{Command, ExitCode};
 pub use function::NOT_STARTED;
 #[cfg(feature = "fuzz")]
 pub(crate) use function::fuzz;
+pub use server::SECRET_HEADER;
 pub use settings::VARIABLE;
 use settings::{MeshSettings, Settings, SupervisorMode};
 

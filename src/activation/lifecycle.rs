@@ -103,8 +103,9 @@ impl Activation {
         if !self.queue.is_empty() && !instance.is_adopted {
             meter.count_cold_start(phases);
         }
-        let endpoint =
+        let mut endpoint =
             Endpoint::with_timings(id.clone(), address, limit, timings).with_meter(meter);
+        endpoint.is_supervised = instance.component.kind.is_supervised();
         if needs_slow_start || instance.is_adopted {
             endpoint.limiter.lock().begin_slow_start();
         }
@@ -511,12 +512,13 @@ impl Activation {
             ));
         } else if frozen {
             instance.state = State::Frozen;
-            let endpoint = Endpoint::with_timings(
+            let mut endpoint = Endpoint::with_timings(
                 id.clone(),
                 address,
                 self.component.max_concurrency().get(),
                 instance.timings,
             );
+            endpoint.is_supervised = self.component.kind.is_supervised();
             endpoint.close();
             instance.endpoint = Some(Arc::new(endpoint.with_meter(meter)));
         } else {

@@ -43,7 +43,7 @@ pub(in crate::model) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
 pub use mesh::{NetworkAlias, NetworkLink, Protocol, ServiceDependency};
 pub use node_binding::NodeBinding;
-pub use privileges::{Privilege, PrivilegeClass, PrivilegeKind};
+pub use privileges::{Privilege, PrivilegeKind};
 pub use publish::PortMapping;
 pub(in crate::model) use values::component_name;
 pub(in crate::model) use volumes::absolute_path;
@@ -287,6 +287,11 @@ pub fn function_arn(name: &ComponentName) -> String {
 }
 
 impl Kind {
+    /// Whether instances receive their events through a supervisor.
+    pub const fn is_supervised(self) -> bool {
+        matches!(self, Self::Job | Self::Function)
+    }
+
     /// Grace period for an instance to exit after its event times out. The supervisor sends a job
     /// SIGTERM, then SIGKILL 10 s later.
     pub const fn end_grace(self) -> Duration {

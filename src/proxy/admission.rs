@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use http::HeaderValue;
 use tokio::sync::SemaphorePermit;
 
 use crate::activation::endpoints::{Endpoint, EndpointSet};
@@ -66,6 +67,12 @@ pub trait Admission: fmt::Debug + Send + Sync + 'static {
     /// The queue is full, the deadline passed, the start failed, or the node is draining.
     fn wait(&self, request: PermitRequest)
     -> Pin<Box<dyn Future<Output = WaitResult> + Send + '_>>;
+
+    /// The secret that the supervisor of a local job or function expects with each request.
+    fn supervisor_secret(&self, instance: &InstanceId) -> Option<HeaderValue> {
+        let _ = instance;
+        None
+    }
 
     /// This node's ID, if it is part of a multi-node cluster.
     fn node(&self) -> Option<NodeId> {

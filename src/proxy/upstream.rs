@@ -74,8 +74,8 @@ impl UpstreamAddress {
         }?;
         let socket = DescriptorClass::Client.admit(socket)?;
         if !self.is_main && rustix::process::geteuid().is_root() {
-            // Connect as `nobody`: a definition could target the admin API or a supervisor, which
-            // trust root-owned sockets.
+            // Connect as `nobody`: a definition could target the admin API, which trusts
+            // root-owned sockets.
             std::os::unix::fs::fchown(&socket, Some(NOBODY), None)?;
         }
         socket.connect(self.address).await

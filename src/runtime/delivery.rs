@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 use crate::model::component::LOCALHOST;
+use crate::supervisor::SECRET_HEADER;
 
 /// Header names for job status queries; must match `src/supervisor/job.rs`.
 const STATUS_QUERY_HEADER: &str = "maelstrom-taken";
@@ -47,11 +48,13 @@ pub enum TerminationSignal {
 /// another event or does not respond.
 pub async fn query_job(
     address: SocketAddr,
+    secret: &str,
     id: &str,
     end: Option<TerminationSignal>,
 ) -> Option<JobState> {
     let exchanged = async {
         let mut request = http::Request::get("/").header(HOST, LOCALHOST);
+        request = request.header(SECRET_HEADER, secret);
         request = request.header(STATUS_QUERY_HEADER, id);
         if let Some(signal) = end {
             request = request.header(

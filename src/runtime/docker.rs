@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::exec::Pipes;
 use super::files::InstanceFiles;
 use super::freezer::Freezer;
+use super::supervisor::SupervisorKey;
 use super::{
     AdoptedInstance, BlobFetcher, BoxFuture, ComposeMount, ImageDigest, InstanceOwner,
     InstanceSpec, LogStore, ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent,
@@ -92,6 +93,7 @@ struct Shared {
     pulls: ImagePuller,
     images: ImageCache,
     files: InstanceFiles,
+    supervisor_key: SupervisorKey,
     network: PrivateNetwork,
     /// The engine's data root, if the engine runs on this host.
     data_root: Option<PathBuf>,
@@ -162,6 +164,7 @@ impl DockerRuntime {
             pulls: ImagePuller::default(),
             images: ImageCache::default(),
             files: InstanceFiles::new(&owner),
+            supervisor_key: SupervisorKey::open(data_dir)?,
             network: PrivateNetwork::default(),
             log_driver: info.logging_driver.unwrap_or_default(),
             processor: match info.architecture.as_deref() {
@@ -233,6 +236,10 @@ impl Runtime for DockerRuntime {
         Some(&self.0.files)
     }
 
+    fn supervisor_secret(&self, id: &InstanceId) -> String {
+        self.0.supervisor_key.secret(id)
+    }
+
     fn set_blobs(&self, blobs: std::sync::Weak<dyn BlobFetcher>) {
         _ = self.0.pulls.blobs.set(blobs);
     }
@@ -257,13 +264,6 @@ impl Runtime for DockerRuntime {
 
     fn digest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Result<ImageDigest, RuntimeError>> {
         Box::pin(digest::digest(&self.0.client, image))
-    }
-
-    fn verify_pull_access<'a>(
-        &'a self,
-        image: &'a Image,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        Box::pin(digest::verify_pull_access(&self.0.client, image))
     }
 
     fn images(&self) -> BoxFuture<'_, Option<Vec<String>>> {

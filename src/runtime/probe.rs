@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::model::component::{Component, HealthCheckConfig, Kind, LOCALHOST, Workload};
 use crate::runtime::CheckError;
+use crate::supervisor::SECRET_HEADER;
 
 /// Initial retry delay. Processes can be ready about 1 ms after spawning, and a refused local
 /// connection costs only 20 µs.
@@ -154,11 +155,12 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(1);
 const EVENT_TAKEN_HEADER: &str = "maelstrom-taken";
 
 /// Whether the job at this address confirms that it is still waiting for its event.
-pub async fn waits_for_event(address: SocketAddr) -> bool {
+pub async fn waits_for_event(address: SocketAddr, secret: &str) -> bool {
     let exchanged = async {
         let stream = TcpStream::connect(address).await.ok()?;
         let request = http::Request::get("/")
             .header(http::header::HOST, LOCALHOST)
+            .header(SECRET_HEADER, secret)
             .header(EVENT_TAKEN_HEADER, "?")
             .body(Empty::<Bytes>::new())
             .ok()?;

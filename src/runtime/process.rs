@@ -35,6 +35,7 @@ use super::files::{FileAccess, InstanceFiles, SettingsFiles};
 use super::freezer;
 use super::logs::LogStore;
 use super::mesh_names::MeshNames;
+use super::supervisor::SupervisorKey;
 use super::{
     AdoptedInstance, BlobFetcher, BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, Progress,
     ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, listening, supervisor,
@@ -96,6 +97,7 @@ struct Inner {
     /// Host-wide OOM kill count at the last instance exit.
     out_of_memory_kills: AtomicU64,
     files: InstanceFiles,
+    supervisor_key: SupervisorKey,
     blobs: OnceLock<Weak<dyn BlobFetcher>>,
     running: Mutex<BTreeMap<InstanceId, Arc<RunningProcess>>>,
     detached: CancellationToken,
@@ -178,6 +180,7 @@ impl ProcessRuntime {
             events,
             out_of_memory_kills: AtomicU64::new(tree::out_of_memory_kills()),
             files: InstanceFiles::new(&owner),
+            supervisor_key: SupervisorKey::open(data_dir)?,
             blobs: OnceLock::new(),
             running: Mutex::default(),
             detached: CancellationToken::new(),
@@ -315,6 +318,7 @@ impl Inner {
         let mut command = command::build(
             spec,
             &self.owner,
+            &self.supervisor_key,
             address,
             instance_dir,
             settings_files,
@@ -375,6 +379,7 @@ impl Inner {
         command::build(
             &spec,
             owner,
+            &self.supervisor_key,
             started,
             &instance_dir,
             &settings_files,
@@ -733,6 +738,10 @@ impl Runtime for ProcessRuntime {
 
     fn files(&self) -> Option<&InstanceFiles> {
         Some(&self.0.files)
+    }
+
+    fn supervisor_secret(&self, id: &InstanceId) -> String {
+        self.0.supervisor_key.secret(id)
     }
 
     fn set_blobs(&self, blobs: Weak<dyn BlobFetcher>) {

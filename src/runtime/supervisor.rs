@@ -2,6 +2,7 @@
 //! child, delivers events and reports the exit status. Other instances also launch through it if
 //! they use the service mesh.
 
+use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
@@ -9,11 +10,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
+use ring::hmac;
+use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::{Value, json};
 
+use super::RuntimeError;
 use super::mesh_names::{CALL_PORT, MeshNames};
+use crate::base::atomic_file::{self, Durability};
+use crate::base::id::InstanceId;
 use crate::model::Component;
 use crate::model::component::Kind;
+use crate::model::failure::Phase;
 
 pub(super) use crate::supervisor::VARIABLE;
 
@@ -23,9 +30,37 @@ const BINARY_NAME: &str = "maelstrom-supervisor";
 /// Path of the current executable.
 const SELF_EXE: &str = "/proc/self/exe";
 
-/// Whether instances of this component have a supervisor.
-pub(super) fn is_needed(component: &Component) -> bool {
-    matches!(component.kind, Kind::Job | Kind::Function)
+/// The key from which this node derives the secret of each supervisor. It is stored, so that the
+/// next daemon can talk to the instances that it adopts.
+#[derive(Debug)]
+pub(super) struct SupervisorKey(hmac::Key);
+
+impl SupervisorKey {
+    /// Reads the key from the data directory, or creates it.
+    pub(super) fn open(data_dir: &Path) -> Result<Self, RuntimeError> {
+        let path = data_dir.join("supervisor.key");
+        let failed = |error: io::Error| {
+            let reason = format!("cannot read or create {}: {error}", path.display());
+            RuntimeError::new(Phase::Start, reason)
+        };
+        let mut key = [0; 32];
+        match fs::read(&path) {
+            Ok(stored) if stored.len() == key.len() => key.copy_from_slice(&stored),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            // A power failure may truncate the file, but it also ends the instances.
+            Ok(_) | Err(_) => {
+                let filled = SystemRandom::new().fill(&mut key);
+                filled.map_err(|_| failed(io::Error::other("no random bytes are available")))?;
+                atomic_file::write(&path, &key, Durability::Buffered).map_err(failed)?;
+            }
+        }
+        Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &key)))
+    }
+
+    /// An instance can read its own secret, which tells it nothing about any other.
+    pub(super) fn secret(&self, id: &InstanceId) -> String {
+        hex::encode(hmac::sign(&self.0, id.as_str().as_bytes()))
+    }
 }
 
 /// Returns the supervisor for local processes: the standalone binary if installed, else maelstromd
@@ -76,6 +111,7 @@ pub(super) fn may_mount() -> Result<(), &'static io::Error> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LaunchOptions<'a> {
     pub(super) listen: SocketAddr,
+    pub(super) secret: &'a str,
     /// Whether stdin is a socket already listening on `listen`.
     pub(super) is_listening: bool,
     pub(super) exit_file: Option<&'a Path>,
@@ -118,11 +154,8 @@ pub(super) fn config(
     } = component;
     let mut config = json!({
         "listen": place.listen, "is_listening": place.is_listening, "exit_file": place.exit_file,
-        "calls": calls,
+        "calls": calls, "secret": place.secret,
     });
-    if place.listen.ip().is_loopback() {
-        config["node_user"] = rustix::process::geteuid().as_raw().into();
-    }
     if *kind == Kind::Function {
         // AWS's "MB" means MiB.
         let memory = component.memory_limit.unwrap_or(component.memory_reserve) >> 20;

@@ -52,13 +52,9 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         .map_err(|error| SupervisorError::Listen(any_port, error))?;
     let instance = Rc::new(FunctionInstance::new(settings.function.clone()));
     let calls = Rc::clone(&instance);
-    // Restrict the Runtime API to the function's own user.
-    let user = settings
-        .node_user
-        .map(|_| rustix::process::geteuid().as_raw());
     tokio::task::spawn_local(async move {
         let connection = |stream| runtime_api::connection(Rc::clone(&calls), stream);
-        let _: Infallible = server::accept(api, user, connection).await;
+        let _: Infallible = server::accept(api, connection).await;
     });
     let variables = environment::variables(&instance.settings, command, address);
     tokio::task::spawn_local(runtime_process::keep_running(
@@ -80,7 +76,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
             }
             Ok(0)
         }
-        result = serve(&instance, socket, settings.node_user) => result.map_err(listen),
+        result = serve(&instance, socket, settings) => result.map_err(listen),
     };
     instance.kill();
     result
@@ -102,10 +98,11 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
 async fn serve(
     instance: &Rc<FunctionInstance>,
     socket: TcpSocket,
-    user: Option<u32>,
+    settings: &Settings,
 ) -> io::Result<u8> {
     instance.ready().await;
     let listener = socket.listen(BACKLOG)?;
-    let connection = |stream| events::connection(Rc::clone(instance), stream);
-    match server::accept(listener, user, connection).await {}
+    let connection =
+        |stream| events::connection(Rc::clone(instance), settings.secret.clone(), stream);
+    match server::accept(listener, connection).await {}
 }

@@ -68,6 +68,7 @@ struct JobEvent {
 
 /// One-shot gate that admits the first event and rejects the rest.
 struct EventGate {
+    secret: Option<String>,
     event: RefCell<Option<oneshot::Sender<JobEvent>>>,
     /// The [`DELIVERY_ID`] of the event.
     delivery: RefCell<Option<HeaderValue>>,
@@ -103,6 +104,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
     let listener = listener.map_err(|error| SupervisorError::Listen(settings.listen, error))?;
     let (sender, event) = oneshot::channel();
     let gate = Rc::new(EventGate {
+        secret: settings.secret.clone(),
         event: RefCell::new(Some(sender)),
         delivery: RefCell::default(),
         closed: Notify::new(),
@@ -115,10 +117,10 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         end_signal: Cell::new(Signal::TERM),
         sent: Rc::default(),
     });
-    let (opened, user) = (Rc::clone(&gate), settings.node_user);
+    let opened = Rc::clone(&gate);
     tokio::task::spawn_local(async move {
         let connection = |stream| Rc::clone(&opened).connection(stream);
-        let _: Infallible = server::accept(listener, user, connection).await;
+        let _: Infallible = server::accept(listener, connection).await;
     });
     let event = tokio::select! {
         Ok(event) = event => event,
@@ -317,7 +319,7 @@ impl EventGate {
         let sent = Rc::clone(&self.sent);
         let stream = CountingStream { stream, sent };
         let purpose = Cell::new(RequestKind::StatusQuery);
-        server::serve(stream, false, |request| {
+        server::serve(stream, false, self.secret.as_deref(), |request| {
             self.handle_request(request, &purpose)
         })
         .await;

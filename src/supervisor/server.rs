@@ -15,7 +15,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
 use super::body::{IncompleteBody, ResponseBody};
-use super::peer;
+
+/// The header with which the node proves that a request is its own.
+pub const SECRET_HEADER: &str = "maelstrom-supervisor-secret";
 
 /// Maximum open connections: one per event, plus probes and a few from the function.
 const CONNECTIONS_MAX: usize = 512;
@@ -29,32 +31,18 @@ pub(super) const FIELDS_MAX: usize = 512;
 /// Backoff after an accept error such as `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Accept loop that runs `connection` for each client. If `user` is set, only that UID and root are
-/// admitted.
+/// Accept loop that runs `connection` for each client.
 pub(super) async fn accept<F>(
     listener: TcpListener,
-    user: Option<u32>,
     mut connection: impl FnMut(TcpStream) -> F,
 ) -> Infallible
 where
     F: Future<Output = ()> + 'static,
 {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let only = user.zip(
-        listener
-            .local_addr()
-            .ok()
-            .filter(|local| peer::is_supported(*local)),
-    );
-    let is_unauthorized = |from| {
-        only.is_some_and(|(user, local)| {
-            !peer::user_of(from, local).is_ok_and(|found| [0, user].contains(&found))
-        })
-    };
     loop {
         let permit = Arc::clone(&slots).acquire_owned().await;
         match listener.accept().await {
-            Ok((_, from)) if is_unauthorized(from) => {}
             Ok((stream, _)) => {
                 _ = stream.set_nodelay(true);
                 let connection = connection(stream);
@@ -69,14 +57,23 @@ where
 }
 
 /// Serves a connection until it closes. There is no timeout, since runtime clients long-poll
-/// indefinitely.
+/// indefinitely. If there is a `secret`, a request without it closes the connection.
 pub(super) async fn serve<F>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     keep_alive: bool,
+    secret: Option<&str>,
     handler: impl Fn(Request<Incoming>) -> F,
 ) where
     F: Future<Output = Result<Response<ResponseBody>, IncompleteBody>>,
 {
+    let service = service_fn(|mut request: Request<Incoming>| {
+        // Removed, so that the secret does not become part of the event.
+        let sent = request.headers_mut().remove(SECRET_HEADER);
+        let is_allowed =
+            secret.is_none_or(|secret| sent.is_some_and(|sent| is_same(sent.as_bytes(), secret)));
+        let response = is_allowed.then(|| handler(request));
+        async move { response.ok_or(IncompleteBody)?.await }
+    });
     // Ignore connection errors: the client and the request handler each observe the failure
     // themselves.
     _ = http1::Builder::new()
@@ -84,6 +81,13 @@ pub(super) async fn serve<F>(
         .max_buf_size(HEAD_MAX)
         .max_headers(FIELDS_MAX)
         .header_read_timeout(None)
-        .serve_connection(TokioIo::new(stream), service_fn(handler))
+        .serve_connection(TokioIo::new(stream), service)
         .await;
+}
+
+/// Compares all bytes, so that the time taken does not reveal how much of a guess is right.
+fn is_same(sent: &[u8], secret: &str) -> bool {
+    let pairs = sent.iter().zip(secret.as_bytes());
+    let difference = pairs.fold(0, |bits, (one, other)| bits | (one ^ other));
+    sent.len() == secret.len() && difference == 0
 }

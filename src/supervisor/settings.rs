@@ -47,9 +47,10 @@ pub(super) struct Settings {
     /// `argv[0]` override for [`SupervisorMode::Exec`].
     #[serde(default)]
     pub(super) arg0: Option<String>,
-    /// The daemon's UID, set if other local users can reach `listen`.
+    /// What the node sends with each request, because others can reach `listen` too. Absent only if
+    /// the daemon is older than this binary, as it is during an upgrade.
     #[serde(default)]
-    pub(super) node_user: Option<u32>,
+    pub(super) secret: Option<String>,
 }
 
 fn nowhere() -> SocketAddr {
@@ -158,7 +159,7 @@ mod tests {
         let settings = Settings {
             calls: None,
             arg0: None,
-            node_user: None,
+            secret: None,
             kind: SupervisorMode::Job,
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             is_listening: false,

@@ -20,7 +20,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use cluster::Cluster;
-use cluster::daemon::{Daemon, first_200, free_port, get, millis, quantile};
+use cluster::daemon::{Daemon, exchange, first_200, free_port, millis, quantile};
 
 const PROCESS_ROUNDS: usize = 60;
 /// Rounds of the event latency measurement. Many are needed, since events take under a millisecond
@@ -168,10 +168,21 @@ fn events(measurements: &mut Measurements) {
         .as_str()
         .and_then(|text| text.parse().ok())
         .expect("one");
+    // Derive the instance's secret as the node does.
+    let key = std::fs::read(daemon.dir.join("supervisor.key")).expect("a key");
+    let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key);
+    let id = daemon.instances()[0]["id"].clone();
+    let secret = ring::hmac::sign(&key, id.as_str().expect("an ID").as_bytes());
+    let event = format!(
+        "GET / HTTP/1.1\r\nHost: function.localhost\r\nConnection: close\r\n\
+         maelstrom-supervisor-secret: {}\r\n\r\n",
+        hex::encode(secret)
+    );
     let (mut raw, mut ours) = (Vec::new(), Vec::new());
     for round in 0..=EVENT_ROUNDS {
         let start = Instant::now();
-        assert_eq!(get(instance, "function.localhost"), 200);
+        let stream = std::net::TcpStream::connect(instance).expect("accepted");
+        assert_eq!(exchange(stream, &event).0, 200);
         let baseline = start.elapsed();
         let start = Instant::now();
         assert_eq!(daemon.get("function.localhost"), 200);

@@ -171,7 +171,6 @@ impl RuntimeHarness {
             component: Arc::new(component),
             version: "v7".into(),
             cfg: Vec::new(),
-            authors: Vec::new(),
         }
     }
 

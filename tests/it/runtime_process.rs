@@ -104,7 +104,6 @@ async fn start_error(workload: Workload, port: Option<NonZeroU16>) -> String {
         component,
         version: "1".into(),
         cfg: Vec::new(),
-        authors: Vec::new(),
     };
     let error = runtime
         .start(&spec, quiet())
@@ -184,7 +183,6 @@ async fn a_component_does_not_inherit_the_daemons_protection_from_the_oom_killer
         component,
         version: "1".into(),
         cfg: Vec::new(),
-        authors: Vec::new(),
     };
     let started = runtime.start(&spec, quiet()).await.expect("it starts");
     let score = std::fs::read_to_string(format!("/proc/{}/oom_score_adj", started.handle))

@@ -683,7 +683,6 @@ impl<B: RuntimeFixture> RuntimeHarness<B> {
             component: Arc::new(component),
             version: "v1".into(),
             cfg: Vec::new(),
-            authors: Vec::new(),
         }
     }
 

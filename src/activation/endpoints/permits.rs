@@ -62,6 +62,8 @@ const LIMIT_MAX: u32 = RETIRING - 1;
 pub struct Endpoint {
     pub instance: InstanceId,
     pub address: SocketAddr,
+    /// Whether a supervisor listens at the address. The component's kind may have changed since.
+    pub is_supervised: bool,
     pub timings: StartTimings,
     /// Metrics of the instance's revision.
     pub meter: Arc<Meter>,
@@ -112,6 +114,7 @@ impl Endpoint {
         Self {
             instance,
             address,
+            is_supervised: false,
             timings,
             meter: Arc::default(),
             health: PassiveHealth::default(),
@@ -140,7 +143,8 @@ impl Endpoint {
 
     /// The endpoint of a job that was running before this daemon started.
     pub fn of_running_job(instance: InstanceId, address: SocketAddr, now: Mono) -> Self {
-        let endpoint = Self::new(instance, address, 1, now);
+        let mut endpoint = Self::new(instance, address, 1, now);
+        endpoint.is_supervised = true;
         endpoint.try_acquire();
         endpoint.take();
         endpoint

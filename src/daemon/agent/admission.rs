@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use http::HeaderValue;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 
 use super::task::{INBOX_CAPACITY, Message};
@@ -29,6 +30,7 @@ use crate::proxy::admission::{
 };
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::Catalog;
+use crate::runtime::Runtime;
 
 /// Maximum number of events that wait for restarting nodes and volume handovers.
 const RESTART_WAITERS_MAX: usize = 4096;
@@ -45,6 +47,7 @@ pub(crate) struct AdmissionHandle {
     view: Arc<ClusterView>,
     catalog: Arc<Catalog>,
     cluster: Cluster,
+    runtime: Arc<dyn Runtime>,
     restart_waiters: Semaphore,
 }
 
@@ -56,6 +59,7 @@ impl AdmissionHandle {
         view: Arc<ClusterView>,
         catalog: Arc<Catalog>,
         cluster: Cluster,
+        runtime: Arc<dyn Runtime>,
     ) -> Self {
         Self {
             messages,
@@ -65,6 +69,7 @@ impl AdmissionHandle {
             view,
             catalog,
             cluster,
+            runtime,
             restart_waiters: Semaphore::new(RESTART_WAITERS_MAX),
         }
     }
@@ -149,6 +154,10 @@ impl Admission for AdmissionHandle {
 
     fn random(&self) -> u64 {
         fastrand::u64(..)
+    }
+
+    fn supervisor_secret(&self, instance: &InstanceId) -> Option<HeaderValue> {
+        self.runtime.supervisor_secret(instance).try_into().ok()
     }
 
     fn wait(

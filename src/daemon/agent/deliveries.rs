@@ -18,6 +18,7 @@ use crate::model::component::Kind;
 use crate::proxy::Timing;
 use crate::proxy::components::ComponentLookup as _;
 use crate::registry::catalog::Catalog;
+use crate::runtime::Runtime;
 use crate::runtime::delivery::{self, JobState, TerminationSignal};
 use crate::source::delivery::{DeliveryLookup, DeliveryStatus, SEARCH_TIMEOUT};
 use crate::source::event_sender::EventResponse;
@@ -48,6 +49,7 @@ pub(crate) struct JobSearch {
     pub(crate) clock: Clock,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) cluster: Cluster,
+    pub(crate) runtime: Arc<dyn Runtime>,
 }
 
 impl JobSearch {
@@ -68,7 +70,9 @@ impl JobSearch {
             .iter()
             .flat_map(|list| list.iter())
             .map(|endpoint| async move {
-                let state = delivery::query_job(endpoint.address, &call.id, call.end).await?;
+                let secret = self.runtime.supervisor_secret(&endpoint.instance);
+                let state =
+                    delivery::query_job(endpoint.address, &secret, &call.id, call.end).await?;
                 Some(JobLocation {
                     instance: endpoint.instance.clone(),
                     state,

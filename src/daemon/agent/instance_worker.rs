@@ -461,7 +461,8 @@ impl InstanceTask {
                 // An adopted job may already be handling an event, so report it ready only if it is
                 // still waiting.
                 WorkerCommand::Watch { component, address } if component.kind == Kind::Job => {
-                    if probe::waits_for_event(address).await {
+                    let secret = self.worker_context.runtime.supervisor_secret(&self.id);
+                    if probe::waits_for_event(address, &secret).await {
                         self.report(ActivationInput::Ready(self.id.clone())).await;
                     }
                 }

@@ -152,6 +152,7 @@ pub(crate) fn start(
         Arc::clone(&view),
         Arc::clone(catalog),
         cluster.clone(),
+        Arc::clone(&runtime.runtime),
     ));
     let options = proxy::Options {
         trusted_proxies: config.trusted_proxies.clone(),
@@ -163,6 +164,7 @@ pub(crate) fn start(
         clock,
         catalog: Arc::clone(catalog),
         cluster: cluster.clone(),
+        runtime: Arc::clone(&runtime.runtime),
     });
     let event_log = Arc::new(EventLog::new(me, config.name.as_str(), &runtime.logs));
     let event_sender = EventSender::new(

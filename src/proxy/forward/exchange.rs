@@ -18,6 +18,7 @@ use crate::proxy::body::{Payload, UploadProgress};
 use crate::proxy::headers;
 use crate::proxy::retry::AttemptError;
 use crate::proxy::upstream::{ConnectError, Upstream, UpstreamAddress, UpstreamHandle};
+use crate::supervisor::SECRET_HEADER;
 
 /// Response delay on a new connection that suggests a serial server, such as Python's `HTTPServer`,
 /// waiting for another connection to close.
@@ -49,6 +50,13 @@ impl HttpSender<'_> {
         };
         let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let instance = &permit.endpoint().instance;
+        // On the host network, any other port may belong to someone else.
+        if permit.endpoint().is_supervised
+            && to.is_main
+            && let Some(secret) = admission.supervisor_secret(instance)
+        {
+            request.headers_mut().insert(SECRET_HEADER, secret);
+        }
         let pool = self
             .forwarder
             .pool

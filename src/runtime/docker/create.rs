@@ -371,19 +371,21 @@ pub(super) fn add_supervisor(
     spec: &InstanceSpec,
     metadata: &ImageMetadata,
     port: u16,
+    secret: &str,
     mesh_config: Option<Value>,
 ) {
     let component = &*spec.component;
     wrap_command(body, SUPERVISOR, component, metadata);
     let launch_options = supervisor::LaunchOptions {
         listen: (Ipv4Addr::UNSPECIFIED, port).into(),
+        secret,
         is_listening: false,
         exit_file: None,
         extensions: Some(EXTENSIONS),
     };
     let host_config = body.host_config.get_or_insert_default();
     let config = match &mesh_config {
-        Some(mesh_config) if !supervisor::is_needed(component) || spec.is_temporary() => {
+        Some(mesh_config) if !component.kind.is_supervised() || spec.is_temporary() => {
             supervisor::exec_config(mesh_config, None)
         }
         mesh_config => {

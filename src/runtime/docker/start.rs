@@ -306,7 +306,7 @@ pub(super) async fn prepare(
             ..RuntimeError::new(Phase::Start, reason)
         });
     }
-    let is_supervised = supervisor::is_needed(&spec.component) && !spec.is_temporary();
+    let is_supervised = spec.component.kind.is_supervised() && !spec.is_temporary();
     // Supervisors do not use the image's exposed port, which may be privileged and unavailable to
     // the image's user.
     let default_port = if is_supervised {
@@ -365,7 +365,16 @@ pub(super) async fn prepare(
     let mesh_config = create::add_mesh_names(&mut body, spec, &settings_files, port);
     if is_supervised || mesh_config.is_some() {
         let binary = find_supervisor(shared, spec)?;
-        create::add_supervisor(&mut body, &binary, spec, &metadata, port, mesh_config);
+        let secret = shared.supervisor_key.secret(&spec.id);
+        create::add_supervisor(
+            &mut body,
+            &binary,
+            spec,
+            &metadata,
+            port,
+            &secret,
+            mesh_config,
+        );
     } else if image.container.read_only
         && let Ok(binary) = find_supervisor(shared, spec)
     {

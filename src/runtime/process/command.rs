@@ -19,6 +19,7 @@ use crate::model::cfg::DIRECTORY_VARIABLE;
 use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, Workload};
 use crate::runtime::files::SettingsFiles;
 use crate::runtime::mesh_names::HOSTS;
+use crate::runtime::supervisor::SupervisorKey;
 use crate::runtime::{CheckError, InstanceOwner, InstanceSpec, RuntimeError, supervisor};
 
 /// The variables that an instance inherits from the daemon. Others may hold secrets of the daemon
@@ -101,6 +102,7 @@ pub(super) enum CommandRole {
 pub(super) fn build(
     spec: &InstanceSpec,
     owner: &InstanceOwner,
+    key: &SupervisorKey,
     address: SocketAddr,
     home: &InstanceDir,
     settings_files: &SettingsFiles,
@@ -116,7 +118,7 @@ pub(super) fn build(
         )));
     };
     let program = program(name, &search_path(component), &cwd)?;
-    let is_supervised = supervisor::is_needed(component);
+    let is_supervised = component.kind.is_supervised();
     let has_hosts = !component.uses.is_empty() && supervisor::may_mount().is_ok();
     let hosts = settings_files
         .calls
@@ -156,6 +158,7 @@ pub(super) fn build(
     if is_supervised {
         let launch_options = supervisor::LaunchOptions {
             listen: address,
+            secret: &key.secret(&spec.id),
             is_listening: component.kind == Kind::Job,
             exit_file: Some(&home.exit_file()),
             // Load no Lambda extensions: any installed on the host do not belong to this function.

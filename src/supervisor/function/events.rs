@@ -21,10 +21,14 @@ use super::instance::FunctionInstance;
 use super::invocation::{Invocation, InvocationOutcome, InvocationResponse};
 use super::{environment, http_event, http_response, id};
 
-pub(super) async fn connection(instance: Rc<FunctionInstance>, stream: TcpStream) {
+pub(super) async fn connection(
+    instance: Rc<FunctionInstance>,
+    secret: Option<String>,
+    stream: TcpStream,
+) {
     let (stream, raw_head) = RecordingStream::new(stream);
     let reply = |request| handle_request(&instance, request, &raw_head);
-    server::serve(stream, true, reply).await;
+    server::serve(stream, true, secret.as_deref(), reply).await;
 }
 
 async fn handle_request(

@@ -30,7 +30,9 @@ const RESPONSE_MODE: &str = "lambda-runtime-function-response-mode";
 const EXTENSION_ID: HeaderName = HeaderName::from_static("lambda-extension-identifier");
 
 pub(super) async fn connection(instance: Rc<FunctionInstance>, stream: TcpStream) {
-    server::serve(stream, true, |request| handle_request(&instance, request)).await;
+    let reply = |request| handle_request(&instance, request);
+    // AWS's runtime clients cannot send a secret, so only the loopback address protects this API.
+    server::serve(stream, true, None, reply).await;
 }
 
 async fn handle_request(

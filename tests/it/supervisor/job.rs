@@ -31,6 +31,26 @@ fn request_body_is_stdin_and_stdout_is_the_response() {
 }
 
 #[test]
+fn job_accepts_only_requests_with_its_secret_and_does_not_see_it() {
+    let job = Supervisor::start(json!({"kind": "job", "secret": "hush"}), &["env"]);
+    for header in [
+        "maelstrom-arguments: [\"id\"]",
+        "maelstrom-taken: ?",
+        "maelstrom-supervisor-secret: ",
+        "maelstrom-supervisor-secret: rush",
+        "maelstrom-supervisor-secret: hushed",
+    ] {
+        let mut stream = job.connect();
+        let head = format!("{GET}\r\nhost: x\r\n{header}\r\n\r\n");
+        stream.write_all(head.as_bytes()).expect("written");
+        assert_eq!(stream.read(&mut [0]).unwrap_or(0), 0, "{header}");
+    }
+    let reply = job.ask(&format!("{GET}\r\nmaelstrom-supervisor-secret: hush"), b"");
+    assert_eq!(reply.status, 200);
+    assert!(!reply.text().contains("hush"), "{}", reply.text());
+}
+
+#[test]
 fn a_job_says_whether_it_has_its_event() {
     let mut cat = job(&["cat"]);
     let taken = |cat: &Supervisor| {

@@ -1,7 +1,6 @@
 //! Looks up the UID of a loopback TCP peer.
 //!
-//! Uses one sock_diag(7) message, encoded manually to keep the supervisor small. Reading
-//! `/proc/net/tcp` takes tens of milliseconds on a busy node.
+//! Uses one sock_diag(7) message. Reading `/proc/net/tcp` takes tens of milliseconds on a busy node.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +17,7 @@ const LISTEN: u8 = 10;
 ///
 /// # Errors
 /// The socket is closed, or the kernel does not support the lookup.
-pub fn user_of(peer: SocketAddr, local: SocketAddr) -> io::Result<u32> {
+pub(crate) fn user_of(peer: SocketAddr, local: SocketAddr) -> io::Result<u32> {
     match look_up(peer, local)? {
         // Reject closed sockets, which report UID 0, and listeners, which the kernel returns if no
         // connection matches.
@@ -28,7 +27,7 @@ pub fn user_of(peer: SocketAddr, local: SocketAddr) -> io::Result<u32> {
 }
 
 /// Checks for kernel support by looking up the listener at `local`.
-pub fn is_supported(local: SocketAddr) -> bool {
+pub(crate) fn is_supported(local: SocketAddr) -> bool {
     look_up(local, (local.ip(), 0).into()).is_ok()
 }
 
