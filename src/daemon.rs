@@ -40,9 +40,9 @@ pub use lifecycle::check::check;
 pub use lifecycle::serve::{ServeError, serve, start_detached};
 pub use lifecycle::signals::Signals;
 pub use lifecycle::successor::DrainingDaemon;
-pub use snapshots::offsite::recovery::restore_offsite;
 #[cfg(feature = "fuzz")]
-pub(crate) use {rpc::fuzz as fuzz_rpc, servers::mesh::fuzz as fuzz_mesh};
+pub(crate) use servers::mesh::fuzz as fuzz_mesh;
+pub use snapshots::offsite::recovery::restore_offsite;
 
 use crate::base::clock::Clock;
 use agent::task::{Message, NodeInfoUpdate, StopScope};

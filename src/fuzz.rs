@@ -6,9 +6,9 @@
 use bytes::BytesMut;
 
 use crate::model::session::{Frame, MalformedFrame};
-use crate::{compose, daemon, gossip, proxy, supervisor};
+use crate::{compose, daemon, gossip, proxy, runtime, supervisor};
 
-/// Request paths, against models of the ways in which servers resolve them.
+/// Request paths, against the routing table and models of the ways in which servers resolve them.
 pub fn paths(data: &[u8]) {
     proxy::ingress::fuzz::path(data);
 }
@@ -43,9 +43,9 @@ pub fn gossip(data: &[u8]) {
     gossip::fuzz::datagrams(data);
 }
 
-/// Calls, streams and forwarded requests between nodes.
-pub fn rpc(data: &[u8]) {
-    daemon::fuzz_rpc::message(data);
+/// Archives from containers: volume seeds, volume moves and `maelctl cp`.
+pub fn archive(data: &[u8]) {
+    runtime::volume::fuzz::archive(data).expect("the temporary directory is writable");
 }
 
 /// Decodes an exec session that arrives in reads of `size` bytes. Every frame must round-trip.

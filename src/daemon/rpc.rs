@@ -13,8 +13,6 @@ pub(crate) mod cron;
 pub(crate) mod doctor;
 pub(crate) mod event_queue;
 pub(crate) mod fencing;
-#[cfg(feature = "fuzz")]
-pub(crate) mod fuzz;
 pub(crate) mod instances;
 pub(crate) mod logs;
 pub(crate) mod monitor;

@@ -25,6 +25,8 @@ use crate::base::disk::try_on_disk;
 pub(super) mod archive;
 mod error;
 pub(super) mod extract;
+#[cfg(feature = "fuzz")]
+pub(crate) mod fuzz;
 pub(super) mod merge;
 mod reader;
 pub(super) mod staging;

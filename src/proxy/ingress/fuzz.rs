@@ -6,14 +6,15 @@ use std::sync::LazyLock;
 use futures_util::FutureExt as _;
 use http::{HeaderValue, Request, Uri, request};
 use percent_encoding::percent_decode_str;
+use serde_json::json;
 use tokio::io::AsyncReadExt as _;
 use url::Url;
 
 use super::stream;
-use crate::model::Component;
+use crate::model::{Component, Source};
 use crate::proxy::affinity::StickySession;
 use crate::proxy::headers::{self, ForwardingInfo};
-use crate::proxy::router::pattern;
+use crate::proxy::router::{Table, pattern};
 use crate::proxy::{ConnectionInfo, Origin, Scheme, TrustedProxies};
 
 /// What proxies, servers and frameworks do to a path. An application may apply any subset.
@@ -33,7 +34,19 @@ const PATH_STEPS: [fn(&str) -> String; 8] = [
     str::to_lowercase,
 ];
 
-/// A path that resolves to a protected prefix is rejected or gets the prefix's access policy. The
+/// A public route for every path, and protected prefixes and templates below it.
+static ROUTES: LazyLock<Table> = LazyLock::new(|| {
+    let protected = ["/k", "/a/b", "/.c", "/a/{id}/k", "/b/{rest+}"]
+        .map(|path| json!({"path": path, "allow": ["10.0.0.0/8"]}));
+    let routes = protected.into_iter().chain([json!({"path": "/"})]);
+    let sources = Vec::from_iter(routes.enumerate().map(|(index, http)| {
+        let name = format!("s{index}").parse().expect("a name");
+        Source::parse(&name, &json!({"component": "web", "http": http})).expect("a source")
+    }));
+    Table::build(sources.iter().map(|source| (source, None)))
+});
+
+/// A path that resolves to a protected route is rejected or gets that route's access policy. The
 /// bits of the first byte select from [`PATH_STEPS`].
 pub(crate) fn path(data: &[u8]) {
     let [steps, target @ ..] = data else { return };
@@ -46,13 +59,17 @@ pub(crate) fn path(data: &[u8]) {
     }
     let steps = (0..8).filter(|bit| steps & (1 << bit) != 0);
     let resolved = steps.fold(path.to_owned(), |path, bit| PATH_STEPS[bit](&path));
-    let folded = pattern::fold(path);
-    for prefix in ["/k", "/a/b", "/.c"] {
-        assert!(
-            pattern::may_cover(prefix, &folded) || !pattern::covers(prefix, &resolved),
-            "{path} resolves to {resolved}"
-        );
-    }
+    let reached = ROUTES.lookup("GET", "a", &resolved);
+    let Some(protected) = reached.filter(|route| route.guards.is_some()) else {
+        return;
+    };
+    let route = ROUTES.lookup("GET", "a", path).expect("a route");
+    let others = ROUTES.other_policies(route, Some("GET"), "a", path);
+    let mut applied = others.iter().chain([route]);
+    assert!(
+        applied.any(|one| one.source == protected.source),
+        "{path} resolves to {resolved}"
+    );
 }
 
 /// Protocol detection consumes a PROXY header and nothing else, wherever TCP splits the bytes.
@@ -100,7 +117,7 @@ pub(crate) fn head(data: &[u8]) {
 
 fn rewrite(mut parts: request::Parts, is_trusted: bool) {
     static COMPONENT: LazyLock<Component> = LazyLock::new(|| {
-        let definition = serde_json::json!({"image": "web", "affinity": "cookie"});
+        let definition = json!({"image": "web", "affinity": "cookie"});
         Component::parse(&"web".parse().expect("a name"), &definition).expect("a component")
     });
     let peer = if is_trusted {
