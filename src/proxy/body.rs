@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::Sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use crate::base::connections::ActiveRequest;
+use crate::base::connections::{ActiveRequest, ConnectionSlot};
 use crate::base::telemetry;
 use crate::proxy::admission::Permit;
 use crate::proxy::headers;
@@ -403,7 +403,22 @@ pub struct Body {
     watch: Option<Box<ShutdownWatch>>,
     /// Counts the request as active until the body is dropped.
     guard: Option<ActiveRequest>,
+    /// The request's slots, which are shared with each [`ChargedChunk`].
+    slots: Option<Arc<[ConnectionSlot]>>,
     count: Option<Box<dyn ByteCounter>>,
+}
+
+/// A chunk that holds its request's slots until it is sent. HTTP/2 queues the last chunk and drops
+/// the body even if the client has stopped reading.
+struct ChargedChunk {
+    data: Bytes,
+    _slots: Arc<[ConnectionSlot]>,
+}
+
+impl AsRef<[u8]> for ChargedChunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
 }
 
 /// Counts the bytes of a [`Body`], and is dropped together with it.
@@ -439,10 +454,12 @@ impl Body {
         Self::default()
     }
 
-    /// Keeps `guard` until the body is dropped: after its last byte, or when the client has gone.
+    /// Keeps `guard` and `slots` until the body is dropped: after its last byte, or when the client
+    /// has gone.
     #[must_use]
-    pub fn keep(mut self, guard: ActiveRequest) -> Self {
+    pub fn keep(mut self, guard: ActiveRequest, slots: Option<Arc<[ConnectionSlot]>>) -> Self {
         self.guard = Some(guard);
+        self.slots = slots;
         self
     }
 
@@ -546,6 +563,14 @@ impl HttpBody for Body {
                 }
                 if let Some(count) = &mut this.count {
                     count.sent(frame.data_ref().map_or(0, Bytes::len));
+                }
+                if let Some(slots) = &this.slots
+                    && let Some(data) = frame.data_mut()
+                {
+                    *data = Bytes::from_owner(ChargedChunk {
+                        data: std::mem::take(data),
+                        _slots: Arc::clone(slots),
+                    });
                 }
                 if frame.is_trailers() || this.source.is_end() {
                     this.finish();

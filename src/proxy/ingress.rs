@@ -49,7 +49,7 @@ use crate::proxy::components::ComponentLookup;
 use crate::proxy::deferred::Enqueue;
 use crate::proxy::ingress::log_sink::LogSink;
 use crate::proxy::router::{RouteTarget, Table};
-use crate::proxy::{AllowedRevisions, Body, ConnectionInfo, Forwarder, Scheme, TrustedProxies};
+use crate::proxy::{Body, ConnectionInfo, Forwarder, Scheme, TrustedProxies};
 use buffers::BodyBuffers;
 use error_response::ErrorFormat;
 use policy::RateLimiter;
@@ -73,6 +73,10 @@ pub struct Options {
     /// Maximum open connections. At the limit, a new connection evicts an idle one. At about 20 KiB
     /// per idle connection, the default takes 200 MiB.
     pub connections: usize,
+    /// Slots for HTTP/2 streams and large request heads, of about 20 KiB each. At the limit, the
+    /// client with the most loses a connection. They are separate from `connections`, so that
+    /// neither idle connections nor a low file limit can cost a busy client its requests.
+    pub request_slots: usize,
     /// Timeout for reading a request head, from its first byte. A head is a few packets at most; 10
     /// s allows for very slow links.
     pub head_timeout: Duration,
@@ -117,6 +121,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             connections: 10_000,
+            request_slots: 12_000,
             head_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(60),
             buffer_dir: None,
@@ -174,6 +179,7 @@ impl HttpSource {
             routes: Routes::Table(table),
             edge: Some(ClientLimits {
                 slots: ConnectionSlots::new(options.connections),
+                request_slots: ConnectionSlots::for_requests(options.request_slots),
                 buffers: BodyBuffers::new(&options),
                 rates: RateLimiter::default(),
                 passwords: htpasswd::Verifier::default(),
@@ -198,12 +204,6 @@ impl HttpSource {
     }
 }
 
-/// Authorizes the calls on a service mesh connection.
-pub trait CallPolicy: std::fmt::Debug + Send + Sync {
-    /// The revisions of `callee` that the caller may reach now.
-    fn revisions(&self, callee: &ComponentName) -> AllowedRevisions;
-}
-
 /// A service mesh route for HTTP requests from one component to another.
 #[derive(Debug)]
 pub struct MeshRoute {
@@ -211,7 +211,6 @@ pub struct MeshRoute {
     pub callee: ComponentName,
     /// The replica that the caller addressed.
     pub instance: Option<InstanceId>,
-    pub policy: Box<dyn CallPolicy>,
     pub components: Arc<dyn ComponentLookup>,
 }
 
@@ -246,9 +245,19 @@ enum Routes {
 }
 
 impl Routes {
-    fn lookup(&self, method: &str, host: &str, path: &str) -> Option<Arc<RouteTarget>> {
+    fn lookup(
+        &self,
+        client: IpAddr,
+        method: &str,
+        host: &str,
+        path: &str,
+    ) -> Option<Arc<RouteTarget>> {
         match self {
-            Self::Table(table) => table.load().lookup(method, host, path).map(Arc::clone),
+            Self::Table(table) => table
+                .load()
+                .lookup(method, host, path)
+                .filter(|target| target.is_visible_to(client))
+                .map(Arc::clone),
             Self::Mesh(call) => Some(Arc::new(RouteTarget::direct(
                 call.callee.clone(),
                 call.components.live(&call.callee),
@@ -290,6 +299,7 @@ struct Server {
 #[derive(Debug)]
 struct ClientLimits {
     slots: Arc<ConnectionSlots>,
+    request_slots: Arc<ConnectionSlots>,
     buffers: BodyBuffers,
     rates: RateLimiter,
     passwords: htpasswd::Verifier,

@@ -15,7 +15,7 @@ const COOKIE: &str = "maelstrom-instance-shop=";
 fn get(ingress: SocketAddr, cookie: &str) -> (String, Option<String>) {
     let mut stream = TcpStream::connect(ingress).expect("accepted");
     let request = format!(
-        "GET / HTTP/1.1\r\nHost: shop.localhost\r\nConnection: close\r\nCookie: {cookie}\r\n\r\n"
+        "GET / HTTP/1.1\r\nHost: shop.test\r\nConnection: close\r\nCookie: {cookie}\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).expect("sent");
     let mut response = String::new();
@@ -34,7 +34,7 @@ fn session_is_sticky_through_every_node_until_instance_is_gone() {
         "command": [testapp()], "affinity": "cookie", "instances": {"min": 3, "max": 3, "per_node": 1},
     });
     node.put("components", "shop", &shop.to_string());
-    let source = json!({"component": "shop", "http": {"host": "shop.localhost"}});
+    let source = json!({"component": "shop", "http": {"host": "shop.test"}});
     node.put("sources", "shop", &source.to_string());
     cluster.routed_everywhere("shop");
     cluster.until("three instances are ready", || {
@@ -69,13 +69,13 @@ fn a_client_that_floods_an_instance_by_its_cookie_waits_behind_other_clients() {
         "command": [testapp()], "affinity": "cookie", "concurrency": 1, "min": 1, "max": 1, "constraints": ["node=n0"],
     });
     node.put("components", "shop", &shop.to_string());
-    let source = json!({"component": "shop", "http": {"host": "shop.localhost"}});
+    let source = json!({"component": "shop", "http": {"host": "shop.test"}});
     node.put("sources", "shop", &source.to_string());
     cluster.routed_everywhere("shop");
     let cookie = get(node.http, "a=1").1.expect("a cookie");
     let request = |client: &str, path: &str| {
         format!(
-            "GET {path} HTTP/1.1\r\nHost: shop.localhost\r\nConnection: close\r\n\
+            "GET {path} HTTP/1.1\r\nHost: shop.test\r\nConnection: close\r\n\
              X-Forwarded-For: {client}\r\nCookie: {COOKIE}{cookie}\r\n\r\n"
         )
     };
@@ -113,9 +113,9 @@ fn the_404_for_an_immutable_file_that_is_gone_reaches_the_client() {
         node.put("components", "shop", &shop.to_string());
     };
     put("1");
-    let source = json!({"component": "shop", "http": {"host": "shop.localhost"}});
+    let source = json!({"component": "shop", "http": {"host": "shop.test"}});
     node.put("sources", "shop", &source.to_string());
-    let status = |path| node.ask("shop.localhost", path).0;
+    let status = |path| node.ask("shop.test", path).0;
     node.until("the file is there", || status("/file/1") == 200);
 
     put("2");

@@ -32,7 +32,7 @@ fn node_with_app() -> Daemon {
 /// Sends a request as a trusted local proxy would on behalf of `client`.
 fn send_request(node: &Daemon, client: &str, path: &str, login: &str) -> (u16, String) {
     let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: app.localhost\r\nX-Forwarded-For: {client}\r\nAuthorization: {login}\r\n\
+        "GET {path} HTTP/1.1\r\nHost: app.test\r\nX-Forwarded-For: {client}\r\nAuthorization: {login}\r\n\
          Connection: close\r\n\r\n"
     );
     exchange(TcpStream::connect(node.http).expect("it accepts"), &request)
@@ -41,7 +41,7 @@ fn send_request(node: &Daemon, client: &str, path: &str, login: &str) -> (u16, S
 #[test]
 fn access_policy_applies_to_every_spelling_of_a_path() {
     let node = node_with_app();
-    let put = "es put admin -c app --http-host app.localhost --http-path /count --allow 10.0.0.0/8 --basic-auth USERS \
+    let put = "es put admin -c app --http-host app.test --http-path /count --allow 10.0.0.0/8 --basic-auth USERS \
                --bearer-auth TOKENS";
     let (code, text) = code_and_text(&node, &Vec::from_iter(put.split_whitespace()));
     assert!(
@@ -51,10 +51,10 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
     maelctl(&node, "cfg put USERS=ann:hush --secret");
     maelctl(&node, "cfg put TOKENS=t0ken --secret");
     maelctl(&node, &Vec::from_iter(put.split_whitespace()).join(" "));
-    maelctl(&node, "es put open -c app --http-host app.localhost");
+    maelctl(&node, "es put open -c app --http-host app.test");
     maelctl(
         &node,
-        "es put cafe -c app --http-host app.localhost --http-path /Status/caf%C3%A9 --allow 10.0.0.1",
+        "es put cafe -c app --http-host app.test --http-path /Status/caf%C3%A9 --allow 10.0.0.1",
     );
     let (ann, wrong) = ("Basic YW5uOmh1c2g=", "Basic YW5uOg==");
     for (client, path, login, status) in [
@@ -87,10 +87,7 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
 #[test]
 fn rate_limited_client_gets_429_and_is_reported_while_others_are_served() {
     let node = node_with_app();
-    maelctl(
-        &node,
-        "es put app -c app --http-host app.localhost --rate 2/h",
-    );
+    maelctl(&node, "es put app -c app --http-host app.test --rate 2/h");
     let clients = ["2001:db8::1", "2001:db8::2", "2001:db8::3", "192.0.2.7"];
     assert_eq!(
         clients.map(|client| send_request(&node, client, "/", "").0),
@@ -106,12 +103,12 @@ fn rate_limited_client_gets_429_and_is_reported_while_others_are_served() {
 #[test]
 fn the_requests_of_a_source_on_hold_wait_until_it_is_resumed() {
     let node = node_with_app();
-    maelctl(&node, "es put app -c app --http-host app.localhost");
+    maelctl(&node, "es put app -c app --http-host app.test");
     maelctl(&node, "es hold app");
     assert!(maelctl(&node, "es ls").contains("held"));
     let window = std::time::Duration::from_millis(500);
     std::thread::scope(|scope| {
-        let request = scope.spawn(|| node.get("app.localhost"));
+        let request = scope.spawn(|| node.get("app.test"));
         consistently(window, "the request is held", || {
             node.instances().is_empty() && !request.is_finished()
         });
@@ -119,11 +116,11 @@ fn the_requests_of_a_source_on_hold_wait_until_it_is_resumed() {
         assert_eq!(request.join().expect("a thread"), 200);
 
         maelctl(&node, "es hold app");
-        let request = scope.spawn(|| node.get("app.localhost"));
+        let request = scope.spawn(|| node.get("app.test"));
         consistently(window, "the request is held", || !request.is_finished());
         maelctl(
             &node,
-            "es put app -c app --http-host app.localhost --allow 10.0.0.0/8",
+            "es put app -c app --http-host app.test --allow 10.0.0.0/8",
         );
         assert_eq!(
             request.join().expect("a thread"),
@@ -137,7 +134,7 @@ fn the_requests_of_a_source_on_hold_wait_until_it_is_resumed() {
 fn a_client_gets_an_error_id_and_only_an_operator_the_reason() {
     let node = Daemon::start("process");
     node.put("components", "app", r#"{"command": ["/srv/secret/run"]}"#);
-    maelctl(&node, "es put app -c app --http-host app.localhost");
+    maelctl(&node, "es put app -c app --http-host app.test");
     let (status, body) = send_request(&node, "192.0.2.7", "/", "");
     assert!(
         status == 503 && !body.contains("secret") && !body.contains("maelctl"),
@@ -245,7 +242,7 @@ fn headers_that_override_the_checked_path_do_not_reach_the_instance() {
         let node = Daemon::start_in(dir, "process", &["--trusted-proxies", trusted_proxies]);
         let component = json!({"command": [sample::testapp()]});
         node.put("components", "app", &component.to_string());
-        maelctl(&node, "es put app -c app --http-host app.localhost");
+        maelctl(&node, "es put app -c app --http-host app.test");
         for name in [
             "SCRIPT_NAME",
             "Path_Info",
@@ -257,7 +254,7 @@ fn headers_that_override_the_checked_path_do_not_reach_the_instance() {
             "X!Real!IP",
         ] {
             let request = format!(
-                "GET / HTTP/1.1\r\nHost: app.localhost\r\n{name}: /forged\r\napi_key: kept\r\n\
+                "GET / HTTP/1.1\r\nHost: app.test\r\n{name}: /forged\r\napi_key: kept\r\n\
                  Connection: close\r\n\r\n"
             );
             let (_, seen) = exchange(TcpStream::connect(node.http).expect("it accepts"), &request);

@@ -76,7 +76,9 @@ fn a_function_serves_http_and_invoke_requests_in_one_process() {
 fn a_client_behind_a_trusted_proxy_cannot_choose_its_source_ip() {
     let (daemon, _) = start("process");
     put(&daemon, "echo", &json!({}));
-    let request = "GET /event HTTP/1.1\r\nHost: echo.localhost\r\nConnection: close\r\n\
+    let public = json!({"component": "echo", "http": {"host": "echo.test"}});
+    daemon.put("sources", "public", &public.to_string());
+    let request = "GET /event HTTP/1.1\r\nHost: echo.test\r\nConnection: close\r\n\
                    X-Forwarded-For: 6.6.6.6, 192.0.2.7\r\nMaelstrom-Client-Ip: 6.6.6.6\r\n\r\n";
     let mut stream = TcpStream::connect(daemon.http).expect("accepted");
     std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
@@ -326,6 +328,29 @@ fn process_that_never_polls_for_events_gets_a_helpful_error() {
     let expected = json!({"errorType": "ImportError", "errorMessage": "no database"});
     assert_eq!(error, expected);
     assert!(head.contains("x-amz-log-result: "), "{head}");
+}
+
+#[test]
+fn only_the_node_can_send_events_to_a_function() {
+    let (daemon, _) = start("process");
+    put(&daemon, "orders", &json!({}));
+    let (status, event) = daemon.ask("orders.localhost", "/event");
+    assert!(status == 200 && !event.contains("secret"), "{event}");
+    let instances = daemon.instances();
+    let address = instances[0]["address"].as_str().expect("an address");
+    let address = address.parse().expect("an address");
+    let status = crate::support::daemon::get(address, "orders.localhost");
+    assert_eq!(status, 0, "no response");
+}
+
+#[test]
+fn function_serves_until_the_service_that_replaces_it_is_ready() {
+    let (daemon, _) = start("process");
+    put(&daemon, "orders", &json!({}));
+    assert_eq!(daemon.ask("orders.localhost", "/state").0, 200);
+    let service = json!({"command": ["sleep", "60"]});
+    daemon.put("components", "orders", &service.to_string());
+    assert_eq!(daemon.ask("orders.localhost", "/state").0, 200);
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn start(test: &str, nodes: usize, more: Value) -> Cluster {
 /// Sends a request with a forwarded address for `client`, and returns the status.
 fn send_request(node: &Daemon, method: &str, path: &str, client: u32) -> u16 {
     let head = format!(
-        "{method} {path} HTTP/1.1\r\nHost: api.localhost\r\nX-Forwarded-For: 192.0.2.{client}\r\nConnection: close\r\n\r\n"
+        "{method} {path} HTTP/1.1\r\nHost: api.localhost\r\nX-Forwarded-For: 127.0.0.{client}\r\nConnection: close\r\n\r\n"
     );
     exchange(TcpStream::connect(node.http).expect("connected"), &head).0
 }

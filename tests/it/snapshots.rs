@@ -271,7 +271,7 @@ impl Fleet {
         assert!(is_expected, "{line}: exit {code}: {text}\n{}", self.logs());
     }
 
-    /// Deploys the sample component at `NAME.localhost` with `volume` at `/data`. Returns its host.
+    /// Deploys the sample component at the hostname `name` with `volume` at `/data`. Returns its host.
     fn deploy(&self, name: &str, volume: &str) -> usize {
         self.deploy_with(name, &json!({"volumes": [format!("{volume}:/data")]}))
     }
@@ -287,7 +287,7 @@ impl Fleet {
         }
         let node = self.running().next().expect("a running host");
         node.put("components", name, &document.to_string());
-        let route = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
+        let route = json!({"component": name, "http": {"host": name}});
         node.put("sources", name, &route.to_string());
         let host = self.await_ready(name);
         // The node binding is written shortly after the first instance becomes ready.
@@ -345,8 +345,7 @@ impl Fleet {
     /// Reads `/data/row` in the sample component's container, through the ingress of `host`.
     #[track_caller]
     fn read(&self, host: usize, component: &str) -> String {
-        let name = format!("{component}.localhost");
-        let (status, body) = self.node(host).ask(&name, "/read?path=/data/row");
+        let (status, body) = self.node(host).ask(component, "/read?path=/data/row");
         assert!(status == 200, "{status} {body}\n{}", self.logs());
         body
     }

@@ -158,6 +158,9 @@ fn bad_code_is_refused_and_the_running_version_stays() {
     video.set_len(2 << 30).expect("a sparse file");
     laptop.write("image/Dockerfile", "FROM scratch\nCOPY . /app");
     laptop.write("image/.env", "TOKEN=1");
+    fs::create_dir(laptop.path("linked")).expect("a directory");
+    std::os::unix::fs::symlink("../image/.env", laptop.path("linked/compose.yaml"))
+        .expect("a link");
     for (code, arguments, message) in [
         (2, "site", "pack build"),
         (2, "huge --handler main.handler", "contains no main.py"),
@@ -167,14 +170,13 @@ fn bad_code_is_refused_and_the_running_version_stays() {
         (1, "absolute.zip --command x", "is an absolute path"),
         (1, "link.zip --command x", "not a directory"),
         (1, "text.zip --command x", "invalid Zip archive"),
-        (1, "image", "would copy .env"),
+        (1, "linked --print", "outside the project directory"),
     ] {
         assert_has(
             &laptop.expect(code, &node, &format!("deploy -p site {arguments}")),
             &[message],
         );
     }
-    laptop.write("image/.dockerignore", ".env");
     assert_has(
         &laptop.expect(0, &node, "deploy image --print"),
         &["build:"],
@@ -247,11 +249,8 @@ impl Setup {
         );
         let mut status = 0;
         self.cluster.until("the route exists", || {
-            status = exchange(
-                TcpStream::connect(self.cluster.nodes[0].http).expect("a connection"),
-                &request,
-            )
-            .0;
+            let stream = self.cluster.nodes[0].connect(&format!("{project}.localhost"));
+            status = exchange(stream, &request).0;
             status != 404
         });
         status

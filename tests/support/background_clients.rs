@@ -23,8 +23,17 @@ pub fn under_load(
     path: &str,
     during: impl FnOnce(),
 ) -> Vec<StatusAndBody> {
-    let request =
-        format!("GET {path} HTTP/1.1\r\nHost: api.localhost\r\nConnection: close\r\n\r\n");
+    under_load_at("api.localhost", ingresses, path, during)
+}
+
+/// Like [`under_load`], for the route of `host`.
+pub fn under_load_at(
+    host: &str,
+    ingresses: &[SocketAddr],
+    path: &str,
+    during: impl FnOnce(),
+) -> Vec<StatusAndBody> {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     let (is_done, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     let run_client = |ingress: SocketAddr| {
         let mut responses = Vec::new();

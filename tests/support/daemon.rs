@@ -374,17 +374,33 @@ impl Daemon {
 
     /// Sends `GET /` for `host` through the proxy on a new connection and returns the status.
     pub fn get(&self, host: &str) -> u16 {
-        get(self.http, host)
+        let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+        exchange(self.connect(host), &request).0
+    }
+
+    /// Connects to the proxy as a client that may ask for `host`. A `.localhost` route needs a
+    /// loopback address in the node's own network namespace.
+    pub fn connect(&self, host: &str) -> TcpStream {
+        let (http, netns) = (self.http, self.site.netns.as_deref());
+        let Some(netns) = netns.filter(|_| host.ends_with(".localhost")) else {
+            return TcpStream::connect(http).expect("the proxy accepts");
+        };
+        let connect = || -> std::io::Result<TcpStream> {
+            enter_netns(netns)?;
+            let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)?;
+            socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
+            socket.connect(&http.into())?;
+            Ok(socket.into())
+        };
+        let connected = std::thread::scope(|scope| scope.spawn(connect).join());
+        connected.expect("no panic").expect("the proxy accepts")
     }
 
     /// Sends a request through the proxy and returns status and body. On failure, appends the
     /// logged reason.
     pub fn ask(&self, host: &str, path: &str) -> (u16, String) {
         let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        let (status, body) = exchange(
-            TcpStream::connect(self.http).expect("the proxy accepts"),
-            &request,
-        );
+        let (status, body) = exchange(self.connect(host), &request);
         (status, self.explained(body))
     }
 
@@ -463,6 +479,16 @@ impl Drop for Daemon {
         let _ = self.child.wait();
         let _ = std::fs::remove_dir_all(&self.dir);
     }
+}
+
+/// Moves this thread into a network namespace.
+pub fn enter_netns(netns: &str) -> std::io::Result<()> {
+    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+    let file = std::fs::File::open(format!("/run/netns/{netns}"))?;
+    Ok(move_into_link_name_space(
+        std::os::fd::AsFd::as_fd(&file),
+        Some(LinkNameSpaceType::Network),
+    )?)
 }
 
 /// Builds a raw HTTP request for the admin API.

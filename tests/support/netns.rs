@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::cluster::daemon::{NetworkLocation, Ports};
+use super::cluster::daemon::{NetworkLocation, Ports, enter_netns};
 
 /// The prefix of the namespaces of these tests. The process id of the test run follows.
 const PREFIX: &str = "maelstrom";
@@ -153,14 +153,17 @@ impl Hosts {
     /// Moves this thread, and threads that it spawns later, into the bridge's network namespace,
     /// from which all hosts are reachable despite partitions.
     pub fn enter_switch(&self) -> std::io::Result<()> {
-        enter(&self.switch)
+        enter_netns(&self.switch)
     }
 
     /// Runs `act` on a host, on a new thread.
     pub fn on<T: Send>(&self, index: usize, act: impl FnOnce() -> T + Send) -> std::io::Result<T> {
         let host = &self.hosts[index];
-        let done =
-            std::thread::scope(|scope| scope.spawn(move || enter(host).map(|()| act())).join());
+        let done = std::thread::scope(|scope| {
+            scope
+                .spawn(move || enter_netns(host).map(|()| act()))
+                .join()
+        });
         done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
@@ -225,15 +228,6 @@ impl Drop for Hosts {
             let _ = ip(&["netns", "delete", name]);
         }
     }
-}
-
-fn enter(netns: &str) -> std::io::Result<()> {
-    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-    let file = std::fs::File::open(format!("/run/netns/{netns}"))?;
-    Ok(move_into_link_name_space(
-        std::os::fd::AsFd::as_fd(&file),
-        Some(LinkNameSpaceType::Network),
-    )?)
 }
 
 /// The address of a host, from the range that RFC 2544 reserves for network tests.

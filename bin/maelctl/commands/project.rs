@@ -11,6 +11,7 @@ use maelstrom::admin::api::{
 };
 use maelstrom::admin::client::ClientError;
 use maelstrom::model::terminal::sanitized;
+use maelstrom::proxy::router::pattern::is_localhost;
 
 use super::volume::operation;
 use crate::cli::{self, Format};
@@ -622,7 +623,11 @@ async fn url_lines(view: &ProjectView, context: &Context) -> String {
         (Some((host, path)), Some(port)) => format!("\n  http://{host}:{port}/{path}"),
         _ => format!("\n  {url}"),
     };
-    let mut lines = Vec::from_iter(urls.map(with_port));
+    let with_note = |line: String| match line.split('/').nth(2) {
+        Some(host) if is_localhost(host) => format!("{line} (reachable only on a node itself)"),
+        Some(_) | None => line,
+    };
+    let mut lines = Vec::from_iter(urls.map(with_port).map(with_note));
     lines.sort();
     lines.concat()
 }

@@ -1,5 +1,8 @@
 //! Connection slots with eviction. At the limit, the server closes the idlest connection of the
 //! client with the most connections, so a Slowloris attacker only evicts its own.
+//!
+//! A second table can bound the memory of requests in the same way. There, a connection holds
+//! several slots, and is closed if it loses any of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -14,6 +17,9 @@ use super::ClientKey;
 
 /// Number of a client's oldest connections scanned for eviction. Bounds the lock hold time.
 const EVICTION_SCAN_MAX: usize = 128;
+
+/// Evicted slots that may always await their release: the streams of a few connections.
+const BACKLOG_MIN: usize = 1024;
 
 /// Activity counters and eviction signal of one connection.
 #[derive(Debug, Default)]
@@ -34,6 +40,16 @@ impl ConnectionActivity {
         ActiveRequest(Arc::clone(self))
     }
 
+    /// Whether the connection was evicted.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+
+    fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+
     /// Runs `work`, returning `None` if the connection is evicted first.
     pub async fn unless_closed<F: Future>(&self, mut work: Pin<&mut F>) -> Option<F::Output> {
         // The waker changes only when the task migrates to another worker.
@@ -43,7 +59,7 @@ impl ConnectionActivity {
                 registered.clone_from(cx.waker());
                 self.waker.register(cx.waker());
             }
-            if self.is_closed.load(Ordering::Acquire) {
+            if self.is_closed() {
                 Poll::Ready(None)
             } else {
                 work.as_mut().poll(cx).map(Some)
@@ -68,12 +84,16 @@ impl Drop for ActiveRequest {
 #[derive(Debug)]
 pub struct ConnectionSlots {
     limit: usize,
+    /// The active requests of a client with at most this many slots are never aborted.
+    protected: usize,
     state: Mutex<SlotTable>,
 }
 
 #[derive(Debug, Default)]
 struct SlotTable {
     taken: usize,
+    /// Like `taken`, but includes evicted slots whose holders have not dropped them yet.
+    held: usize,
     arrivals: u64,
     clients: BTreeMap<ClientKey, ClientSlots>,
     by_count: BTreeSet<(usize, ClientKey)>,
@@ -101,8 +121,21 @@ pub struct ConnectionSlot {
 
 impl ConnectionSlots {
     pub fn new(limit: usize) -> Arc<Self> {
-        let state = Mutex::default();
-        Arc::new(Self { limit, state })
+        Self::build(limit, limit / 16)
+    }
+
+    /// Creates slots for requests. No client is protected, because unlike connections, requests
+    /// have no accept limit that would bound them if nothing could be evicted.
+    pub fn for_requests(limit: usize) -> Arc<Self> {
+        Self::build(limit, 0)
+    }
+
+    fn build(limit: usize, protected: usize) -> Arc<Self> {
+        Arc::new(Self {
+            limit,
+            protected,
+            state: Mutex::default(),
+        })
     }
 
     /// The accept limit for `limit` slots. Includes headroom, because a connection must be accepted
@@ -120,7 +153,14 @@ impl ConnectionSlots {
         activity: &Arc<ConnectionActivity>,
     ) -> ConnectionSlot {
         let mut state = self.state.lock();
-        let displaced = (state.taken >= self.limit).then(|| state.close_one(self.limit));
+        let displaced = (state.taken >= self.limit).then(|| state.close_one(self.protected));
+        // An overloaded thread can accept work faster than it drops what was evicted.
+        if displaced == Some(Some(client))
+            && state.held > self.limit + (self.limit / 4).max(BACKLOG_MIN)
+        {
+            activity.close();
+        }
+        state.held += 1;
         (state.taken, state.arrivals) = (state.taken + 1, state.arrivals + 1);
         let arrival = state.arrivals;
         let holder = state.clients.entry(client).or_default();
@@ -140,13 +180,13 @@ impl ConnectionSlots {
 }
 
 impl SlotTable {
-    /// Evicts one connection. An active request is aborted only if its client holds more than 1/16
-    /// of the slots.
-    fn close_one(&mut self, limit: usize) -> Option<ClientKey> {
+    /// Evicts one connection. An active request is aborted only if its client holds more than
+    /// `protected` slots.
+    fn close_one(&mut self, protected: usize) -> Option<ClientKey> {
         let mut greediest = self.by_count.iter().rev().take(8);
         let (client, arrival) = greediest.find_map(|&(count, client)| {
             let holder = self.clients.get_mut(&client)?;
-            let may_abort = !holder.is_proxy && count > limit / 16;
+            let may_abort = !holder.is_proxy && count > protected;
             let oldest = holder.open.iter_mut().take(EVICTION_SCAN_MAX);
             let ranked = oldest.map(|(arrival, (activity, seen))| {
                 let changes = activity.changes.load(Ordering::Acquire);
@@ -160,9 +200,7 @@ impl SlotTable {
             let (is_busy, _, arrival) = ranked.min()?;
             (may_abort || !is_busy).then_some((client, arrival))
         })?;
-        let activity = self.remove(client, arrival)?;
-        activity.is_closed.store(true, Ordering::Release);
-        activity.waker.wake();
+        self.remove(client, arrival)?.close();
         Some(client)
     }
 
@@ -183,7 +221,9 @@ impl SlotTable {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.slots.state.lock().remove(self.client, self.arrival);
+        let mut state = self.slots.state.lock();
+        state.held -= 1;
+        state.remove(self.client, self.arrival);
     }
 }
 
@@ -200,6 +240,16 @@ mod tests {
     ) -> (ConnectionSlot, Arc<ConnectionActivity>) {
         let (client, usage) = (IpAddr::from([192, 0, 2, client]), Arc::default());
         (slots.take(client.into(), is_proxy, &usage), usage)
+    }
+
+    #[test]
+    fn greediest_client_gets_no_more_slots_while_its_evicted_ones_are_held() {
+        let slots = ConnectionSlots::for_requests(10);
+        let held = Vec::from_iter((0..=10 + BACKLOG_MIN).map(|_| open(&slots, 1, false)));
+        assert!(open(&slots, 1, false).1.is_closed());
+        assert!(!open(&slots, 2, false).1.is_closed());
+        drop(held);
+        assert!(!open(&slots, 1, false).1.is_closed());
     }
 
     fn closed(all: &[(ConnectionSlot, Arc<ConnectionActivity>)]) -> Vec<usize> {

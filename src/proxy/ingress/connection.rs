@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderValue, Request, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::{HttpService, service_fn};
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::stream::{self, ClientStream, ClientStreamState, Stream};
 use super::{ListenerRole, Routes, Server, request};
-use crate::base::connections::ConnectionActivity;
+use crate::base::connections::{ConnectionActivity, ConnectionSlot};
 use crate::base::telemetry;
 use crate::base::wake::poll_on_wake;
 use crate::proxy::headers::FIELDS_MAX;
@@ -37,6 +37,12 @@ const CHECK_MIN: Duration = Duration::from_millis(10);
 /// does not stall the others.
 const FLOW_CONTROL_WINDOWS: (u32, u32) = (256 << 10, 1 << 20);
 
+/// The bytes of a request head that take one request slot. Ordinary heads are smaller and take none.
+const HEAD_BYTES_PER_SLOT: usize = 16 << 10;
+
+/// The bytes that a header map needs for a field, which HTTP/2 can encode in a single byte.
+const FIELD_OVERHEAD: usize = 128;
+
 /// Per-connection state shared by its requests.
 #[derive(Debug)]
 pub(super) struct Connection {
@@ -51,6 +57,45 @@ pub(super) struct Connection {
     pub(super) head: Option<Arc<ClientStreamState>>,
     /// A child of the server's token, whose lock all workers would contend for.
     closing: CancellationToken,
+}
+
+impl Connection {
+    /// Takes slots for the memory that a request needs in addition to its connection. A trusted
+    /// proxy takes none, because closing its connection would abort the requests of other clients.
+    fn acquire_request_slots(
+        &self,
+        request: &Request<Incoming>,
+        usage: &Arc<ConnectionActivity>,
+    ) -> Option<Arc<[ConnectionSlot]>> {
+        let edge = self.server.edge.as_ref().filter(|_| !self.is_trusted)?;
+        let is_stream = self.head.is_none();
+        let count = usize::from(is_stream) + head_size(request) / HEAD_BYTES_PER_SLOT;
+        let take = |_| {
+            let slot = edge
+                .request_slots
+                .take(self.info.client.ip().into(), false, usage);
+            if let Some(client) = slot.displaced {
+                self.server.limited(client, "has the most requests in progress, and the node is at its request limit; closing this client's connections");
+            }
+            slot
+        };
+        (count > 0).then(|| (0..count).map(take).collect())
+    }
+}
+
+/// Estimates the memory of a parsed request head, in bytes.
+fn head_size(request: &Request<Incoming>) -> usize {
+    let uri = request.uri();
+    let line = [
+        request.method().as_str(),
+        uri.authority().map_or("", |authority| authority.as_str()),
+        uri.path_and_query().map_or("", |path| path.as_str()),
+    ];
+    let fields = request
+        .headers()
+        .iter()
+        .map(|(name, value)| FIELD_OVERHEAD + name.as_str().len() + value.len());
+    line.into_iter().map(str::len).chain(fields).sum()
 }
 
 /// Serves a connection until it closes or is evicted from its connection slot.
@@ -126,6 +171,7 @@ pub(super) async fn serve<S: Stream>(
     });
     let service = service_fn(|request| {
         let (active, connection) = (usage.begin(), Arc::clone(&connection));
+        let slots = connection.acquire_request_slots(&request, &usage);
         async move {
             let mut response = request::handle_request(&connection, request).await;
             let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
@@ -137,12 +183,12 @@ pub(super) async fn serve<S: Stream>(
                     .headers_mut()
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            Ok::<_, Infallible>(response.map(|body| body.keep(active)))
+            Ok::<_, Infallible>(response.map(|body| body.keep(active, slots)))
         }
     });
     let result = if is_http2 {
         usage
-            .unless_closed(pin!(serve_http2(server, &activity, io, service)))
+            .unless_closed(pin!(serve_http2(server, &usage, &activity, io, service)))
             .await
     } else {
         usage
@@ -189,12 +235,13 @@ async fn first_bytes(
 
 async fn serve_http2(
     server: &Server,
+    usage: &Arc<ConnectionActivity>,
     activity: &ClientStreamState,
     io: TokioIo<impl Stream>,
     service: impl HttpService<Incoming, ResBody = Body, Error = Infallible, Future: Send + 'static>,
 ) -> hyper::Result<()> {
     let options = &server.options;
-    let connection = http2::Builder::new(Http2Executor)
+    let connection = http2::Builder::new(Http2Executor(Arc::clone(usage)))
         .timer(TokioTimer::new())
         .max_concurrent_streams(options.streams)
         .max_header_list_size(u32::try_from(options.head_max).unwrap_or(u32::MAX))
@@ -292,9 +339,9 @@ async fn wait_for_shutdown_or_timeout(server: &Server, activity: &ClientStreamSt
     false
 }
 
-/// The executor for HTTP/2 stream tasks.
-#[derive(Debug, Clone, Copy)]
-struct Http2Executor;
+/// The executor for the stream tasks of an HTTP/2 connection.
+#[derive(Debug, Clone)]
+struct Http2Executor(Arc<ConnectionActivity>);
 
 impl<F> hyper::rt::Executor<F> for Http2Executor
 where
@@ -302,6 +349,9 @@ where
     F::Output: Send + 'static,
 {
     fn execute(&self, future: F) {
-        telemetry::spawn("http stream", future);
+        // hyper accepts all buffered streams before the connection notices its eviction.
+        if !self.0.is_closed() {
+            telemetry::spawn("http stream", future);
+        }
     }
 }

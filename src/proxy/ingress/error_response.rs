@@ -36,6 +36,8 @@ pub enum RequestRejection {
     /// Path traversal could escape the source's prefix.
     #[error("the path contains a `..` segment; normalize the path before sending the request")]
     Path,
+    #[error("the request has too many header fields")]
+    TooManyFields,
     /// Unsupported transfer coding.
     #[error("unsupported Transfer-Encoding; use chunked")]
     Coding,
@@ -47,10 +49,6 @@ pub enum RequestRejection {
     /// The source does not allow the client's network.
     #[error("access denied for this IP address")]
     Forbidden,
-    #[error(
-        "the caller may not run a privileged job or function; an admin must add the target component to the caller's `uses` list"
-    )]
-    PrivilegedCallee,
     /// Authentication required. Holds the `WWW-Authenticate` value.
     #[error("authentication required")]
     Unauthorized(&'static str),
@@ -84,9 +82,13 @@ impl RequestRejection {
             Self::AmbiguousLength | Self::Host | Self::Path => {
                 (StatusCode::BAD_REQUEST, "bad_request")
             }
+            Self::TooManyFields => (
+                StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+                "too_many_headers",
+            ),
             Self::Coding => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
             Self::Connect | Self::Method => (StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"),
-            Self::Forbidden | Self::PrivilegedCallee => (StatusCode::FORBIDDEN, "forbidden"),
+            Self::Forbidden => (StatusCode::FORBIDDEN, "forbidden"),
             Self::Unauthorized(_) => (StatusCode::UNAUTHORIZED, "unauthorized"),
             Self::RateLimited(_) => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
             Self::Held => (StatusCode::SERVICE_UNAVAILABLE, "held"),

@@ -19,7 +19,6 @@ use super::{
     CHALLENGE, ClientLimits, HEALTH, Routes, Server, compression, cors, forward_auth, policy,
     redirect,
 };
-use crate::model::component::PrivilegeClass;
 use crate::model::failure::Failure;
 use crate::model::source::METHODS;
 use crate::observe::metrics::StatusClass;
@@ -54,39 +53,28 @@ pub(super) async fn handle_request(
     if let Some(response) = builtin_response(connection, &request) {
         return response;
     }
-    let Some(mut target) = route(server, &request) else {
-        return unrouted(server, &request, &format);
+    let client = connection.client(&request);
+    let Some(mut target) = route(server, &request, client) else {
+        return unrouted(server, &request, client, &format);
     };
     // The access log entry is boxed, so that it does not enlarge the future of every request.
     let mut access = None;
     let component = target.live.as_ref().map(|live| &*live.0);
     if let Some(format) = component.and_then(|component| component.access_log) {
-        let (log, client) = ((&target.component, format), connection.client(&request));
+        let log = (&target.component, format);
         let client = server.edge.as_ref().map(|_| client);
         access = AccessLogEntry::begin(&server.options, log, client, &request, host(&request));
     }
     let is_grpc = format.is_grpc() && head.is_none();
     let is_buffered = component.is_some_and(|component| component.buffer) && !is_grpc;
-    let edge = server
-        .edge
-        .as_ref()
-        .map(|edge| (edge, connection.client(&request)));
+    let edge = server.edge.as_ref().map(|edge| (edge, client));
     // Holds a response if the ingress answers the request itself.
     let mut admitted = Ok(None);
     let (mut origin, mut accepts_gzip, mut is_aliased) = (None, false, false);
-    let mut restricted = None;
-    if let Routes::Mesh(route) = &server.routes {
-        if let Some(instance) = &route.instance {
-            request.extensions_mut().insert(instance.clone());
-        }
-        let revisions = route.policy.revisions(&route.callee);
-        if !revisions.is_any() {
-            restricted = Some(Box::new(connection.origin.restricted(revisions)));
-            // Reject early, so that a denied call starts no instance.
-            if component.is_some_and(|one| !revisions.allows(PrivilegeClass::of(one))) {
-                admitted = Err(RequestRejection::PrivilegedCallee);
-            }
-        }
+    if let Routes::Mesh(route) = &server.routes
+        && let Some(instance) = &route.instance
+    {
+        request.extensions_mut().insert(instance.clone());
     }
     if let Some((edge, client)) = edge {
         let others = other_policies(server, &target, &request);
@@ -118,7 +106,6 @@ pub(super) async fn handle_request(
             if target.options.as_ref().is_some_and(|route| route.is_async)
                 && target.live.is_some() =>
         {
-            let client = connection.client(&request);
             let accepted = Box::pin(enqueue(connection, &target, client, request)).await;
             accepted.unwrap_or_else(|rejection| reject(rejection, &target, &format, head.is_some()))
         }
@@ -128,11 +115,7 @@ pub(super) async fn handle_request(
             }
             let forwarded = server
                 .forwarder
-                .forward(
-                    &target,
-                    request,
-                    restricted.as_deref().unwrap_or(&connection.origin),
-                )
+                .forward(&target, request, &connection.origin)
                 .await;
             forwarded.unwrap_or_else(|failure| server.failed(&failure, &format))
         }
@@ -187,11 +170,11 @@ fn set_headers(lines: &[String], is_aliased: bool, headers: &mut HeaderMap) {
 
 /// Finds the route of a request. A preflight belongs to the route of the method that it asks about,
 /// if that route has the ingress answer it.
-fn route(server: &Server, request: &Request<Payload>) -> Option<Arc<RouteTarget>> {
+fn route(server: &Server, request: &Request<Payload>, client: IpAddr) -> Option<Arc<RouteTarget>> {
     let lookup = |method: &str| {
         server
             .routes
-            .lookup(method, host(request), request.uri().path())
+            .lookup(client, method, host(request), request.uri().path())
     };
     cors::requested_method(request)
         .and_then(|method| lookup(method.to_str().ok()?))
@@ -206,11 +189,16 @@ fn route(server: &Server, request: &Request<Payload>) -> Option<Arc<RouteTarget>
 
 /// Responds with 405 if the path has routes for other methods, and otherwise with 404.
 #[cold]
-fn unrouted(server: &Server, request: &Request<Payload>, format: &ErrorFormat) -> Response<Body> {
+fn unrouted(
+    server: &Server,
+    request: &Request<Payload>,
+    client: IpAddr,
+    format: &ErrorFormat,
+) -> Response<Body> {
     let (host, path) = (host(request), request.uri().path());
     let allowed = METHODS
         .into_iter()
-        .filter(|method| server.routes.lookup(method, host, path).is_some());
+        .filter(|method| server.routes.lookup(client, method, host, path).is_some());
     match HeaderValue::try_from(Vec::from_iter(allowed).join(", ")) {
         Ok(allowed) if !allowed.is_empty() => {
             let mut response = error_response::rejected(RequestRejection::Method, format, false);
@@ -352,7 +340,9 @@ async fn admit(
         let released = async {
             while is_held(target) {
                 tokio::time::sleep(HOLD_CHECK).await;
-                let current = server.routes.lookup(method.as_str(), &host, uri.path());
+                let current = server
+                    .routes
+                    .lookup(client, method.as_str(), &host, uri.path());
                 *target = current?;
             }
             Some(())
@@ -481,6 +471,10 @@ fn check(
     head: Option<&ClientStreamState>,
 ) -> Result<(), RequestRejection> {
     let headers = request.headers();
+    // hyper enforces this limit only for HTTP/1.
+    if headers.len() > headers::FIELDS_MAX {
+        return Err(RequestRejection::TooManyFields);
+    }
     // Reject transfer codings other than `chunked`, the only one that hyper decodes. The instance
     // would otherwise receive an encoded body without the header that declares the coding.
     let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();

@@ -30,6 +30,12 @@ pub fn normalize_host<'b>(raw: &str, buffer: &'b mut [u8; HOST_MAX]) -> Option<&
     Some(out)
 }
 
+/// Whether a host is `localhost` or a name below it (RFC 6761).
+pub fn is_localhost(host: &str) -> bool {
+    normalize_host(host, &mut [0; HOST_MAX])
+        .is_some_and(|host| host == b"localhost" || host.ends_with(b".localhost"))
+}
+
 /// The domain of a wildcard host: `example.com` for `*.example.com`.
 pub fn wildcard(host: &str) -> Option<&str> {
     host.strip_prefix("*.")

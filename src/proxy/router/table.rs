@@ -5,6 +5,7 @@
 //! lookups do not allocate and touch only a few cache lines regardless of table size.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::activation::endpoints::EndpointSet;
@@ -37,6 +38,8 @@ pub struct RouteTarget {
     pub options: Option<Box<RouteOptions>>,
     /// Set if the instances expect TLS. Holds the route's host, if any, for SNI.
     pub upstream_tls: Option<String>,
+    /// Whether the route's host is a `localhost` name.
+    pub is_local: bool,
 }
 
 impl RouteTarget {
@@ -60,7 +63,14 @@ impl RouteTarget {
                 .then(|| Box::new(http.options.clone())),
             upstream_tls: (http.options.upstream_tls)
                 .then(|| http.host.clone().unwrap_or_default()),
+            is_local: http.host.as_deref().is_some_and(pattern::is_localhost),
         }
+    }
+
+    /// Whether the route exists for this client. A `localhost` name looks private, but anyone can
+    /// send it in a `Host` header.
+    pub fn is_visible_to(&self, client: IpAddr) -> bool {
+        !self.is_local || client.to_canonical().is_loopback()
     }
 
     /// The main port of a component, for requests that do not come through a route.
@@ -79,6 +89,7 @@ impl RouteTarget {
             guards: None,
             options: None,
             upstream_tls: None,
+            is_local: false,
         }
     }
 }

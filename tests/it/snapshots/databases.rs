@@ -16,7 +16,7 @@ use procfs::process::all_processes;
 use serde_json::{Value, json};
 
 use super::Fleet;
-use crate::support::background_clients::under_load;
+use crate::support::background_clients::under_load_at;
 use crate::support::daemon::Daemon;
 use crate::support::{image, sample};
 
@@ -51,7 +51,7 @@ impl<'a> Bank<'a> {
 
     /// Returns the number of commits, or the application's error.
     fn get(&self, path: &str) -> Result<u64, String> {
-        match self.fleet.node(self.host).ask("api.localhost", path) {
+        match self.fleet.node(self.host).ask("api", path) {
             (200, body) => Ok(body.parse().expect("a number")),
             (422, body) => Err(body),
             response => panic!("{path}: {response:?}\n{}", self.fleet.logs()),
@@ -62,7 +62,7 @@ impl<'a> Bank<'a> {
     fn under_load(&self, action: impl FnOnce()) {
         let ingresses = Vec::from_iter(self.fleet.running().map(|node| node.http));
         // A second client keeps the database busy between the requests of the first.
-        let mut failed = under_load(&ingresses.repeat(2), "/commit", action);
+        let mut failed = under_load_at("api", &ingresses.repeat(2), "/commit", action);
         failed.retain(|(status, _)| *status != 200);
         assert!(failed.is_empty(), "{failed:?}\n{}", self.fleet.logs());
     }

@@ -58,7 +58,7 @@ fn former_owner_is_fenced_at_boot_and_keeps_its_diverged_copy() {
     fleet.machines.hosts.split(&[0], &[1, 2]);
     fleet.boot(0);
     fleet.until("n0 is fenced", || has_problem(&fleet, 0, "fenced/n0"));
-    assert_eq!(fleet.node(0).ask("db.localhost", "/").0, 503);
+    assert_eq!(fleet.node(0).ask("db", "/").0, 503);
     assert!(fleet.node(0).instances().is_empty());
     assert!(fleet.ok(0, "comp show db").contains("node unfence n0"));
     fleet.fails(0, "exec --new db -- true", "fenced");
@@ -156,9 +156,7 @@ fn peers_behind_a_relay_count_towards_the_majority_at_boot() {
     fleet.power_off(3);
     fleet.machines.hosts.split(&[3], &[1, 2]);
     fleet.boot(3);
-    fleet.until("n3 serves", || {
-        fleet.node(3).ask("db.localhost", "/").0 == 200
-    });
+    fleet.until("n3 serves", || fleet.node(3).ask("db", "/").0 == 200);
     assert_eq!(fleet.read(3, "db"), "saved");
 }
 

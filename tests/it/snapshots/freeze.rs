@@ -119,7 +119,7 @@ fn all_writers_are_thawed_if_the_daemon_hangs_or_dies_during_a_freeze() {
     fleet.boot(0);
     fleet.await_ready("db");
     fleet.ok(0, "volume snapshot data");
-    assert_eq!(fleet.node(0).get("db.localhost"), 200);
+    assert_eq!(fleet.node(0).get("db"), 200);
     let log = fleet.node(0).log();
     assert!(!log.contains("health check failed"), "{log}");
 }

@@ -39,7 +39,7 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
         "services": {"db": {
             "image": IMAGE, "volumes": ["data:/data"], "environment": {"BIND": "0.0.0.0"},
             "expose": [8080], "stop_grace_period": "1s",
-            "x-maelstrom": {"pull": "never", "constraints": ["node=n0"], "http": {"host": "shop.localhost"}},
+            "x-maelstrom": {"pull": "never", "constraints": ["node=n0"], "http": {"host": "shop"}},
         }},
         "volumes": {"data": {}},
     });

@@ -154,12 +154,11 @@ fn token_reaches_only_its_own_volumes(fleet: &Fleet, host: usize) {
         "comp put db-root --image {} --pull never --privileged --volume db_copy:/data",
         super::IMAGE
     );
-    fleet.fails(host, &put, "written by token own");
-    fleet.ok(host, "volume accept db_copy");
+    fleet.fails(host, &put, "token own can change project db-root");
     let privileged = json!({"image": super::IMAGE, "volumes": ["db_copy:/data", "/etc:/host:ro"]});
     fleet
         .node(host)
-        .put("components", "db-root", &privileged.to_string());
+        .put("components", "root", &privileged.to_string());
     fleet.fails(
         host,
         &format!("--token {own} volume restore db_copy --yes"),
@@ -179,11 +178,7 @@ fn missing_or_deleted_volume_is_restored(fleet: &Fleet, owner: usize) {
         .node(owner)
         .api("DELETE", "/v1/components/db/stop", "");
     fleet.until("the start fails", || {
-        fleet
-            .node(owner)
-            .ask("db.localhost", "/")
-            .1
-            .contains("is missing")
+        fleet.node(owner).ask("db", "/").1.contains("is missing")
     });
     fleet.ok(owner, "volume restore --all --yes");
     assert_eq!(fleet.read(owner, "db"), "first");

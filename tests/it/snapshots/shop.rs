@@ -18,7 +18,7 @@ use crate::support::workstation::{Workstation, outcome};
 fn order(ingress: SocketAddr) -> Result<String, String> {
     let id = format!("{:016x}", fastrand::u64(..));
     let request = format!(
-        "POST / HTTP/1.1\r\nHost: shop.localhost\r\nContent-Length: 16\r\nConnection: close\r\n\r\n{id}"
+        "POST / HTTP/1.1\r\nHost: shop\r\nContent-Length: 16\r\nConnection: close\r\n\r\n{id}"
     );
     match TcpStream::connect(ingress).and_then(|stream| try_exchange(stream, &request)) {
         Ok((200, _)) => Ok(id),
@@ -74,7 +74,7 @@ fn data_host(fleet: &Fleet) -> usize {
 fn assert_orders(fleet: &Fleet, expected: &BTreeSet<String>) {
     data_host(fleet);
     for node in fleet.running() {
-        let (status, body) = node.ask("shop.localhost", "/");
+        let (status, body) = node.ask("shop", "/");
         assert_eq!(status, 200, "{body}\n{}", fleet.logs());
         let found: BTreeMap<String, BTreeSet<String>> = serde_json::from_str(&body).expect("JSON");
         for store in ["postgres", "redis", "uploads"] {

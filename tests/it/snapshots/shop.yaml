@@ -22,7 +22,7 @@ services:
     volumes: [*usr, *bin, *lib, *lib64, *app]
     x-maelstrom:
       pull: never
-      http: {host: shop.localhost}
+      http: {host: shop}
   media:
     <<: *common
     entrypoint: [python3, /shop.py, media]

@@ -215,6 +215,110 @@ async fn connection_over_the_limit_evicts_an_idle_one() {
     has(&second.read_response().await, "HTTP/1.1 200");
 }
 
+/// Connects with an HTTP/2 window of one byte, so that a response stays on the node until it is read.
+async fn slow_http2_client(
+    harness: &ProxyHarness,
+    address: &str,
+) -> h2::client::SendRequest<Bytes> {
+    let header = format!("PROXY TCP4 {address} 192.0.2.9 4096 80\r\n");
+    let stream = harness.stream_after(header.as_bytes()).await;
+    let mut builder = h2::client::Builder::new();
+    let handshake = builder.initial_window_size(1).handshake(stream);
+    let (sender, connection) = handshake.await.expect("HTTP/2");
+    telemetry::spawn("test client", connection);
+    sender
+}
+
+/// Requests `count` responses without reading them. Returns fewer if the connection is closed.
+async fn unread_responses(
+    sender: &h2::client::SendRequest<Bytes>,
+    count: usize,
+) -> Vec<h2::RecvStream> {
+    let mut bodies = Vec::new();
+    while bodies.len() < count
+        && let Ok(mut sender) = sender.clone().ready().await
+        && let Ok(request) = Request::get("http://a/big?4").body(())
+        && let Ok((response, _)) = sender.send_request(request, true)
+        && let Ok(response) = response.await
+    {
+        bodies.push(response.into_body());
+    }
+    bodies
+}
+
+/// Reads the responses to their end, and returns their total length.
+async fn read_responses(bodies: Vec<h2::RecvStream>) -> usize {
+    let mut total = 0;
+    for mut body in bodies {
+        while let Some(data) = body.data().await {
+            let length = data.expect("the connection is open").len();
+            total += length;
+            // This may fail once the stream has ended.
+            body.flow_control().release_capacity(length).ok();
+        }
+    }
+    total
+}
+
+#[tokio::test]
+async fn unread_http2_responses_close_only_the_connection_of_the_greediest_client() {
+    let (instance, _) = well_behaved().await;
+    let options = Options {
+        request_slots: 10,
+        proxy_protocol: true,
+        ..Options::default()
+    };
+    let harness = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
+    let trusted = slow_http2_client(&harness, "127.0.0.1").await;
+    let modest = slow_http2_client(&harness, "192.0.2.1").await;
+    let greedy = slow_http2_client(&harness, "192.0.2.2").await;
+    // Completed requests return their slots.
+    for _ in 0..20 {
+        assert_eq!(read_responses(unread_responses(&modest, 1).await).await, 4);
+    }
+    let of_trusted = unread_responses(&trusted, 20).await;
+    let of_modest = unread_responses(&modest, 2).await;
+    assert!(unread_responses(&greedy, 20).await.len() < 10);
+    assert_eq!(read_responses(of_trusted).await, 20 * 4);
+    assert_eq!(read_responses(of_modest).await, 2 * 4);
+}
+
+#[tokio::test]
+async fn large_request_heads_count_toward_the_request_limit() {
+    let (instance, counters) = well_behaved().await;
+    let options = Options {
+        request_slots: 4,
+        trusted_proxies: "none".parse().expect("a list"),
+        ..Options::default()
+    };
+    let harness = ProxyHarness::with(TOPOLOGY, component(), options, &[instance]).await;
+    let large = |path: &str| {
+        let value = "y".repeat(60 * 1024);
+        format!("GET {path} HTTP/1.1\r\nHost: a\r\nX-Big: {value}\r\n\r\n")
+    };
+    let mut first = harness.connect().await;
+    first.send(large("/hang")).await;
+    eventually("the first request arrives", || {
+        counters.requests.load(Ordering::SeqCst) == 1
+    })
+    .await;
+    has(&harness.ask(&large("/count")).await, "HTTP/1.1 200");
+    assert_eq!(first.rest().await, "");
+}
+
+#[tokio::test]
+async fn http2_request_with_too_many_header_fields_is_431() {
+    let (instance, _) = well_behaved().await;
+    let harness = ProxyHarness::new(TOPOLOGY, &[instance]).await;
+    let mut sender = harness.http2::<Empty<Bytes>>().await;
+    for (fields, status) in [(50, 200), (600, 431)] {
+        let request = Request::get("http://a/count");
+        let request = (0..fields).fold(request, |request, _| request.header("x-a", "1"));
+        let response = sender.send_request(request.body(Empty::new()).expect("a request"));
+        assert_eq!(response.await.expect("a response").status(), status);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_requests_from_many_connections_leak_no_permit() {
     let (one, _) = well_behaved().await;

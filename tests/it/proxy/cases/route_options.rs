@@ -27,6 +27,52 @@ async fn routed(instance: SocketAddr, routes: &[Value]) -> ProxyHarness {
 }
 
 #[tokio::test]
+async fn localhost_routes_serve_only_loopback_clients() {
+    let (instance, _) = well_behaved().await;
+    let routes = [
+        json!({"host": "localhost", "path": "/x"}),
+        json!({"host": "*.localhost", "path": "/x"}),
+        json!({"host": "a.localhost", "path": "/x", "method": "GET"}),
+        json!({"host": "notlocalhost", "path": "/x"}),
+        json!({"path": "/head"}),
+    ];
+    let harness = routed(instance, &routes).await;
+    for (host, path, remote_status) in [
+        ("localhost", "/x", 404),
+        ("A.LocalHost.:80", "/x", 404),
+        ("b.c.localhost", "/x", 404),
+        ("notlocalhost", "/x", 200),
+        // The route's host counts, because a local proxy may send its upstream's name as the host.
+        ("localhost", "/head", 200),
+    ] {
+        for (client, status) in [
+            ("127.0.0.1", 200),
+            ("::1", 200),
+            ("192.0.2.7", remote_status),
+            ("127.0.0.1, 192.0.2.7", remote_status),
+        ] {
+            let request =
+                format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nX-Forwarded-For: {client}\r\n\r\n");
+            has(&harness.ask(&request).await, &format!("HTTP/1.1 {status}"));
+        }
+    }
+    // A remote client that connects directly cannot claim a loopback address.
+    let (client, stream) = tokio::io::duplex(4096);
+    let ends = ConnectionInfo {
+        client: ([192, 0, 2, 7], 50_000).into(),
+        local: ([192, 0, 2, 1], 80).into(),
+        scheme: Scheme::Http,
+    };
+    let source = harness.source.as_ref().expect("a listener");
+    source.serve_stream(stream, ends);
+    let mut client = Client::of(client);
+    client
+        .send("GET /x HTTP/1.1\r\nHost: localhost\r\nX-Forwarded-For: 127.0.0.1\r\n\r\n")
+        .await;
+    has(&client.read_response().await, "HTTP/1.1 404");
+}
+
+#[tokio::test]
 async fn redirect_keeps_port_path_and_query_and_never_loops() {
     let harness = routed(
         refusing(),
