@@ -32,6 +32,8 @@ pub(crate) enum Principal {
     /// The node itself, which only carries out what was authorized before.
     #[default]
     System,
+    /// The node, when it restores the definitions from before a failed change.
+    Rollback,
     Admin,
     Token(Token),
 }

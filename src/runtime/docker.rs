@@ -422,7 +422,20 @@ impl Runtime for DockerRuntime {
             // unrelated processes.
             let pid = Some(instance.pid()).filter(|pid| *pid != 0 && !instance.is_on_host())?;
             let list_sockets = move || listening::of_network(pid);
-            tokio::task::spawn_blocking(list_sockets).await.ok()?
+            let mut found = tokio::task::spawn_blocking(list_sockets).await.ok()??;
+            // With `IP_FREEBIND`, a container can listen on any address, to which the node would
+            // then send its requests.
+            let is_plain = |one: &SocketAddr| {
+                let ip = one.ip().to_canonical();
+                ip.is_unspecified() || ip.is_loopback()
+            };
+            if !found.iter().all(is_plain) {
+                let inspected = self.0.client.inspect(instance.container()?).await.ok()?;
+                found.retain(|one| {
+                    is_plain(one) || create::has_ip(&inspected, one.ip().to_canonical())
+                });
+            }
+            Some(found)
         })
     }
 

@@ -65,6 +65,17 @@ impl Token {
 }
 
 impl Definitions {
+    /// The name of a token without privileges that covers a project.
+    fn ordinary_token(&self, project: &str, now: Wall) -> Option<&String> {
+        let found = self.tokens.0.iter().find(|(_, grant)| {
+            grant.role == Role::Deploy
+                && !grant.is_privileged
+                && covers(&grant.only, project)
+                && self.tokens.is_valid(grant, now)
+        });
+        found.map(|(name, _)| name)
+    }
+
     /// A privileged component of a project, and its privilege. A release in progress counts with
     /// both the state that it applies and the state that it would go back to.
     fn privilege_of(&self, project: &str) -> Option<(ComponentName, &'static str)> {
@@ -87,11 +98,14 @@ impl Definitions {
 
 impl Change<'_> {
     pub(crate) fn check(&self, principal: &Principal, now: Wall) -> Result<(), Denied> {
-        if let Principal::Token(token) = principal {
-            self.check_token(token)?;
-        }
-        if *principal != Principal::System {
-            self.check_previews()?;
+        match principal {
+            Principal::System => {}
+            Principal::Rollback => self.check_restored_settings(now)?,
+            Principal::Admin => self.check_previews()?,
+            Principal::Token(token) => {
+                self.check_token(token)?;
+                self.check_previews()?;
+            }
         }
         self.check_new_privileges(now)
     }
@@ -169,22 +183,35 @@ impl Change<'_> {
         Ok(())
     }
 
+    /// A token could remove its own setting and provoke a rollback to a definition that names it,
+    /// which would then get the shared setting of that name.
+    fn check_restored_settings(&self, now: Wall) -> Result<(), Denied> {
+        for project in self.projects() {
+            if let Some(token) = self.before.ordinary_token(project, now)
+                && let Some(setting) = self
+                    .new_references(project)
+                    .iter()
+                    .find(|one| self.is_shared_setting(one))
+            {
+                return Err(Denied {
+                    message: format!(
+                        "project {project}, which token {token} can change, would get {setting}"
+                    ),
+                    hint: "roll back as an admin".to_owned(),
+                });
+            }
+        }
+        Ok(())
+    }
+
     /// What a token has written or queued would get the new privileges, so they need the same
     /// consent as a privileged token. This binds admins and automatic rollbacks too.
     fn check_new_privileges(&self, now: Wall) -> Result<(), Denied> {
-        let tokens = &self.before.tokens;
         for new in self.components.values().flatten() {
             let (project, Some(privilege)) = (self.project_of(&new.name), new.privilege()) else {
                 continue;
             };
-            let ordinary = |project: &str| {
-                tokens.0.iter().find(|(_, grant)| {
-                    grant.role == Role::Deploy
-                        && !grant.is_privileged
-                        && covers(&grant.only, project)
-                        && tokens.is_valid(grant, now)
-                })
-            };
+            let ordinary = |project| self.before.ordinary_token(project, now);
             let of_project = ordinary(project).filter(|_| {
                 self.before.privilege_of(project).is_none() && !self.is_pristine(project)
             });
@@ -195,7 +222,7 @@ impl Change<'_> {
             let found = of_project
                 .zip(Some(project))
                 .or_else(|| of_name.zip(Some(earlier)));
-            if let Some(((token, _), project)) = found {
+            if let Some((token, project)) = found {
                 return Err(Denied {
                     message: format!(
                         "component {} may not get {privilege}, because token {token} can change project {project} and would gain root access",

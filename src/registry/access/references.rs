@@ -8,6 +8,7 @@ use crate::model::cfg::{CfgKey, CfgName};
 use crate::model::component::VolumeKind;
 use crate::model::source::{Http, Sqs, Trigger};
 use crate::model::{Component, Source};
+use crate::registry::rows::node_bindings;
 use crate::runtime::mesh_names::CALL_PORT;
 
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
@@ -162,11 +163,18 @@ impl Scope<'_> {
             }
             Reference::Route(http) => change.host_users(http, self),
         };
+        let former = change.former_users(reference);
         let mut owners = Vec::from_iter(users.iter().map(|name| change.project_of(name)));
         if let Reference::Volume { name, .. } | Reference::Network { name, .. } = *reference
             && owners.is_empty()
         {
-            owners.push(before.project_named_in(name, project));
+            let named = before.project_named_in(name, project);
+            owners.push(named);
+            // The volumes of a removed project `shop_eu` look like those of `shop`.
+            let is_member = |user: &String| user == named || user.starts_with(&format!("{named}-"));
+            if !former.iter().any(is_member) {
+                owners.extend(former.iter().map(String::as_str));
+            }
         }
         let is_outside = |owner: &&str| match self {
             Self::Token(token) => token.may_change(before, owner).is_err(),
@@ -175,7 +183,7 @@ impl Scope<'_> {
         match (owners.into_iter().find(is_outside), reference, project) {
             (None, ..) => Ok(()),
             (Some(_), Reference::Volume { .. } | Reference::Network { .. }, Some(project))
-                if users.is_empty() =>
+                if users.is_empty() && former.is_empty() =>
             {
                 deny(&format!("is not named {project}_NAME"))
             }
@@ -187,6 +195,26 @@ impl Scope<'_> {
 impl Change<'_> {
     /// Checks the references that the change adds to a project.
     pub(super) fn check_references(&self, scope: Scope<'_>, project: &str) -> Result<(), Denied> {
+        let added = self.new_references(project);
+        added
+            .iter()
+            .try_for_each(|new| scope.check(self, Some(project), new))
+    }
+
+    /// Whether a reference is to a shared setting that exists.
+    pub(super) fn is_shared_setting(&self, reference: &Reference<'_>) -> bool {
+        let Reference::Setting { name, .. } = *reference else {
+            return false;
+        };
+        let (component, name) = (None, name.clone());
+        self.before
+            .settings
+            .get(&CfgKey { component, name })
+            .is_some()
+    }
+
+    /// The references that a project has after the change, and that its old ones do not grant.
+    pub(super) fn new_references(&self, project: &str) -> Vec<Reference<'_>> {
         let is_ours = |name: &ComponentName| self.project_of(name) == project;
         let (members, unchanged) = (
             Vec::from_iter(self.before.members(project)),
@@ -214,9 +242,8 @@ impl Change<'_> {
         let remaining = sources
             .iter()
             .filter(|one| !matches!(self.sources.get(&one.name), Some(None)));
-        wanted.extend(remaining.flat_map(|one| self.of_source(one)).filter(|one| {
-            matches!(one, Reference::Setting { name, .. } if self.before.settings.get(&shared(name)).is_some())
-        }));
+        let remaining = remaining.flat_map(|one| self.of_source(one));
+        wanted.extend(remaining.filter(|one| self.is_shared_setting(one)));
         wanted.extend(self.seeded.iter().map(|name| Reference::Volume {
             name,
             is_written: true,
@@ -224,14 +251,12 @@ impl Change<'_> {
 
         let is_own_network =
             |name: &str| self.before.project_named_in(name, Some(project)) == project;
+        wanted.retain(|new| {
+            !granted
+                .iter()
+                .any(|old| new.is_granted_by(old, is_own_network))
+        });
         wanted
-            .iter()
-            .filter(|new| {
-                !granted
-                    .iter()
-                    .any(|old| new.is_granted_by(old, is_own_network))
-            })
-            .try_for_each(|new| scope.check(self, Some(project), new))
     }
 
     pub(super) fn of_component<'c>(&self, component: &'c Component) -> Vec<Reference<'c>> {
@@ -295,6 +320,23 @@ impl Change<'_> {
         written.unwrap_or_else(|| self.before.settings.get(&key).is_some())
     }
 
+    /// The components that have had a volume's data, whether or not they still exist.
+    fn former_users(&self, reference: &Reference<'_>) -> Vec<String> {
+        let Reference::Volume { name, .. } = *reference else {
+            return Vec::new();
+        };
+        let rows = self.before.node_bindings.having(name).map(|(row, _)| row);
+        let rows = rows.filter(|row| !node_bindings::is_unattached(row));
+        let history = self.before.snapshots.get(name);
+        let snapshots = history.iter().flat_map(|history| &history.snapshots);
+        let saved = snapshots
+            .flat_map(|one| &one.components)
+            .map(ToString::to_string);
+        rows.map(|row| node_bindings::component_of(&row).to_owned())
+            .chain(saved)
+            .collect()
+    }
+
     fn port_users(&self, port: u16) -> Vec<ComponentName> {
         let listens = |source: &&Source| matches!(&source.trigger, Trigger::Tcp(tcp) if tcp.listen.is_some_and(|one| one.get() == port));
         let sources = self.old_sources().filter(listens).map(|one| &one.component);
@@ -321,13 +363,6 @@ impl Change<'_> {
         };
         let routes = self.old_sources().filter(overlaps);
         routes.map(|one| one.component.clone()).collect()
-    }
-}
-
-fn shared(name: &CfgName) -> CfgKey {
-    CfgKey {
-        component: None,
-        name: name.clone(),
     }
 }
 

@@ -472,6 +472,28 @@ fn automatic_rollback_does_not_restore_privileges_after_a_token_could_write() {
 }
 
 #[test]
+fn automatic_rollback_does_not_fall_back_to_a_shared_setting() {
+    let mut model = Model::new();
+    model.issue("shop");
+    model.allows("admin", put_setting("KEY"));
+    model.allows("shop", put_setting("shop/KEY"));
+    model.allows("shop", put("shop", json!({"cfg": ["KEY"]})));
+    model.allows("shop", put("shop", json!({"env": {"CRASH": "1"}})));
+    model.allows("shop", settings::remove(key("shop/KEY"), false, Any));
+    let current = revisions::current_revision(&model.definitions, &name("shop")).unwrap();
+    let problem = "crashed".to_owned();
+    let failed = components::record_outcome(
+        name("shop"),
+        current.number,
+        Outcome::Failed { problem },
+        Some(1),
+    );
+    model.allows("node", failed);
+    let shop = model.definitions.component(&name("shop")).unwrap();
+    assert!(shop.value.cfg.is_empty());
+}
+
+#[test]
 fn instance_invokes_only_its_project_its_uses_and_its_networks() {
     let mut model = Model::new();
     let caller = json!({"uses": ["used"], "network_aliases": ["blog@shared"]});

@@ -25,6 +25,7 @@ use crate::model::component;
 use crate::model::event_kind::EventKind;
 use crate::model::seed::DesiredSeed;
 use crate::observe::events::Subject;
+use crate::registry::access::Principal;
 use crate::registry::audit::AuditEntry;
 use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
 
@@ -393,6 +394,9 @@ impl ObservedRelease {
             let mut project = Project::clone(found.ok_or(EditError::Conflict)?);
             let edit_outcome = edit.map(|edit| edit.check(definitions, now));
             let mut edit_outcome = edit_outcome.transpose()?.unwrap_or_default();
+            if matches!(project.release.stage, Stage::GoingBack(_)) {
+                edit_outcome.principal = Principal::Rollback;
+            }
             change(definitions, &mut project);
             project.release.generation += u64::from(!edit_outcome.writes.is_empty());
             if matches!(name, ReleaseOwner::Component(_)) && !project.release.is_open() {

@@ -43,9 +43,10 @@ pub const LABEL_PORT: &str = "maelstrom.port";
 /// The label of a container that was created parked. Labels are immutable, so it outlasts the claim.
 const LABEL_PARKED: &str = "maelstrom.parked";
 
-/// Placeholder address for a container that exited before it was assigned an IP address. Loopback
-/// port 1 (tcpmux) is unused, so connections fail fast until the exit event arrives.
-const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+/// Placeholder address for a container that has no network, or exited before it got an IP address.
+/// TCP connections to the broadcast address fail at once. A loopback address would lead to the
+/// node's own ports, since callers can choose the port.
+const UNREACHABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::BROADCAST), 1);
 
 /// The mount point for settings files without an explicit path. It is under `/run`, where images
 /// store nothing.
@@ -655,6 +656,19 @@ pub(super) fn address(inspected: &ContainerInspectResponse, port: u16) -> Socket
     first
         .or_else(|| networks.values().filter_map(ip).min())
         .map_or(UNREACHABLE_ADDRESS, |ip| (ip, port).into())
+}
+
+/// Whether an IP address was assigned to the container.
+pub(super) fn has_ip(inspected: &ContainerInspectResponse, ip: IpAddr) -> bool {
+    let networks = inspected
+        .network_settings
+        .iter()
+        .flat_map(|settings| &settings.networks);
+    let endpoints = networks.flat_map(|networks| networks.values());
+    let mut assigned = endpoints
+        .flat_map(|one| [&one.ip_address, &one.global_ipv6_address])
+        .flatten();
+    assigned.any(|text| text.parse() == Ok(ip))
 }
 
 fn ip(endpoint: &EndpointSettings) -> Option<IpAddr> {

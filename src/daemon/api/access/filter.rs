@@ -161,8 +161,8 @@ fn may_read_event(definitions: &Definitions, caller: &Caller, event: &Value) -> 
     }
 }
 
-/// Redacts what often holds credentials, wherever a document embeds it: environment variables, the
-/// values of settings, and the headers and bodies of scheduled requests.
+/// Redacts what often holds credentials, wherever a document embeds it: environment variables, driver
+/// options, the values of settings, and the headers and bodies of scheduled requests.
 fn redact_values(value: &mut Value) {
     let requests = ["/cron/headers", "/cron/body", "/once/headers", "/once/body"];
     let setting = value.get("secret").map(|_| "/value");
@@ -175,7 +175,17 @@ fn redact_values(value: &mut Value) {
         .or_else(|| value.get("command"))
         .is_some()
     {
-        value.get_mut("env").into_iter().for_each(redact);
+        for path in ["/env", "/log/options", "/health/headers"] {
+            value.pointer_mut(path).into_iter().for_each(redact);
+        }
+        let drivers = value
+            .get_mut("volume_drivers")
+            .and_then(Value::as_array_mut);
+        drivers
+            .into_iter()
+            .flatten()
+            .filter_map(|one| one.get_mut("options"))
+            .for_each(redact);
     }
     for_each_child(value, redact_values);
 }

@@ -128,7 +128,7 @@ pub(crate) fn record_outcome(
                 let writes = roll_back(definitions, &name, rollback_to, reason, now)?.writes;
                 // The writer would reject the whole edit, and the failure would never be recorded.
                 if let Err(denied) =
-                    Change::of_writes(definitions, &writes)?.check(&Principal::System, now)
+                    Change::of_writes(definitions, &writes)?.check(&Principal::Rollback, now)
                 {
                     let problem = format!(
                         "not rolled back, because {}; rollout failure: {problem}",

@@ -153,5 +153,5 @@ fn address_is_taken_from_component_network() {
     );
     assert_eq!(at("5f2e", &[("shop", "10.1.0.3")]), "10.1.0.3:80");
     assert_eq!(at("host", &[]), "127.0.0.1:80");
-    assert_eq!(at("default", &[("bridge", "")]), "127.0.0.1:1");
+    assert_eq!(at("default", &[("bridge", "")]), "255.255.255.255:1");
 }
