@@ -80,6 +80,16 @@ pub struct Options {
     pub working_dir: PathBuf,
 }
 
+impl Options {
+    /// The value of `COMPOSE_FILE`, which may be set in the `.env` of the working directory.
+    pub fn listed_files(&self) -> Option<String> {
+        // Loading the project reads the variables again, and reports their diagnostics.
+        let variables = Variables::read(self, &self.working_dir, &Diagnostics::default());
+        let listed = variables.get("COMPOSE_FILE");
+        listed.filter(|list| !list.is_empty()).map(str::to_owned)
+    }
+}
+
 /// The merged files of a project.
 #[derive(Debug)]
 pub struct ComposeFiles {
@@ -88,6 +98,8 @@ pub struct ComposeFiles {
     pub preview: Option<Preview>,
     /// The project directory, which contains the first compose file.
     pub dir: PathBuf,
+    /// Whether the project has no compose file of its own.
+    pub is_generated: bool,
     /// Translation reads nothing outside the project directory that this does not cover.
     pub consent: Consent,
     /// The files as written.
@@ -116,6 +128,17 @@ pub struct Project {
     pub filter: Filter,
 }
 
+impl Project {
+    /// The builds to run, each with the names of the images that it produces.
+    pub fn distinct_builds(&self) -> BTreeMap<&BuildSpec, Vec<&str>> {
+        let mut distinct = BTreeMap::<_, Vec<_>>::new();
+        for (image, build) in &self.builds {
+            distinct.entry(build).or_default().push(image.as_str());
+        }
+        distinct
+    }
+}
+
 impl ComposeFiles {
     /// Discovers, parses and merges the files. On failure, records an error in `diagnostics` and returns
     /// `None`.
@@ -130,12 +153,8 @@ impl ComposeFiles {
             None => options.working_dir.clone(),
         };
         if paths.is_empty() && options.generated.is_none() {
-            // `COMPOSE_FILE` may be set in `.env`. Discard diagnostics here; the second read below
-            // reports them.
-            let variables = Variables::read(options, &dir, &Diagnostics::default());
-            let listed = variables
-                .get("COMPOSE_FILE")
-                .filter(|list| !list.is_empty());
+            let listed = options.listed_files();
+            let listed = listed.as_deref();
             diagnostics.input("COMPOSE_FILE", listed, None);
             paths = find(&dir, listed, diagnostics)?;
             dir = mounts::normal(paths.first()?.parent()?);
@@ -205,6 +224,7 @@ impl ComposeFiles {
             name,
             preview,
             dir,
+            is_generated: options.generated.is_some(),
             consent: Consent::default(),
             documents,
             root,
@@ -216,6 +236,21 @@ impl ComposeFiles {
                 .collect(),
             profiles,
         })
+    }
+
+    /// Returns the component of a service that the files define. Ignores included files, because
+    /// reading them may need consent.
+    pub fn component(&self, service: &str) -> Option<String> {
+        let component = self.component_name(service);
+        let mut services = self.root.get("services")?.entries().iter();
+        services
+            .any(|(name, _)| self.component_name(name) == component)
+            .then_some(component)
+    }
+
+    fn component_name(&self, service: &str) -> String {
+        let service = service.to_ascii_lowercase().replace('.', "-");
+        format!("{}-{service}", self.name)
     }
 
     /// Resolves a path of the compose file on this machine.

@@ -72,7 +72,7 @@ impl fmt::Display for StopReason {
             Self::Removed => f.write_str("component removed"),
             Self::OperatorRequest => f.write_str("requested by an operator"),
             Self::VolumeMoves => f.write_str("the instance's volume is being moved or restored"),
-            Self::Replaced => f.write_str("replaced by the current revision"),
+            Self::Replaced => f.write_str("replaced by the current release"),
             Self::Unhealthy => f.write_str("replaced after failed health checks"),
             Self::NoMemoryForReplacement => {
                 f.write_str("freeing memory for the replacement instance")

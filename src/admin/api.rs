@@ -41,8 +41,9 @@ pub use offsite::{OffsiteSpec, OffsiteTaskView, OffsiteView, RecoveryFile};
 pub use operation::{OperationState, OperationView};
 pub use overview::{
     ByteUsage, ComponentSummary, EventSummary, HealthView, HistoryPoint, HistoryQuery,
-    InstanceSummary, MetricsHistory, NodeSummary, Overview, ProblemView, QueueSummary, RecentRates,
-    ReleaseSummary, RequestRates, RunSummary, ScheduleSummary, Verdict,
+    InstanceSummary, MetricsHistory, NodeSummary, Overview, ProblemView, ProjectRelease,
+    ProjectSummary, QueueSummary, RecentRates, ReleaseSummary, RequestRates, RunSummary,
+    ScheduleSummary, Verdict,
 };
 pub use paths::{PathMetrics, TopPaths};
 pub use project::{
@@ -51,8 +52,8 @@ pub use project::{
 };
 pub use query::{
     ComponentQuery, DeleteSettingQuery, EVENTS_MAX, EventQuery, INVOKE_TIMEOUT_MAX, InvokeQuery,
-    LogQuery, ModeQuery, NEXT_RUNS_MAX, NextRunsQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery,
-    PutQuery, PutSettingQuery, RedriveQuery, TAIL_MAX, UndoQuery, VolumeQuery, error_line,
+    LogQuery, ModeQuery, PEEK_MAX, PeekQuery, PortQuery, PurgeQuery, PutQuery, PutSettingQuery,
+    RedriveQuery, TAIL_MAX, VolumeQuery, error_line,
 };
 pub use queue::{
     MessageView, PEEK_BODY_MAX, PeekResponse, PurgeResponse, QueueView, RedriveResponse,
@@ -60,11 +61,8 @@ pub use queue::{
 pub use restore::{
     RestorePlan, RestoreQuery, RestoreSelector, RestoreStep, RestoredVolume, VolumeContent,
 };
-pub use rollout::{
-    BakeView, NodePlacementView, PlacementPlanView, RevisionOutcome, RevisionView, RolloutNode,
-    RolloutView,
-};
-pub use schedule::{NextRunsView, RunView};
+pub use rollout::{BakeView, NodePlacementView, PlacementPlanView, RolloutNode, RolloutView};
+pub use schedule::RunView;
 pub use snapshot::{NodeOutage, ProtectionView, SnapshotPolicyView, SnapshotQuery, SnapshotView};
 pub use view::{
     API_VERSION, ComponentView, ConflictView, ControllerErrorView, DeleteResponse, EventView,
@@ -89,6 +87,9 @@ pub const EXEC_PROTOCOL: &str = "maelstrom-exec";
 
 /// `Upgrade` header value for TCP tunnels to a component's port.
 pub const TCP_PROTOCOL: &str = "tcp";
+
+/// Response header of a write that is stored on only one node, because none of its peers responds.
+pub const UNREPLICATED_HEADER: &str = "maelstrom-unreplicated";
 
 /// Version precondition of a write, for optimistic concurrency control.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -11,11 +11,10 @@ use serde_json::Value;
 use crate::admin::api::{
     self, ApiError, CallView, ComponentQuery, ComponentView, DeleteResponse, DeleteSettingQuery,
     EventQuery, InstanceView, InvokeQuery, InvokeRequest, InvokeTiming, List, LogQuery, ModeQuery,
-    MoveQuery, NextRunsQuery, NextRunsView, NodeView, PeekQuery, PeekResponse, PlacementPlanView,
-    PurgeQuery, PurgeResponse, PutQuery, PutResponse, PutSettingQuery, QueueView, RedriveQuery,
-    RedriveResponse, RevisionView, RolloutView, RunView, STATUS_HEADER, SettingView, SourceView,
-    TIMING_HEADER, UndoQuery, VersionPrecondition, VersionView, VolumeMoveView, VolumeQuery,
-    VolumeView,
+    MoveQuery, NodeView, PeekQuery, PeekResponse, PlacementPlanView, PurgeQuery, PurgeResponse,
+    PutQuery, PutResponse, PutSettingQuery, QueueView, RedriveQuery, RedriveResponse, RolloutView,
+    RunView, STATUS_HEADER, SettingView, SourceView, TIMING_HEADER, VersionPrecondition,
+    VersionView, VolumeMoveView, VolumeQuery, VolumeView,
 };
 use crate::base::id::{CallId, ComponentName};
 use crate::base::time::Wall;
@@ -218,18 +217,6 @@ impl Client {
         self.post(&["components", name, "start"], &()).await
     }
 
-    /// The history of a component, the newest revision first.
-    pub async fn revisions(&self, name: &str) -> Result<List<RevisionView>, ClientError> {
-        self.get(&["components", name, "revisions"], &()).await
-    }
-
-    /// Rolls back to the given revision, or to the previous one.
-    pub async fn undo(&self, name: &str, query: &UndoQuery) -> Result<PutResponse, ClientError> {
-        let path = ["components", name, "undo"];
-        self.edit(Method::POST, &path, query, "", &VersionPrecondition::Any)
-            .await
-    }
-
     pub async fn source(&self, name: &str) -> Result<SourceView, ClientError> {
         self.get(&["sources", name], &()).await
     }
@@ -250,12 +237,6 @@ impl Client {
     /// The runs of a schedule, the newest first.
     pub async fn runs(&self, name: &str) -> Result<List<RunView>, ClientError> {
         self.get(&["sources", name, "runs"], &()).await
-    }
-
-    /// Returns a schedule's upcoming run times.
-    pub async fn next_runs(&self, name: &str, count: u32) -> Result<NextRunsView, ClientError> {
-        let (path, count) = (["sources", name, "next"], Some(count));
-        self.get(&path, &NextRunsQuery { count }).await
     }
 
     /// Requests a run of a schedule now.

@@ -61,7 +61,7 @@ impl Service<'_> {
                     .error(&node, "a build context name must not contain `=`");
             } else if context.starts_with("service:") {
                 let text = "using a service as a build context is not supported; run `docker \
-                            compose build`, and then `maelctl apply --no-build`";
+                            compose build`, and then `maelctl deploy --no-build`";
                 self.diagnostics.error(&node, text);
             } else if !is_url(&context) || std::path::Path::new(&context).exists() {
                 let path = files.local_path(&context);

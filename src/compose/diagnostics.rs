@@ -36,7 +36,7 @@ pub enum Severity {
 pub struct Diagnostic {
     pub level: Severity,
     location: Option<SourceLocation>,
-    text: String,
+    pub text: String,
 }
 
 impl fmt::Display for Diagnostic {

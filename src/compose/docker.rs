@@ -46,7 +46,7 @@ pub enum DockerError {
 }
 
 /// Build parameters of an image.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BuildSpec {
     /// The arguments of `docker build`, without the name of the image.
     pub(super) arguments: Vec<String>,
@@ -139,14 +139,14 @@ impl Docker {
             .pop()
     }
 
-    /// Builds an image for the CPU architecture `processor`, unless the compose file sets a
-    /// platform.
+    /// Builds an image with all of these `names`, for the CPU architecture `processor` unless the
+    /// compose file sets a platform.
     ///
     /// # Errors
     /// The build failed.
     pub fn build(
         &self,
-        image: &str,
+        names: &[&str],
         build: &BuildSpec,
         processor: Option<&str>,
     ) -> Result<(), DockerError> {
@@ -161,7 +161,8 @@ impl Docker {
             file.write_all_at(text.as_bytes(), 0).map(|()| file)
         });
         let dockerfile = dockerfile.transpose().map_err(DockerError::Spawn)?;
-        let built = run(&["build", "--tag", image], |command| {
+        let built = run(&["build"], |command| {
+            command.args(names.iter().flat_map(|name| ["--tag", *name]));
             if let Some(dockerfile) = dockerfile {
                 command.arg("--file=-").stdin(dockerfile);
             }

@@ -50,7 +50,7 @@ pub fn check_inputs(
             }
             continue;
         }
-        // `TAG=2 maelctl apply` is a one-off override, unlike a password.
+        // `TAG=2 maelctl deploy` is a one-off override, unlike a password.
         if !shell.contains_key(&name)
             || is_secret(&name, &value)
             || secrets.iter().any(|secret| secret.contains(&value))

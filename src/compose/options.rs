@@ -53,7 +53,7 @@ impl Service<'_> {
     fn reject_shared_namespace(&self, key: &str, at: &Node, mode: &str) {
         // Removing `network_mode` is no remedy: traffic would bypass a VPN sidecar.
         let remedy = if key == "network_mode" {
-            "run both services outside Maelstrom: add `profiles: [local]` so that `maelctl apply` skips them, and start them on a node with \
+            "run both services outside Maelstrom: add `profiles: [local]` so that `maelctl deploy` skips them, and start them on a node with \
              `docker compose up -d --no-deps SERVICE...`"
                 .to_owned()
         } else {

@@ -163,7 +163,7 @@ impl Service<'_> {
                 self.diagnostics.warn(
                     policy,
                     format!(
-                        "`pull_policy: {text}` is ignored: image tags are resolved on every `maelctl apply`"
+                        "`pull_policy: {text}` is ignored: image tags are resolved on every `maelctl deploy`"
                     ),
                 );
             }
@@ -519,13 +519,11 @@ impl Service<'_> {
         }
         new.dockerfile = build.get_text("dockerfile_inline").map(str::to_owned);
         new.platform = node.get_text("platform").map(str::to_owned);
-        let named = build.get_text("dockerfile").map(|name| {
-            if is_remote {
-                name.into()
-            } else {
-                file.to_string_lossy()
-            }
-        });
+        // Services share a build only if its arguments are equal, so omit the default file.
+        let named = build.get_text("dockerfile");
+        let named = named.filter(|_| is_remote || file != dir.join("Dockerfile"));
+        let local = file.to_string_lossy();
+        let named = named.map(|name| if is_remote { name } else { &local });
         new.arguments
             .extend(named.map(|file| format!("--file={file}")));
         let values = ["target", "network", "shm_size", "isolation"]

@@ -111,8 +111,8 @@ fn sqs_endpoint_names_a_service() {
 
 const INTRODUCTION: &str = "# Compose file reference
 
-This page lists how `maelctl apply` handles each key of a Compose file. Keys that are not listed are rejected, except
-for `x-` extensions. To check a file without deploying it, run `maelctl diff -f compose.yaml`.
+This page lists how `maelctl deploy` handles each key of a Compose file. Keys that are not listed are rejected, except
+for `x-` extensions. To check a file without deploying it, run `maelctl deploy --dry-run -f compose.yaml`.
 
 ## The x-maelstrom extension
 
@@ -123,9 +123,9 @@ The `x-maelstrom` section of a service accepts [component fields](component-fiel
 | `http`, `tcp`, `cron`, `sqs` | An [event source](event-source-fields.md) for the service: an HTTP route, TCP port, cron schedule or SQS queue |
 | `sources` | Additional event sources, keyed by name |
 | `secrets` | Environment variables whose values are already stored in the cluster as secrets |
-| `run` | Whether `maelctl apply` runs this job when it deploys the project |
+| `run` | Whether `maelctl deploy` runs this job when it deploys the project |
 
-The `x-maelstrom` section of a top-level volume accepts the following [snapshot settings](../guides/volumes.md). A
+The `x-maelstrom` section of a top-level volume accepts the following [snapshot settings](../operations/volumes.md). A
 setting that the file omits keeps its current value.
 
 | Key | Description |
@@ -136,8 +136,8 @@ setting that the file omits keeps its current value.
 
 ";
 
-const IGNORED: &str = "**Not supported:** `maelctl apply` ignores the key and prints a warning";
-const REJECTED: &str = "**Not supported:** `maelctl apply` rejects the Compose file with an error";
+const IGNORED: &str = "**Not supported:** `maelctl deploy` ignores the key and prints a warning";
+const REJECTED: &str = "**Not supported:** `maelctl deploy` rejects the Compose file with an error";
 
 /// Workarounds for unsupported keys, by the first key of the table row.
 #[rustfmt::skip]
@@ -735,6 +735,20 @@ fn only_credentials_are_passed_in_the_environment_of_docker() {
         let (_, build) = project.builds.into_iter().next().expect("a build");
         assert_eq!(build.arguments[0], expected);
     }
+}
+
+#[test]
+fn services_with_the_same_build_share_it() {
+    let file = json!({"services": {
+        "a": {"build": "."},
+        "b": {"build": {"context": "./", "dockerfile": "Dockerfile"}},
+        "c": {"build": {"target": "other"}},
+        "d": {"build": {"args": {"A": "1"}}},
+    }});
+    let project = good(&[("compose.yaml", &file.to_string()), ("Dockerfile", "")]);
+    let mut names = Vec::from_iter(project.distinct_builds().into_values());
+    names.sort();
+    assert_eq!(names, [vec!["p-a", "p-b"], vec!["p-c"], vec!["p-d"]]);
 }
 
 #[test]

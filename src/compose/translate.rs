@@ -205,11 +205,7 @@ impl ComposeFiles {
                 continue;
             }
             keys::check(keys::SERVICE_KEYS, &node, "", diagnostics);
-            let component = format!(
-                "{}-{}",
-                self.name,
-                name.to_ascii_lowercase().replace('.', "-")
-            );
+            let component = self.component_name(name);
             if let Err(error) = crate::base::id::check_name(&component) {
                 diagnostics.error(&node, format!("component name {component} {error}"));
             } else if services.iter().any(|other| other.component == component) {

@@ -153,7 +153,9 @@ const STREAM_QUEUE_CAPACITY: usize = 16;
                        60 bytes long. New versions may add fields but never remove them. Remote \
                        requests require TLS and an `Authorization: Bearer TOKEN` header. Local \
                        requests are rejected if the Host header contains a hostname other than \
-                       localhost. Cross-site browser requests are always rejected.",
+                       localhost. Cross-site browser requests are always rejected. The response to a \
+                       write has a `Maelstrom-Unreplicated` header if the node could reach none of \
+                       its peers.",
         license(name = "Apache-2.0")
     ),
     servers((url = "http://127.0.0.1:8374")),
@@ -188,7 +190,6 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(placement::get_plan))
         .routes(routes!(rollouts::get_rollout))
         .routes(routes!(rollouts::start_component))
-        .routes(routes!(rollouts::list_revisions))
         .routes(routes!(projects::list_projects))
         .routes(routes!(projects::get_spec))
         .routes(routes!(projects::list_releases))
@@ -202,7 +203,6 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
         .routes(routes!(sources::enable_source))
         .routes(routes!(sources::disable_source))
         .routes(routes!(schedules::list_runs))
-        .routes(routes!(schedules::next_runs))
         .routes(routes!(schedules::start_run))
         .routes(routes!(settings::list_settings))
         .routes(routes!(
@@ -285,7 +285,6 @@ fn routes() -> OpenApiRouter<Arc<ApiContext>> {
             offsite::delete_offsite
         ))
         .routes(routes!(projects::undo_project))
-        .routes(routes!(rollouts::undo_component))
         .routes(routes!(blobs::put_blob))
         .routes(routes!(calls::get_call, calls::end_call))
         .routes(routes!(invoke::invoke))
@@ -299,6 +298,7 @@ fn router(context: Arc<ApiContext>) -> Router {
     router
         .merge(crate::admin::dashboard::router())
         .fallback(move |uri: Uri| std::future::ready(unknown_path(uri.path(), &paths)))
+        .layer(middleware::from_fn(change::flag_unreplicated))
         .layer(middleware::from_fn_with_state(
             Arc::clone(&context),
             access::check,

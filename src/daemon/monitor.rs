@@ -38,7 +38,7 @@ use crate::daemon::agent::task::{ComponentStatus, Message};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::config::Config;
 use crate::node::ClusterView;
-use crate::observe::metrics::blocks::{MetricsBlock, MetricsRange, StepMetrics};
+use crate::observe::metrics::blocks::{MetricsBlock, MetricsRange};
 use crate::observe::metrics::{MetricCounters, MetricsWindow, Recorder};
 use crate::registry::catalog::Catalog;
 use crate::source::sqs::status::QueueStatuses;
@@ -198,44 +198,31 @@ impl Monitor {
     }
 
     fn record(&self, statuses: &[ComponentStatus]) {
-        let mut samples: BTreeMap<(ComponentName, String), MetricCounters> = BTreeMap::new();
+        let mut samples: BTreeMap<ComponentName, MetricCounters> = BTreeMap::new();
         self.catalog.endpoint_sets.for_each(|endpoints| {
-            endpoints.take_counters(|fingerprint, counters| {
-                if !counters.is_empty() {
-                    samples.insert(
-                        (endpoints.component.clone(), fingerprint.to_owned()),
-                        counters,
-                    );
-                }
-            });
+            let counters = endpoints.take_counters();
+            if !counters.is_empty() {
+                samples.insert(endpoints.component.clone(), counters);
+            }
         });
         for status in statuses {
-            let key = |fingerprint: &str| (status.component.clone(), fingerprint.to_owned());
+            let name = &status.component;
             for instance in &status.instances {
-                let gauges = &mut samples.entry(key(&instance.fingerprint)).or_default().peak;
+                let gauges = &mut samples.entry(name.clone()).or_default().peak;
                 gauges.instances += 1;
                 gauges.in_flight += u64::from(instance.in_flight);
                 gauges.connections += u64::from(instance.connections);
                 gauges.memory += instance.memory;
             }
             if status.waiting > 0 {
-                samples.entry(key("")).or_default().peak.waiting = status.waiting.into();
+                samples.entry(name.clone()).or_default().peak.waiting = status.waiting.into();
             }
         }
-        let mut by_revision: BTreeMap<(ComponentName, u32), MetricCounters> = BTreeMap::new();
         let mut summaries = self.summaries.lock();
         let definitions = self.catalog.read();
-        for ((name, fingerprint), counters) in samples {
-            let revisions = summaries.revisions(&definitions, &name);
-            let number = revisions.map_or(0, |known| known.number_of(&fingerprint));
-            by_revision
-                .entry((name, number))
-                .or_default()
-                .add(&counters);
-        }
         summaries.forget_removed(&definitions);
         let mut recorder = self.recorder.lock();
-        if let Some(minute) = recorder.record(by_revision, self.clock.now()) {
+        if let Some(minute) = recorder.record(samples, self.clock.now()) {
             let _ = self.minutes.try_send(minute);
         }
         recorder.retain(|name| definitions.versions(name).is_some());
@@ -302,7 +289,7 @@ impl Monitor {
     }
 
     /// Returns this node's metrics history for a time range, omitting empty steps.
-    pub(crate) async fn own_history(&self, range: MetricsRange) -> Vec<(Wall, StepMetrics)> {
+    pub(crate) async fn own_history(&self, range: MetricsRange) -> Vec<(Wall, MetricCounters)> {
         let (files, requested) = (Arc::clone(&self.files), range.clone());
         let read = move || files.steps(&requested);
         let mut steps = on_disk(read).await.unwrap_or_default();

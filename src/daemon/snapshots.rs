@@ -82,7 +82,7 @@ pub(crate) enum SnapshotError {
     LocalOnly { id: String, causes: String },
     #[error(
         "no replica of the snapshot is readable ({causes}); list other snapshots with `maelctl \
-         volume snapshots {volume}`"
+         volume show {volume}`"
     )]
     Unreadable { volume: String, causes: String },
     #[error(

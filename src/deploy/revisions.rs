@@ -1,10 +1,9 @@
-//! A component's revision history, newest last, as used by `history` and `undo`.
+//! A component's revision history, newest last, from which it is rolled back.
 //!
 //! Stored as one registry row. Concurrent writes merge by union, so no definition is lost. The
 //! component's own row determines the current revision.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -35,18 +34,6 @@ pub enum ChangeReason {
         /// The failure message.
         problem: String,
     },
-}
-
-impl fmt::Display for ChangeReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Put => f.write_str("put"),
-            Self::Undo { to } => write!(f, "rollback to revision {to}"),
-            Self::Rollback { of, to, problem } => {
-                write!(f, "rollback of revision {of} to revision {to}: {problem}")
-            }
-        }
-    }
 }
 
 /// Result of a revision's rollout. Variant order matters: the greater value wins a merge.
@@ -532,23 +519,6 @@ mod tests {
         );
         assert!(all.encode(0).len() < 30);
         assert_eq!(Revisions::parse(b"[]"), None);
-    }
-
-    #[test]
-    fn change_reason_displays_as_a_phrase() {
-        assert_eq!(
-            ChangeReason::Undo { to: 3 }.to_string(),
-            "rollback to revision 3"
-        );
-        let back = ChangeReason::Rollback {
-            of: 5,
-            to: 4,
-            problem: "it exits".into(),
-        };
-        assert_eq!(
-            back.to_string(),
-            "rollback of revision 5 to revision 4: it exits"
-        );
     }
 
     #[test]

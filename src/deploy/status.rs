@@ -64,9 +64,9 @@ pub enum State {
     Rolling,
     /// New instances fail to start; more attempts follow.
     Failing,
-    /// The revision failed, and there is no rollback target or rollbacks are disabled.
+    /// The release failed, and there is no rollback target or rollbacks are disabled.
     Failed,
-    /// The previous revision failed, and a working one was restored.
+    /// The previous release failed, and a working one was restored.
     RolledBack,
     /// An operator has stopped the component, so no instance is to start.
     Stopped,

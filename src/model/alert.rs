@@ -28,7 +28,7 @@ pub struct LocalProblem {
 pub enum ProblemKind {
     /// Instances of a component crash, or do not start.
     Crash,
-    /// A new revision failed, whether or not it was rolled back. Notified once, and never open.
+    /// A new release failed, whether or not it was rolled back. Notified once, and never open.
     Rollback,
     /// The last run of a schedule failed.
     FailedRun,
@@ -73,7 +73,7 @@ pub enum ProblemKind {
 }
 
 impl ProblemKind {
-    /// The command that prints this kind's section of `docs/runbooks/alerts.md`.
+    /// The command that prints this kind's section of `docs/operations/troubleshooting.md`.
     pub fn runbook_command(self) -> String {
         format!("maelctl help runbook {self}")
     }

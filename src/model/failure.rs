@@ -74,7 +74,7 @@ pub enum Failure {
     /// This node lacks the memory for an instance. The event was not delivered.
     #[error(
         "not enough memory for an instance of component {component}: {reserve} requested, {left} \
-         of {capacity} available on this node; run `maelctl explain comp {component}` for details"
+         of {capacity} available on this node; run `maelctl explain {component}` for details"
     )]
     NoRoom {
         component: ComponentName,
@@ -87,7 +87,7 @@ pub enum Failure {
     },
     /// This node has no instance of the component and cannot run one. The event was not delivered.
     #[error(
-        "no node can run component {component}: {reason}; run `maelctl explain comp {component}` for details"
+        "no node can run component {component}: {reason}; run `maelctl explain {component}` for details"
     )]
     Nowhere {
         component: ComponentName,

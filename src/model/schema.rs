@@ -57,7 +57,6 @@ pub struct Flag {
     /// The long flag name. Defaults to the field's path in kebab-case.
     pub long: Option<&'static str>,
     pub short: Option<char>,
-    pub aliases: Vec<&'static str>,
     /// Separates several values in one argument.
     pub delimiter: Option<char>,
     /// The value if the flag is given without `=VALUE`.

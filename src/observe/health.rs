@@ -130,15 +130,24 @@ impl ComponentState {
 }
 
 /// Names the limit that keeps an overloaded component from scaling. `instances` holds the count on
-/// each node that can run the component.
-pub fn scaling_limit(instances: &[u32], max: u32, max_per_node: u32) -> String {
+/// each node that can run the component. `standalone` is its name, unless it belongs to a project.
+pub fn scaling_limit(
+    instances: &[u32],
+    max: u32,
+    max_per_node: u32,
+    standalone: Option<&str>,
+) -> String {
+    let increase = |flag: &str, key: &str| match standalone {
+        Some(name) => format!("Increase it with `maelctl comp set {name} {flag}`"),
+        None => format!("Increase `{key}` in the Compose file and run `maelctl deploy`"),
+    };
     if instances.iter().sum::<u32>() >= max {
-        format!(
-            "The component has reached its maximum instance count ({max}). Increase it with `maelctl comp set NAME --max N` (Compose: `deploy.replicas`)."
-        )
+        let advice = increase("--max N", "deploy.replicas");
+        format!("The component has reached its maximum instance count ({max}). {advice}.")
     } else if instances.iter().all(|count| *count >= max_per_node) {
+        let advice = increase("--per-node N", "x-maelstrom.instances.per_node");
         format!(
-            "The component has reached its per-node instance limit ({max_per_node}). Increase it with `maelctl comp set NAME --per-node N` (Compose: `x-maelstrom.instances.per_node`), or add nodes."
+            "The component has reached its per-node instance limit ({max_per_node}). {advice}, or add nodes."
         )
     } else {
         "The component is below its instance limits, so the likely cause is insufficient memory on the nodes. Add memory or nodes, or reduce the component's memory reservation.".to_owned()
@@ -230,9 +239,10 @@ mod tests {
 
     #[test]
     fn overload_names_the_limit_that_was_reached() {
-        assert!(scaling_limit(&[2, 2], 4, 2).contains("--max"));
-        assert!(scaling_limit(&[2, 2], 9, 2).contains("--per-node"));
-        assert!(scaling_limit(&[2, 1], 9, 2).contains("memory"));
+        assert!(scaling_limit(&[2, 2], 4, 2, Some("api")).contains("set api --max"));
+        assert!(scaling_limit(&[2, 2], 4, 2, None).contains("deploy.replicas"));
+        assert!(scaling_limit(&[2, 2], 9, 2, Some("api")).contains("--per-node"));
+        assert!(scaling_limit(&[2, 1], 9, 2, None).contains("memory"));
     }
 
     #[test]

@@ -49,7 +49,7 @@ pub struct Gauges {
 }
 
 impl MetricCounters {
-    /// Merges another revision, component or node for the same interval. Gauges are summed.
+    /// Merges another meter, component or node for the same interval. Gauges are summed.
     pub fn add(&mut self, other: &Self) {
         self.merge(other, u64::saturating_add);
     }

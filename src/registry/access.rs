@@ -84,7 +84,7 @@ impl Definitions {
                 || self.members(project).next().is_some()
         };
         let prefixes = || name.match_indices('_').map(|(end, _)| &name[..end]);
-        let longest = prefixes().filter(|prefix| exists(prefix)).last();
+        let longest = prefixes().rfind(|prefix| exists(prefix));
         longest.or_else(|| prefixes().next()).unwrap_or(name)
     }
 

@@ -7,13 +7,10 @@ use std::sync::Arc;
 
 use super::catalog::Catalog;
 use super::rows::{Definitions, revisions};
-use crate::admin::api::{
-    BakeView, RevisionOutcome, RevisionView, RolloutNode, RolloutView, rfc3339,
-};
+use crate::admin::api::{BakeView, RolloutNode, RolloutView};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
 use crate::deploy::{ChangeReason, NodeProgress, Outcome, Revision, START_WINDOW, State, progress};
-use crate::model::Component;
 use crate::model::bake::BakeReport;
 use crate::node::ClusterView;
 use crate::node::status::ComponentCounters;
@@ -80,6 +77,7 @@ pub(crate) fn status(
     } else if state == State::Done && revision.is_pending() && age < START_WINDOW {
         state = State::Rolling;
     }
+    let definitions = catalog.read();
     Some(RolloutView {
         bake: (revision.is_pending() && component.has_bake_time()).then_some(BakeView {
             answers: bake.new.requests,
@@ -87,17 +85,15 @@ pub(crate) fn status(
         }),
         name: name.to_string(),
         state,
-        message: if component.is_completed() {
-            format!(
-                "revision {} has completed (exited with code 0)",
-                revision.number
-            )
-        } else {
-            message(state, &revision, (ready, starting, old), problem.as_deref())
-        },
-        revision: revision.number,
-        reason: revision.why.to_string(),
-        version: revision.fingerprint.clone(),
+        message: message(
+            &definitions,
+            name,
+            state,
+            &revision,
+            (ready, starting, old),
+            problem.as_deref(),
+        ),
+        release: revisions::release_number(&definitions, name, revision.number),
         ready,
         coming: starting,
         old,
@@ -106,7 +102,6 @@ pub(crate) fn status(
         nodes: shown,
         restore_commands,
         problem,
-        updated_at: rfc3339(revision.at()),
     })
 }
 
@@ -121,89 +116,39 @@ fn problem(revision: &Revision, nodes: &[RolloutNode]) -> Option<String> {
 }
 
 fn message(
-    state: State,
-    revision: &Revision,
-    counts: (u32, u32, u32),
-    problem: Option<&str>,
-) -> String {
-    let number = revision.number;
-    let problem = problem.unwrap_or("unknown reason");
-    let (ready, starting, old) = counts;
-    match (state, &revision.why) {
-        (State::Done, _) if ready + starting == 0 => {
-            format!("revision {number} is current; scaled to zero (instances start on demand)")
-        }
-        (State::Done, _) => {
-            format!("revision {number} is current; instances: {ready} ready")
-        }
-        (State::Stopped, _) => {
-            format!(
-                "revision {number} is current; the component is stopped until you run `maelctl start`"
-            )
-        }
-        (State::Rolling, _) => {
-            format!(
-                "revision {number}: new instances: {ready} ready, {starting} starting; old instances: {old} running"
-            )
-        }
-        (State::Failing, _) => {
-            format!(
-                "revision {number} is failing to start (retrying); old instances: {old} running; {problem}"
-            )
-        }
-        (State::RolledBack, ChangeReason::Rollback { of, to, .. }) => {
-            format!(
-                "revision {of} failed and was rolled back to revision {to} (redeployed as revision \
-                 {number}): {problem}"
-            )
-        }
-        (State::Failed | State::RolledBack, _) => {
-            format!("revision {number} failed; old instances: {old} running; {problem}")
-        }
-    }
-}
-
-/// All revisions of a component, the newest first. `None` if there is no such component.
-pub(crate) fn history(
     definitions: &Definitions,
     name: &ComponentName,
-) -> Option<Vec<RevisionView>> {
-    let entry = definitions.component(name)?;
-    let now = revisions::current_revision(definitions, name)?.number;
-    let shown = |doc: &serde_json::Value| {
-        Component::parse_stored(name, doc, definitions.image_volumes.of(name))
-            .ok()
-            .map(|component| component.redacted())
-    };
-    let revisions = definitions.revisions(name)?;
-    let views = revisions.iter().rev().map(|revision| {
-        let problem = revision
-            .outcome
-            .as_ref()
-            .and_then(Outcome::problem)
-            .cloned();
-        let outcome = if problem.is_some() {
-            RevisionOutcome::Failed
-        } else {
-            RevisionOutcome::Healthy
-        };
-        let outcome = revision.outcome.as_ref().map(|_| outcome);
-        let definition = revision
-            .doc
-            .as_ref()
-            .map_or_else(|| Some(entry.value.redacted()), shown);
-        RevisionView {
-            revision: revision.number,
-            in_force: revision.number == now,
-            reason: revision.why.to_string(),
-            outcome,
-            problem,
-            version: revision.fingerprint.clone(),
-            at: rfc3339(revision.at()),
-            definition: definition.unwrap_or_default(),
+    state: State,
+    revision: &Revision,
+    (ready, starting, old): (u32, u32, u32),
+    problem: Option<&str>,
+) -> String {
+    let label = revisions::label(definitions, name, revision.number);
+    let problem = problem.unwrap_or("unknown reason");
+    if (definitions.component(name)).is_some_and(|entry| entry.value.is_completed()) {
+        return format!("{label} has completed (exited with code 0)");
+    }
+    match (state, &revision.why) {
+        (State::Done, _) if ready + starting == 0 => {
+            format!("{label} is current; scaled to zero (instances start on demand)")
         }
-    });
-    Some(views.collect())
+        (State::Done, _) => format!("{label} is current; instances: {ready} ready"),
+        (State::Stopped, _) => {
+            format!("{label} is current; the component is stopped until you run `maelctl start`")
+        }
+        (State::Rolling, _) => format!(
+            "{label}: new instances: {ready} ready, {starting} starting; old instances: {old} running"
+        ),
+        (State::Failing, _) => format!(
+            "{label} is failing to start (retrying); old instances: {old} running; {problem}"
+        ),
+        (State::RolledBack, ChangeReason::Rollback { of, to, .. }) => {
+            revisions::describe_rollback(definitions, name, (*of, *to), problem)
+        }
+        (State::Failed | State::RolledBack, _) => {
+            format!("{label} failed; old instances: {old} running; {problem}")
+        }
+    }
 }
 
 /// Whether instances of the current definition are serving.

@@ -113,11 +113,11 @@ impl ClusterKey {
         Ok(BASE64_STANDARD.encode(self.encrypt(key, value)?.bytes))
     }
 
-    /// Whether the row is encrypted under an expired secret, whose holders may know the value.
+    /// Whether the row is encrypted under an earlier secret, whose holders may know the value.
     pub(crate) fn is_exposed(&self, key: &Key, row: &Row) -> bool {
         let keyring = self.keyring.borrow();
-        keyring.live().len() < keyring.all().len()
-            && self.open(key, row, keyring.live()) == Err(SecretError::Sealed)
+        let newest = std::slice::from_ref(keyring.newest());
+        keyring.all().len() > 1 && self.open(key, row, newest) == Err(SecretError::Sealed)
     }
 
     /// Encrypts a secret for the row under `key`.

@@ -50,14 +50,14 @@ def main(binaries, out, work):
         maelctl("comp", "put", "peek", "--kind", "job", "--command", "sh -c 'echo $PASSWORD $LEVEL'")
         maelctl("secret", "put", "PASSWORD", "--component", "peek", "--file", "-", stdin="example")
         maelctl("cfg", "put", "LEVEL=debug", "--component", "peek")
-        maelctl("node", "label", "n1", "zone=a")
+        maelctl("node", "set", "n1", "--label", "zone=a")
         (work / "code").mkdir()
         (work / "code/report.sh").write_text("echo release $RELEASE\n")
         for release in (1, 2):
             (work / "compose.yaml").write_text(COMPOSE % release)
-            maelctl("apply", "--host", "shop.example.com", "--allow", "host-process", "--yes")
+            maelctl("deploy", "--host", "shop.example.com", "--allow", "host-process", "--yes")
         maelctl("run", "peek")
-        maelctl("backup", "backup")
+        maelctl("backup", "run", "--file", "backup")
     finally:
         daemon.terminate()
         daemon.wait()

@@ -443,15 +443,16 @@ impl EndpointSet {
         meter
     }
 
-    /// Drains all meters, passing each fingerprint and its counters to `each`, and drops
-    /// unreferenced meters.
-    pub fn take_counters(&self, mut each: impl FnMut(&str, MetricCounters)) {
+    /// Drains all meters, and drops those that are unreferenced. Returns the sum of their counters.
+    pub fn take_counters(&self) -> MetricCounters {
+        let mut sums = MetricCounters::default();
         let mut meters = self.meters.lock();
         meters.retain(|meter| {
             let is_held = Arc::strong_count(meter) > 1;
-            each(&meter.fingerprint, meter.take());
+            sums.add(&meter.take());
             is_held
         });
+        sums
     }
 
     /// Replaces the list of live instances. Only the owning activation may call this.

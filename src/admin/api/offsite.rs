@@ -19,7 +19,7 @@ pub struct OffsiteSpec {
     pub cfg: Vec<String>,
 }
 
-/// The JSON file that `maelctl offsite put` writes and `maelstromd restore` reads.
+/// The JSON file that `maelctl backup put` writes and `maelstromd restore` reads.
 #[derive(Serialize, Deserialize)]
 pub struct RecoveryFile {
     pub url: String,

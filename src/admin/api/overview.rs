@@ -24,8 +24,14 @@ pub struct Overview {
     /// The name of the responding node.
     pub node: String,
     pub health: HealthView,
+    /// Whether a rotation of the cluster key is in progress.
+    #[serde(default)]
+    pub rotating: bool,
     /// Node summaries, keyed by node name.
     pub nodes: BTreeMap<String, NodeSummary>,
+    /// Project summaries, keyed by project name.
+    #[serde(default)]
+    pub projects: BTreeMap<String, ProjectSummary>,
     /// Component summaries, keyed by component name.
     pub components: BTreeMap<String, ComponentSummary>,
     /// Instance summaries, keyed by instance id.
@@ -54,7 +60,7 @@ pub enum Verdict {
     Healthy,
     /// At least one problem is open.
     Problems,
-    /// No problem is open, but information is missing.
+    /// No problem is open, but information is missing, or requests have just begun to fail.
     #[default]
     Unknown,
 }
@@ -127,13 +133,41 @@ impl ByteUsage {
     }
 }
 
+/// A project in the overview.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ProjectSummary {
+    /// The latest release, regardless of its outcome.
+    pub latest: ProjectRelease,
+    /// The latest successful release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub current: Option<ProjectRelease>,
+}
+
+/// A release of a project in the overview.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ProjectRelease {
+    pub number: u32,
+    pub began: u64,
+    /// Whether the release is still being deployed or rolled back.
+    pub in_progress: bool,
+    /// The reason the release failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// The component that caused the release to fail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed: Option<String>,
+}
+
 /// A component in the overview.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ComponentSummary {
     pub kind: Kind,
-    /// The current revision number.
+    /// The project to which the component belongs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// Counts the definitions of the component. Outside a project, this is its release number.
     pub revision: u32,
-    /// Updated and total instance counts. Present while instances of an earlier revision run.
+    /// Updated and total instance counts. Present while instances of an earlier definition run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rolling: Option<[u32; 2]>,
     /// The component's first event source: the kind (`http`, `tcp`, `cron`, `sqs`), then
@@ -144,7 +178,7 @@ pub struct ComponentSummary {
     pub max: u32,
     /// Whether the component was stopped or has completed.
     pub stopped: bool,
-    /// Whether all replicas of the current revision have completed.
+    /// Whether all replicas of the current definition have completed.
     #[serde(default)]
     pub completed: bool,
     /// Whether the component has no available instance, although it needs one or no node could start one.
@@ -159,7 +193,7 @@ pub struct InstanceSummary {
     pub node: String,
     pub state: InstanceState,
     pub started: u64,
-    /// The instance's revision number; 0 if no longer in the history.
+    /// The number of the definition that the instance runs; 0 if no longer in the history.
     pub revision: u32,
     /// Memory usage in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -356,8 +390,6 @@ pub struct HistoryPoint {
     pub at: u64,
     #[serde(flatten)]
     pub rates: RequestRates,
-    /// The revisions that served requests.
-    pub revisions: Vec<u32>,
     /// Request counts by outcome: 2xx (or 101), 3xx, 4xx, 5xx and no response.
     pub statuses: [u64; 5],
     /// Mean duration of each cold-start phase: image pull, start and readiness.

@@ -27,9 +27,12 @@ pub struct ProjectSpec {
     pub snapshot_policies: BTreeMap<String, PolicyUpdate>,
     /// The host name of the project, which is remembered for its next release.
     pub host: Option<String>,
-    /// The names of the variables and env files that `maelctl apply` requires for the next release.
+    /// The names of the variables and env files that `maelctl deploy` requires for the next release.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub inputs: BTreeSet<String>,
+    /// Hashes of the notes that the client has shown, and omits for the next release.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub notes: BTreeSet<String>,
     /// Makes the project a preview, which is isolated from other projects, scales to zero, and is
     /// deleted with its volumes after this time. Its name must have the form `PROJECT--NAME`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -184,7 +187,7 @@ pub struct ProjectView {
     /// The host name of the project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// The names of the variables and env files that `maelctl apply` requires for the next release.
+    /// The names of the variables and env files that `maelctl deploy` requires for the next release.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub inputs: BTreeSet<String>,
     /// The components that the rollback of the latest release left in place, each with the reason.

@@ -14,9 +14,6 @@ pub const TAIL_MAX: u32 = 100_000;
 /// Maximum `tail` of an event log query. Covers everything that a 150-node cluster retains.
 pub const EVENTS_MAX: u32 = 100_000;
 
-/// Maximum number of scheduled times per response.
-pub const NEXT_RUNS_MAX: u32 = 100;
-
 /// Maximum number of queue messages per response.
 pub const PEEK_MAX: u32 = 100;
 
@@ -39,18 +36,6 @@ pub struct PutQuery {
     pub no_snapshot: bool,
 }
 
-/// Query parameters for rolling back to an earlier revision.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(default)]
-pub struct UndoQuery {
-    /// The target revision number. Defaults to the previous revision.
-    pub to: Option<u32>,
-    /// Skip the volume snapshots that precede a migration or an image change.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub no_snapshot: bool,
-}
-
 /// Query parameters for opening a tunnel to a component.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -68,17 +53,6 @@ pub struct PortQuery {
 pub struct VolumeQuery {
     /// Node name or ID. Only required if several nodes have a volume with this name.
     pub node: Option<String>,
-}
-
-/// Query parameters for listing a schedule's upcoming runs.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(default)]
-pub struct NextRunsQuery {
-    /// Number of scheduled times to list. Defaults to 5.
-    #[param(maximum = 100)]
-    #[serde(deserialize_with = "at_most::<NEXT_RUNS_MAX, _>")]
-    pub count: Option<u32>,
 }
 
 /// Query parameters for selecting one component's settings or instances.

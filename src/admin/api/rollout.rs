@@ -1,12 +1,11 @@
-//! API types for rollouts, revisions and placement.
+//! API types for rollouts and placement.
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::admin::api::{ComponentDefinition, RolloutState};
+use crate::admin::api::RolloutState;
 
-/// Rollout progress of a component's current revision.
+/// Rollout progress of a component's current definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolloutView {
     /// The name of the component.
@@ -14,29 +13,25 @@ pub struct RolloutView {
     pub state: RolloutState,
     /// A human-readable status.
     pub message: String,
-    /// The number of the current revision.
-    pub revision: u32,
-    /// The operation that created this revision, such as a put, an undo or a rollback.
-    pub reason: String,
-    /// The version of this revision's instances.
-    pub version: String,
-    /// Instances of this revision that are ready or frozen.
+    /// The number of the release that is rolled out. For a component of a project, this is the
+    /// project's release, and is present only while that is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<u32>,
+    /// Instances of this definition that are ready or frozen.
     pub ready: u32,
-    /// Instances of this revision that are starting.
+    /// Instances of this definition that are starting.
     pub coming: u32,
-    /// Instances of other revisions that are still serving.
+    /// Instances of other definitions that are still serving.
     pub old: u32,
-    /// Whether the revision has started and passed its bake time.
+    /// Whether the definition has started and passed its bake time.
     pub healthy: bool,
     /// The minimum instance count.
     pub min: u32,
     /// The nodes that have instances, by name.
     pub nodes: Vec<RolloutNode>,
-    /// The reason the last start failed or the previous revision was rolled back.
+    /// The reason the last start failed or the previous definition was rolled back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// When the revision became the current one.
-    pub updated_at: String,
     /// Response statistics during the bake time, in which errors can trigger a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bake: Option<BakeView>,
@@ -45,10 +40,10 @@ pub struct RolloutView {
     pub restore_commands: Vec<String>,
 }
 
-/// Response statistics of a revision during its bake time.
+/// Response statistics of a definition during its bake time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BakeView {
-    /// Number of requests that the revision has received.
+    /// Number of requests that the definition has received.
     pub answers: u64,
     /// Number of requests that got a server error, timed out or were abandoned.
     pub failed: u64,
@@ -59,40 +54,15 @@ pub struct BakeView {
 pub struct RolloutNode {
     /// The name of the node.
     pub node: String,
-    /// Instances of the current revision that are ready or frozen.
+    /// Instances of the current definition that are ready or frozen.
     pub ready: u32,
-    /// Instances of the current revision that are starting.
+    /// Instances of the current definition that are starting.
     pub coming: u32,
-    /// Instances of other revisions that are still serving.
+    /// Instances of other definitions that are still serving.
     pub old: u32,
     /// The last start error on this node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-}
-
-/// One definition in the history of a component.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct RevisionView {
-    /// The revision number, which increases with each change.
-    pub revision: u32,
-    /// Whether this is the current revision.
-    pub in_force: bool,
-    /// The cause of this revision: `put`, `undo to revision N` or
-    /// `rollback of revision N to revision M: ...`.
-    pub reason: String,
-    /// The rollout outcome: `healthy` or `failed`. Absent until known.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub outcome: Option<RevisionOutcome>,
-    /// The failure reason.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
-    /// The version of this revision's instances.
-    pub version: String,
-    /// When this revision became current.
-    pub at: String,
-    /// The whole definition, without secrets.
-    #[schema(value_type = ComponentDefinition)]
-    pub definition: Value,
 }
 
 /// An explanation of a component's placement.
@@ -137,13 +107,4 @@ pub struct NodePlacementView {
     /// The reason the node has not reached its target yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
-}
-
-/// The outcome of a revision's rollout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
-#[serde(rename_all = "kebab-case")]
-#[strum(serialize_all = "kebab-case")]
-pub enum RevisionOutcome {
-    Healthy,
-    Failed,
 }

@@ -38,21 +38,3 @@ pub struct RunView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
 }
-
-/// The upcoming runs of a schedule.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct NextRunsView {
-    /// The name of the event source.
-    pub name: String,
-    /// The cron expression.
-    pub schedule: String,
-    /// The time zone of the expression.
-    pub timezone: String,
-    /// The version of the time zone database.
-    pub zone_data: String,
-    pub enabled: bool,
-    /// Delay between a run's scheduled time and its start.
-    pub jitter_ms: u64,
-    /// The upcoming run times, in RFC 3339 with the time zone's offset.
-    pub times: Vec<String>,
-}

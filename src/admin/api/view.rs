@@ -117,6 +117,9 @@ pub struct SettingView {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ComponentView {
     pub name: String,
+    /// The project to which the component belongs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
     /// The version of the definition.
     pub version: String,
     /// The whole definition, without secrets.
@@ -131,7 +134,7 @@ pub struct ComponentView {
     /// Whether the component was stopped or has completed. No instances run until it is started again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
-    /// The number of replicas of the current revision that have completed.
+    /// The number of replicas of the current definition that have completed.
     #[serde(default)]
     pub completed: u32,
     /// The node that the component is bound to by its volumes or a constraint.
@@ -325,6 +328,9 @@ pub struct InstanceView {
     /// The version of the definition that the instance runs.
     pub version: String,
     pub state: InstanceState,
+    /// Whether the instance is failing its health checks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unhealthy: bool,
     /// The name of the node.
     pub node: String,
     /// The listen address. Absent until the instance has started.

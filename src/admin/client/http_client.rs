@@ -4,7 +4,7 @@
 //! the first that accepts a connection is used. Writes are never retried once sent.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +18,9 @@ use serde::de::DeserializeOwned;
 
 use super::connect::Stream;
 use super::{BodyStream, ClientError, Connection, LineStream, Target, connect, ssh};
-use crate::admin::api::{ApiError, ApiToken, CALL_ID_HEADER, ErrorCode, VersionPrecondition};
+use crate::admin::api::{
+    ApiError, ApiToken, CALL_ID_HEADER, ErrorCode, UNREPLICATED_HEADER, VersionPrecondition,
+};
 use crate::base::error::with_causes;
 use crate::base::id::CallId;
 
@@ -61,6 +63,8 @@ pub struct Client {
     sessions: Arc<[ssh::Session]>,
     /// Index of the target that last responded.
     current: Arc<AtomicUsize>,
+    /// Whether any response had the [`UNREPLICATED_HEADER`].
+    unreplicated: Arc<AtomicBool>,
     token: Option<ApiToken>,
     /// The call ID sent with requests that may run a job, so the job can be queried or terminated.
     pub(super) call: Option<CallId>,
@@ -80,6 +84,7 @@ impl Client {
             sessions: targets.iter().map(|_| ssh::Session::default()).collect(),
             targets,
             current: Arc::default(),
+            unreplicated: Arc::default(),
             token: token.map(str::parse).transpose()?,
             call: None,
         })
@@ -94,6 +99,11 @@ impl Client {
     /// The node addresses in failover order.
     pub fn targets(&self) -> &[Target] {
         &self.targets
+    }
+
+    /// Whether a node has acknowledged a write of this client while it could reach none of its peers.
+    pub fn has_unreplicated_write(&self) -> bool {
+        self.unreplicated.load(Ordering::Relaxed)
     }
 
     /// The node that gets the next request.
@@ -155,8 +165,7 @@ impl Client {
     ) -> Result<T, ClientError> {
         let timeout = match (&method, path) {
             // A component update may wait for a snapshot or a pre-deploy job.
-            (&Method::PUT | &Method::PATCH, ["components", _])
-            | (&Method::POST, ["components", _, "undo"]) => CHANGE_TIMEOUT,
+            (&Method::PUT | &Method::PATCH, ["components", _]) => CHANGE_TIMEOUT,
             // A project update waits for its images to replicate to a second node.
             (&Method::PUT | &Method::POST, ["projects", ..]) => CHANGE_TIMEOUT,
             _ => RESPONSE_TIMEOUT,
@@ -289,6 +298,9 @@ impl Client {
             })
         };
         let response = self.within(timeout, result).await?;
+        if response.headers().contains_key(UNREPLICATED_HEADER) {
+            self.unreplicated.store(true, Ordering::Relaxed);
+        }
         if response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response);
         }

@@ -29,7 +29,7 @@ impl Client {
         self.get(&["projects", name], &()).await
     }
 
-    /// The history of a project, newest first.
+    /// The history of a project, or of a component outside any project, newest first.
     pub async fn releases(&self, name: &str) -> Result<List<ReleaseView>, ClientError> {
         self.get(&["projects", name, "releases"], &()).await
     }

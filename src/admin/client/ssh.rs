@@ -144,12 +144,12 @@ fn explain(code: Option<i32>, errors: &str) -> io::Error {
     let (kind, text) = match code {
         Some(127) => (
             io::ErrorKind::NotFound,
-            "maelctl is not installed on the remote host, or is not in the SSH user's PATH; install the \
+            "`maelctl` is not installed on the remote host, or is not in the SSH user's PATH; install the \
              maelstrom package on that host"
                 .to_owned(),
         ),
         // The following exit codes come from the remote `maelctl`.
-        Some(2) => (io::ErrorKind::Unsupported, "maelctl is too old on the remote host; upgrade the maelstrom package on that host".to_owned()),
+        Some(2) => (io::ErrorKind::Unsupported, "`maelctl` is too old on the remote host; upgrade the maelstrom package on that host".to_owned()),
         Some(4) => (io::ErrorKind::PermissionDenied, message.to_owned()),
         Some(8) => (io::ErrorKind::ConnectionRefused, format!("maelstromd is not running on the remote host ({message})")),
         _ => (io::ErrorKind::Other, format!("ssh: {}", message.trim_start_matches("ssh: "))),

@@ -89,13 +89,17 @@ impl AdmissionHandle {
         let placement = self.view.placement();
         let mut reason = placement.explain_no_fit(&scheduler::needs(component));
         if let Some(binding) = &component.home
-            && let Some(volume) = binding.volumes.first()
             && !self.view.status().nodes.contains_key(&binding.node)
         {
             // Replaces the per-node reasons, because problem texts are truncated. Gives no advice to
             // restore, because `status` still quotes this error after the node has returned.
             let node = &binding.name;
-            reason = format!("node {node}, which stores volume {volume}, is unavailable");
+            reason = match binding.volumes.first() {
+                Some(volume) => {
+                    format!("node {node}, which stores volume {volume}, is unavailable")
+                }
+                None => format!("its node {node} is unavailable"),
+            };
         }
         Err(Failure::Nowhere {
             component: component.name.clone(),

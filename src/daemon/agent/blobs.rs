@@ -37,7 +37,7 @@ const CHUNK_SIZE: u64 = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TransferError {
     #[error(
-        "blob {0} not found on any available node (it is part of an uploaded image or directory); start the nodes that are down, or repeat the upload with `maelctl apply`"
+        "blob {0} not found on any available node (it is part of an uploaded image or directory); start the nodes that are down, or repeat the upload with `maelctl deploy`"
     )]
     Unavailable(Digest),
     #[error("{0} is not a valid artifact manifest")]

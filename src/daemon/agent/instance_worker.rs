@@ -143,7 +143,7 @@ enum HealthError {
     #[error("the process is listening on {0} but not accepting connections")]
     NotAccepting(SocketAddr),
     #[error(
-        "nothing is listening on port {0}, which the previous revision served; if this is intended, remove the port from `ports` and `expose`"
+        "nothing is listening on port {0}, which the previous release served; if this is intended, remove the port from `ports` and `expose`"
     )]
     PortClosed(u16),
     #[error(transparent)]

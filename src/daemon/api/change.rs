@@ -1,10 +1,19 @@
 //! Applies audited registry edits and converts their results to API responses.
 
+use std::cell::Cell;
 use std::time::Duration;
 
+use axum::extract::Request;
+use axum::middleware::Next;
+use axum::response::Response;
+use http::HeaderValue;
+
 use super::ApiContext;
-use crate::admin::api::{ApiError, ErrorCode, PutOutcome, PutResponse, VersionPrecondition};
+use crate::admin::api::{
+    ApiError, ErrorCode, PutOutcome, PutResponse, UNREPLICATED_HEADER, VersionPrecondition,
+};
 use crate::crdt::{self, PutError};
+use crate::gossip::State as MemberState;
 use crate::registry::access::Denied;
 use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rows::Entry;
@@ -12,6 +21,24 @@ use crate::registry::rows::Entry;
 /// Time for which a change waits for this node to join. Nodes that start together list each other
 /// moments before they have formed their cluster.
 const JOIN_WAIT: Duration = Duration::from_secs(5);
+
+tokio::task_local! {
+    /// Whether the current request has made a change that no peer could receive.
+    static IS_UNREPLICATED: Cell<bool>;
+}
+
+/// Middleware that adds [`UNREPLICATED_HEADER`] to the response to such a request.
+pub(super) async fn flag_unreplicated(request: Request, next: Next) -> Response {
+    let answer = async {
+        let mut response = next.run(request).await;
+        if IS_UNREPLICATED.with(Cell::get) {
+            let value = HeaderValue::from_static("true");
+            response.headers_mut().insert(UNREPLICATED_HEADER, value);
+        }
+        response
+    };
+    IS_UNREPLICATED.scope(Cell::new(false), answer).await
+}
 
 impl ApiContext {
     pub(super) async fn edit(&self, edit: Edit) -> Result<EditOutcome, ApiError> {
@@ -42,7 +69,22 @@ impl ApiContext {
         };
         let joined = tokio::time::timeout(JOIN_WAIT, joined).await;
         joined.map_err(|_| EditError::Joining)?;
-        self.audited_writer().edit(edit).await
+        let edited = self.audited_writer().edit(edit).await?;
+        if edited.changed && self.is_isolated() {
+            // A cleanup task has no response to flag.
+            let _ = IS_UNREPLICATED.try_with(|flag| flag.set(true));
+        }
+        Ok(edited)
+    }
+
+    /// Whether the cluster has other nodes, but none of them responds.
+    fn is_isolated(&self) -> bool {
+        // The membership does not reflect a removal that this request has just made.
+        let removed = self.catalog.read().nodes.removed();
+        let members = self.cluster.members.load();
+        let mut peers = members.known.others.union(&members.known.stopped);
+        peers.any(|node| !removed.contains(node))
+            && (members.all.iter()).all(|member| member.state != MemberState::Alive)
     }
 }
 
@@ -72,9 +114,8 @@ pub(super) fn to_api_error(error: EditError) -> ApiError {
                 _ => error,
             }
         }
-        EditError::NoRevision { name, .. } => ApiError::new(ErrorCode::NotFound, text).hint(
-            format!("`maelctl comp rollout history {name}` lists the available revisions"),
-        ),
+        EditError::NoRevision { name, .. } => ApiError::new(ErrorCode::NotFound, text)
+            .hint(format!("`maelctl project show {name}` lists its releases")),
         EditError::RouteInUse { .. } => ApiError::new(ErrorCode::Conflict, text),
         EditError::InUse { .. } => ApiError::new(ErrorCode::Conflict, text)
             .hint("update these components to stop using it first, or use --force"),

@@ -245,6 +245,10 @@ async fn update(
     headers: &HeaderMap,
 ) -> Result<PutResponse, ApiError> {
     let mut checked = context.check(&name, &change, dry_run).await?;
+    let is_restart = matches!(&change, ComponentUpdate::Patch(patch) if patch["labels"].get(RESTART_LABEL).is_some());
+    if !is_restart {
+        checked.notes.extend(context.overwrite_note(&name));
+    }
     let job = context.job_before(&checked)?;
     let mut release = ComponentRelease::new(&checked.new, checked.has_explicit_kind, job);
     if !no_snapshot {
@@ -433,6 +437,15 @@ impl ApiContext {
         Ok(Some(job.clone()))
     }
 
+    /// Says that a direct change to a project's component does not last.
+    fn overwrite_note(&self, name: &ComponentName) -> Option<String> {
+        let definitions = self.catalog.read();
+        let (project, _) = definitions.projects.containing(name)?;
+        Some(format!(
+            "the next `maelctl deploy` of project {project} overwrites this change; to keep it, make it in the Compose file"
+        ))
+    }
+
     /// Collects advisory messages about a definition.
     fn notes(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {
         let mut notes = self.notes_on_change(new, doc, is_dry_run);
@@ -614,7 +627,9 @@ impl ApiContext {
             paths: binding.paths.iter().cloned().collect(),
             removed: self.node_bindings.removed.borrow().contains(&binding.node),
         });
+        let project = definitions.projects.containing(name);
         ComponentView {
+            project: project.map(|(project, _)| project.to_string()),
             home: binding,
             exposed_on,
             name: name.to_string(),

@@ -13,7 +13,8 @@ use crate::base::time::Wall;
 use crate::daemon::monitor::files::MINUTE_RESOLUTION_HOURS;
 use crate::daemon::monitor::overview::{rates, short};
 use crate::daemon::rpc::monitor::GetHistory;
-use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, MetricsRange, StepMetrics};
+use crate::observe::metrics::MetricCounters;
+use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, MetricsRange};
 
 /// Maximum steps per response; covers two days at minute resolution.
 const STEPS_MAX: u64 = 3000;
@@ -32,19 +33,17 @@ pub(super) async fn get_history(
     let now = Clock::wall();
     let range = range(query, now)?;
     let history = context.cluster.gather_all(&GetHistory(range.clone())).await;
-    let mut steps: BTreeMap<Wall, StepMetrics> = BTreeMap::new();
+    let mut steps: BTreeMap<Wall, MetricCounters> = BTreeMap::new();
     for (at, step) in history.responses.values().flatten() {
-        let sum = steps.entry(*at).or_default();
-        sum.sums.add(&step.sums);
-        sum.revisions.extend(&step.revisions);
+        steps.entry(*at).or_default().add(step);
     }
-    let point = |(at, step): (Wall, StepMetrics)| {
+    let point = |(at, step): (Wall, MetricCounters)| {
         // Compute rates over the elapsed part of the step, since the latest step may be incomplete.
         let length = now
             .0
             .checked_sub(at.0)
             .map_or(range.step_ms, |past| past.clamp(1000, range.step_ms));
-        point(at, step, Duration::from_millis(length))
+        point(at, &step, Duration::from_millis(length))
     };
     Ok(Json(MetricsHistory {
         step_ms: range.step_ms,
@@ -91,11 +90,10 @@ fn range(query: HistoryQuery, now: Wall) -> Result<MetricsRange, ApiError> {
     })
 }
 
-fn point(at: Wall, StepMetrics { revisions, sums }: StepMetrics, length: Duration) -> HistoryPoint {
+fn point(at: Wall, sums: &MetricCounters, length: Duration) -> HistoryPoint {
     HistoryPoint {
         at: at.0,
-        rates: rates(&sums, length),
-        revisions: revisions.into_iter().collect(),
+        rates: rates(sums, length),
         statuses: sums.classes,
         cold_start_ms: sums
             .cold_micros

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::admin::api::{ApiError, ErrorCode, ProjectPlan};
+use crate::admin::api::{ApiError, ErrorCode, PlannedAction, ProjectPlan};
 use crate::base::id::NodeId;
 use crate::daemon::api::ApiContext;
 use crate::model::component::PortMapping;
@@ -14,7 +14,7 @@ use crate::registry::rows::releases::ProjectSnapshot;
 use crate::runtime::mesh_names::CALL_PORT;
 
 impl ApiContext {
-    /// Checks a release's ports and adds them to its plan. The bindings must be planned already.
+    /// Checks a release's ports and adds new ones to its plan. The bindings must be planned already.
     pub(super) fn plan_ports(
         &self,
         plan: &mut ProjectPlan,
@@ -30,10 +30,13 @@ impl ApiContext {
             .iter_mut()
             .filter(|one| one.kind == "component")
         {
+            let has_new_ports = change.action == PlannedAction::Create
+                || change.fields.iter().any(|one| one.starts_with("publish"));
             if let Some(component) = components
                 .iter()
                 .find(|one| one.name.as_str() == change.name)
                 && let Some(text) = self.check_published_ports(component, &components)?
+                && has_new_ports
             {
                 change.effect = format!("{}; {text}", change.effect);
             }

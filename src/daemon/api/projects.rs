@@ -34,6 +34,7 @@ mod preview;
 mod protection;
 mod seeds;
 mod spec;
+mod standalone;
 mod takeover;
 mod waiting;
 
@@ -53,13 +54,17 @@ pub(super) async fn list_projects(
     Ok(context.list(views.collect()))
 }
 
-/// Returns a project and the progress of its latest release.
+/// Returns a project and the progress of its latest release. A component outside any project counts
+/// as a project of its own.
 #[utoipa::path(get, path = "/v1/projects/{name}", responses((status = 200, body = ProjectView)))]
 pub(super) async fn get_project(
     State(context): Context,
     Name(name): Name<ProjectName>,
     _: Query<()>,
 ) -> ApiResult<ProjectView> {
+    if let Some(component) = context.standalone(&name) {
+        return context.standalone_view(&name, &component).map(Json);
+    }
     let project = context.project(&name)?;
     let mut view = context.project_view(&name, &project);
     if project.release.stage == Stage::Rolling
@@ -72,14 +77,17 @@ pub(super) async fn get_project(
     Ok(Json(view))
 }
 
-/// Lists the last ten releases of a project, newest first.
+/// Lists the last ten releases of a project, or of a component outside any project, newest first.
 #[utoipa::path(get, path = "/v1/projects/{name}/releases", responses((status = 200, body = List<ReleaseView>)))]
 pub(super) async fn list_releases(
     State(context): Context,
     Name(name): Name<ProjectName>,
     _: Query<()>,
 ) -> ApiResult<List<ReleaseView>> {
-    let project = context.project(&name)?;
+    let project = match context.standalone(&name) {
+        Some(component) => Arc::new(context.standalone_project(&component)?.0),
+        None => context.project(&name)?,
+    };
     let views = project.releases().map(|release| {
         let (state, problem) = outcome(release);
         ReleaseView {
@@ -133,6 +141,7 @@ pub(super) async fn get_spec(
         components: components.collect(),
         sources: sources.map(|(name, doc)| (name.to_string(), doc)).collect(),
         host: now.host,
+        notes: now.notes,
         ..ProjectSpec::default()
     }))
 }
@@ -156,16 +165,19 @@ pub(super) async fn put_project(
     let ttl = spec.preview_ttl_seconds;
     let mut warnings = Vec::new();
     let (mut target, unresolved) = context.check_spec(&name, spec, &mut warnings).await?;
-    warnings.extend(context.plan_preview(&name, &mut target, ttl).await?);
+    let mut limits = context.plan_preview(&name, &mut target, ttl).await?;
     context.assign_addresses(&name, &mut target)?;
     target.prune = query.prune;
     let mut plan = context.release(name, target, None, &query).await?;
+    limits.retain(|(resource, _)| is_affected(&plan, resource));
+    warnings.extend(limits.into_iter().map(|(_, warning)| warning));
     plan.warnings.extend(warnings);
     Ok(Json(ProjectPlan { unresolved, ..plan }))
 }
 
 /// Rolls back a project to the release given in `to`, without running jobs. If `to` is omitted, the
 /// latest or in-progress release is reverted. Secrets that still exist keep their current values.
+/// A component outside any project counts as a project of its own.
 #[utoipa::path(
     post,
     path = "/v1/projects/{name}/undo",
@@ -177,17 +189,10 @@ pub(super) async fn undo_project(
     Name(name): Name<ProjectName>,
     Query(query): Query<ReleaseQuery>,
 ) -> ApiResult<ProjectPlan> {
-    let project = context.project(&name).map_err(|error| {
-        let component = name.as_str().parse::<ComponentName>();
-        if component.is_ok_and(|one| context.catalog.read().component(&one).is_some()) {
-            error.hint(format!(
-                "{name} is a component, not a project; roll it back with `maelctl comp rollout \
-                 undo {name}`, or find its project with `maelctl project ls`"
-            ))
-        } else {
-            error
-        }
-    })?;
+    if let Some(component) = context.standalone(&name) {
+        return context.undo_standalone(&component, &query).await.map(Json);
+    }
+    let project = context.project(&name)?;
     if project.release.is_open() && query.to.is_none() {
         let plan = ProjectPlan {
             name: name.to_string(),
@@ -302,7 +307,7 @@ fn undo_target(
     let (target, before) = found.ok_or_else(|| {
         let message =
             format!("release {number} of project {name} was not found or did not succeed");
-        let hint = format!("`maelctl project history {name}` lists its releases");
+        let hint = format!("`maelctl project show {name}` lists its releases");
         ApiError::new(ErrorCode::NotFound, message).hint(hint)
     })?;
     Ok((number, target.applied_to(before)))
@@ -341,7 +346,7 @@ pub(super) fn check_unlocked(
         ReleaseOwner::Project(name) => (
             format!("release {number} of project {name} has been in progress since {began}"),
             format!(
-                "wait for the release with `maelctl project show {name} --wait`, or abort it with `maelctl project undo {name}`"
+                "wait for the release with `maelctl project show {name} --wait`, or abort it with `maelctl rollback {name}`"
             ),
         ),
         ReleaseOwner::Component(name) if members.components.len() == 1 => (
@@ -388,6 +393,11 @@ pub(super) fn snapshot_outcomes(release: &Release) -> BTreeMap<String, String> {
     outcomes.collect()
 }
 
+/// Whether the plan changes a resource. Only then is a warning about its definition worth repeating.
+fn is_affected(plan: &ProjectPlan, resource: &str) -> bool {
+    plan.changes.iter().any(|change| change.name == resource)
+}
+
 fn release_problem(text: &str) -> ReleaseFailure {
     let (component, text) = (None, text.to_owned());
     ReleaseFailure { component, text }
@@ -395,8 +405,23 @@ fn release_problem(text: &str) -> ReleaseFailure {
 
 impl ApiContext {
     fn project(&self, name: &ProjectName) -> Result<Arc<Project>, ApiError> {
-        let found = self.catalog.read().require_project(name).cloned();
-        found.map_err(change::to_api_error)
+        let definitions = self.catalog.read();
+        definitions.require_project(name).cloned().map_err(|error| {
+            let error = change::to_api_error(error);
+            let component = name.as_str().parse::<ComponentName>().ok();
+            let Some(component) = component.filter(|one| definitions.component(one).is_some())
+            else {
+                return error;
+            };
+            error.hint(match definitions.projects.containing(&component) {
+                Some((project, _)) => format!(
+                    "{name} is a service of project {project}; this command applies only to whole projects"
+                ),
+                None => format!(
+                    "{name} is a component outside any project; to remove it, run `maelctl comp rm {name}`"
+                ),
+            })
+        })
     }
 
     async fn abort_release(
@@ -472,7 +497,7 @@ impl ApiContext {
                 ErrorCode::Conflict,
                 format!("nothing was changed: {conflict}"),
             )
-            .hint("`maelctl diff` lists all remaining conflicts"));
+            .hint("`maelctl deploy --dry-run` lists all remaining conflicts"));
         }
         let artifacts = BTreeSet::from_iter(target.artifacts());
         if undo_to.is_none() {
@@ -532,7 +557,7 @@ impl ApiContext {
             let new =
                 new.map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
             // Any other binding does not keep the component on its node.
-            let binding = target.bindings.get(name).or_else(|| new.home.as_deref());
+            let binding = target.bindings.get(name).or(new.home.as_deref());
             let pinned = binding.filter(|one| !one.volumes.is_empty() || one.named.is_some());
             let home = pinned.map(|one| one.node);
             self.may_mount(&new, home).await?;
@@ -627,7 +652,9 @@ impl ApiContext {
             (Kind::Job, _) if ready + starting > 0 => "job is running".to_owned(),
             (Kind::Job, _) if is_due => "waiting".to_owned(),
             (Kind::Job, _) => "job".to_owned(),
-            (_, Some(problem)) if ready == 0 => format!("failing: {problem}"),
+            (_, Some(problem)) if ready == 0 => {
+                waiting::start_problem(&self.view.status(), name, problem)
+            }
             _ if ready + starting + old == 0 && component.min_instances == 0 => {
                 "scaled to zero".to_owned()
             }

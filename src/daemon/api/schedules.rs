@@ -5,24 +5,22 @@ use std::sync::Arc;
 use axum::extract::State;
 use tokio::sync::oneshot;
 
-use super::{ApiResult, Context, millis, sources};
-use crate::admin::api::{ApiError, ErrorCode, List, NextRunsQuery, NextRunsView, RunView, rfc3339};
+use super::{ApiResult, Context, sources};
+use crate::admin::api::{ApiError, ErrorCode, List, RunView, rfc3339};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::SourceName;
-use crate::base::time::Wall;
 use crate::model::instance::InstanceState;
-use crate::model::source::{Cron, Trigger};
+use crate::model::source::Trigger;
 use crate::model::{Component, Source};
 use crate::node::ClusterView;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::runs;
+use crate::source::cron::FireTimes;
 use crate::source::cron::history::{
     FinishedAttempt, Run, RunHistory, RunId, RunState, RunTrigger, Status,
 };
 use crate::source::cron::runs::{MANUAL_WAIT, may_request_run};
-use crate::source::cron::times::TZDB_VERSION;
-use crate::source::cron::{FireTimes, SchedulePolicy};
 
 /// Number of upcoming times shown with a source; enough to verify its weekday and time zone.
 pub(super) const DEFAULT_NEXT_RUNS: usize = 5;
@@ -41,37 +39,6 @@ pub(super) async fn list_runs(
     Ok(context.list(views))
 }
 
-/// Lists a schedule's upcoming run times.
-#[utoipa::path(
-    get,
-    path = "/v1/sources/{name}/next",
-    params(NextRunsQuery),
-    responses((status = 200, body = NextRunsView))
-)]
-pub(super) async fn next_runs(
-    State(context): Context,
-    Name(name): Name<SourceName>,
-    Query(NextRunsQuery { count }): Query<NextRunsQuery>,
-) -> ApiResult<NextRunsView> {
-    let (source, cron, history) = find_schedule(&context.catalog, &name)?;
-    let (policy, now) = (SchedulePolicy::new(&name, &cron).ok(), Clock::wall());
-    let floor = policy.as_ref().map(|policy| policy.floor(&history, now));
-    let count = count.map_or(DEFAULT_NEXT_RUNS, |count| count as usize);
-    Ok(Json(NextRunsView {
-        name: name.to_string(),
-        schedule: cron.expression.clone(),
-        timezone: cron.timezone.clone(),
-        zone_data: TZDB_VERSION.to_owned(),
-        enabled: source.enabled,
-        jitter_ms: millis(
-            policy
-                .map(|policy| policy.start_delay())
-                .unwrap_or_default(),
-        ),
-        times: times(&cron, floor.map_or(now, |floor| now.max(floor)), count),
-    }))
-}
-
 /// Triggers a run of a schedule immediately.
 #[utoipa::path(post, path = "/v1/sources/{name}/run", responses((status = 200, body = RunView)))]
 pub(super) async fn start_run(
@@ -79,14 +46,14 @@ pub(super) async fn start_run(
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> ApiResult<RunView> {
-    let (source, ..) = find_schedule(&context.catalog, &name)?;
+    let (source, _) = find_schedule(&context.catalog, &name)?;
     if !source.enabled {
         let error = ApiError::new(
             ErrorCode::Conflict,
-            format!("event source {name} is disabled"),
+            format!("event source {name} is paused"),
         );
         return Err(error.hint(format!(
-            "enable the schedule with `maelctl cron resume {name}`"
+            "resume the schedule with `maelctl es resume {name}`"
         )));
     }
     if context
@@ -131,21 +98,17 @@ pub(super) async fn start_run(
     Ok(Json(open_run(&context.view, &name, &run)))
 }
 
-/// The next `count` scheduled times after `after`, with their time zone offsets.
-fn times(cron: &Cron, after: Wall, count: usize) -> Vec<String> {
+/// A source's upcoming run times, with their time zone offsets. Empty if it is disabled or not a
+/// schedule.
+pub(super) fn next_times(source: &Source, count: usize) -> Vec<String> {
+    let (Trigger::Cron(cron), true) = (&source.trigger, source.enabled) else {
+        return Vec::new();
+    };
     let Ok(times) = FireTimes::new(cron) else {
         return Vec::new();
     };
-    let following = times.following(after).take(count);
+    let following = times.following(Clock::wall()).take(count);
     following.map(|at| times.local(at)).collect()
-}
-
-/// A source's upcoming run times. Empty if it is disabled or not a schedule.
-pub(super) fn next_times(source: &Source, count: usize) -> Vec<String> {
-    match (&source.trigger, source.enabled) {
-        (Trigger::Cron(cron), true) => times(cron, Clock::wall(), count),
-        _ => Vec::new(),
-    }
 }
 
 /// The failure reason of the last finished run, if any.
@@ -172,21 +135,17 @@ pub(super) fn notes(source: &Source) -> Vec<String> {
 fn find_schedule(
     catalog: &Catalog,
     name: &SourceName,
-) -> Result<(Arc<Source>, Cron, RunHistory), ApiError> {
+) -> Result<(Arc<Source>, RunHistory), ApiError> {
     let definitions = catalog.read();
     let source = Arc::clone(&sources::source(&definitions, name)?.value);
-    let Trigger::Cron(cron) = &source.trigger else {
+    if !matches!(source.trigger, Trigger::Cron(_)) {
         let message = format!(
             "event source {name} is not a schedule (type: {})",
             source.trigger.name()
         );
-        return Err(ApiError::invalid(message).hint("`maelctl cron ls` lists the schedules"));
-    };
-    let (cron, history) = (
-        cron.clone(),
-        definitions.run_history(name).unwrap_or_default(),
-    );
-    Ok((source, cron, history))
+        return Err(ApiError::invalid(message).hint("`maelctl es ls` lists the schedules"));
+    }
+    Ok((source, definitions.run_history(name).unwrap_or_default()))
 }
 
 /// The attempts in a schedule's run history.
@@ -195,7 +154,7 @@ pub(super) fn run_views(
     view: &ClusterView,
     name: &SourceName,
 ) -> Result<Vec<RunView>, ApiError> {
-    let (source, _, history) = find_schedule(catalog, name)?;
+    let (source, history) = find_schedule(catalog, name)?;
     let component = (catalog.read().component(&source.component)).map(|one| Arc::clone(&one.value));
     let slots = component.map_or(0, |component| slots(view, &component));
     let mut open = Vec::from_iter(history.open().iter().map(|run| open_run(view, name, run)));

@@ -105,7 +105,10 @@ fn usage_note(definitions: &Definitions, key: &CfgKey) -> String {
     let sources = settings::sources_using(definitions, key).into_iter();
     let users = Vec::from_iter(components.chain(sources.map(|one| format!("event source {one}"))));
     if users.is_empty() {
-        format!("nothing uses {name} yet; attach it with `maelctl comp set COMPONENT --cfg {name}`")
+        format!(
+            "nothing uses {name} yet; attach it with `maelctl comp set COMPONENT --cfg {name}`. \
+             A Compose project takes its variables from `.env` on each `maelctl deploy`"
+        )
     } else {
         format!("{name} is used by {}", users.join(", "))
     }

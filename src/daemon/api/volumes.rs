@@ -98,7 +98,13 @@ pub(super) async fn remove_volume(
     }
     if let Some(user) = user.as_ref().filter(|_| !volume.stale && !volume.missing) {
         let message = format!("volume {name} is in use by component {user}");
-        let hint = format!("if the data is no longer needed, run `maelctl comp rm {user}` first");
+        let removal = match context.catalog.read().projects.containing(user) {
+            Some((project, _)) => format!(
+                "remove the service from the Compose file and run `maelctl deploy --prune`, or run `maelctl project rm {project}`"
+            ),
+            None => format!("run `maelctl comp rm {user}`"),
+        };
+        let hint = format!("if the data is no longer needed, first {removal}");
         return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
     }
     let mut copies = others.iter().filter(|other| other.name == name);

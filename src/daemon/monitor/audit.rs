@@ -38,10 +38,14 @@ fn write(entry: AuditEntry, catalog: &Catalog, event_log: &EventLog) {
     let Some((name, before)) = component.zip(entry.before) else {
         return;
     };
-    if fingerprint(&catalog.read(), name).is_some_and(|now| now != before) {
-        let revision =
-            revisions::current_revision(&catalog.read(), name).map_or(0, |one| one.number);
-        let text = format!("updating instances to revision {revision}");
+    let started = {
+        let definitions = catalog.read();
+        let is_replaced = fingerprint(&definitions, name).is_some_and(|now| now != before);
+        let revision = is_replaced.then(|| revisions::current_revision(&definitions, name));
+        (revision.flatten()).map(|one| revisions::label(&definitions, name, one.number))
+    };
+    if let Some(label) = started {
+        let text = format!("updating instances to {label}");
         event_log.note(EventKind::Rollout, subject, component, &text);
     }
 }

@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 use crate::admin::api::ProblemView;
 use crate::base::atomic_file::{self, Durability};
 use crate::base::time::Wall;
-use crate::observe::metrics::blocks::{FORMAT, HOUR_MS, MetricsBlock, MetricsRange, StepMetrics};
+use crate::observe::metrics::MetricCounters;
+use crate::observe::metrics::blocks::{FORMAT, HOUR_MS, MetricsBlock, MetricsRange};
 
 /// Hours retained at minute resolution: two days plus a partial hour at each end.
 pub(crate) const MINUTE_RESOLUTION_HOURS: usize = 50;
@@ -158,7 +159,7 @@ impl MetricsStore {
 
     /// Returns the non-empty steps in a range. Downsampled hours are included only for steps of an
     /// hour or more.
-    pub(super) fn steps(&self, range: &MetricsRange) -> BTreeMap<Wall, StepMetrics> {
+    pub(super) fn steps(&self, range: &MetricsRange) -> BTreeMap<Wall, MetricCounters> {
         let (_unchanged, mut steps) = (self.open_hour.lock(), BTreeMap::new());
         let hours = range.since.0 / HOUR_MS..=range.until.0 / HOUR_MS;
         for kind in [Resolution::Minutes, Resolution::Hour] {
@@ -190,17 +191,15 @@ impl MetricsStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::metrics::MetricCounters;
-    use crate::observe::metrics::blocks::{MINUTE_MS, RevisionMetrics};
+    use crate::observe::metrics::blocks::{ComponentRecord, MINUTE_MS};
 
     fn append(files: &MetricsStore, hour: u64, minute: u64) {
         let counters = MetricCounters {
             classes: [1, 0, 0, 0, 0],
             ..MetricCounters::default()
         };
-        let records = vec![RevisionMetrics {
+        let records = vec![ComponentRecord {
             component: "shop".to_owned(),
-            revision: 1,
             sums: counters,
         }];
         let at = Wall(hour * HOUR_MS + minute * MINUTE_MS);
@@ -217,7 +216,7 @@ mod tests {
             until,
             step_ms,
         });
-        steps.values().map(|step| step.sums.requests()).sum()
+        steps.values().map(MetricCounters::requests).sum()
     }
 
     #[test]

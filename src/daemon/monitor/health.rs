@@ -142,6 +142,7 @@ impl Monitor {
     /// Names the limit to raise for an overloaded component.
     pub(super) fn scaling_limit(&self, name: &str) -> Option<String> {
         let component = self.definition(&name.parse().ok()?)?;
+        let is_standalone = (self.catalog.read().projects.containing(&component.name)).is_none();
         let (placement, needs) = (self.view.placement(), needs(&component));
         let status = self.view.status();
         let counts = status.nodes.keys().filter_map(|node| {
@@ -153,6 +154,7 @@ impl Monitor {
             &Vec::from_iter(counts),
             component.max_instances.get(),
             component.max_per_node.get(),
+            is_standalone.then_some(name),
         ))
     }
 

@@ -17,6 +17,7 @@ use crate::base::id::ComponentName;
 use crate::base::time::{Wall, millis};
 use crate::daemon::agent::event_queue::QUEUE_SUFFIX;
 use crate::daemon::snapshots::{offsite, takeover};
+use crate::deploy::ChangeReason;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::{EventRecord, Filter, Subject};
@@ -338,7 +339,7 @@ impl Monitor {
             } else {
                 (
                     true,
-                    "The node's instances are rescheduled to other nodes, except those that use a local volume.",
+                    "The node's instances are rescheduled to other nodes, except those that are pinned to it by a volume of theirs or of their project.",
                 )
             };
             let text = if self.cluster.is_name_reused(node) {
@@ -452,10 +453,12 @@ impl Monitor {
             });
         }
         let revision = revisions::current_revision(&definitions, name)?;
-        (revision.number > 1).then(|| ReleaseSummary {
-            name: format!("revision {} of {name}", revision.number),
+        // An automatic rollback has already restored a release that worked.
+        let is_rolled_back = matches!(revision.why, ChangeReason::Rollback { .. });
+        (revision.number > 1 && !is_rolled_back).then(|| ReleaseSummary {
+            name: format!("release {} of {name}", revision.number),
             at: revision.at().0,
-            rollback: format!("maelctl comp rollout undo {name}"),
+            rollback: format!("maelctl rollback {name}"),
         })
     }
 
@@ -529,11 +532,11 @@ fn recent_failures(events: &[&EventRecord], now: Wall) -> Vec<LocalProblem> {
 /// subject.
 fn templates(problem: &LocalProblem) -> (&'static str, &'static str, &'static [[&'static str; 2]]) {
     const LOGS: [&str; 2] = ["maelctl logs {component}", "view logs"];
-    const EXPLAIN: [&str; 2] = ["maelctl explain comp {}", "explain scaling and placement"];
+    const EXPLAIN: [&str; 2] = ["maelctl explain {}", "explain scaling and placement"];
     const SCALE: [&str; 2] = ["maelctl comp show {}", "show scaling limits"];
     const INSTANCES: [&str; 2] = ["maelctl ps {}", "list instances"];
-    const RUNS: [&str; 2] = ["maelctl cron history {}", "view run history"];
-    const RUN: [&str; 2] = ["maelctl cron run {}", "trigger a run now"];
+    const RUNS: [&str; 2] = ["maelctl es show {}", "view run history"];
+    const RUN: [&str; 2] = ["maelctl es run {}", "trigger a run now"];
     const QUEUES: [&str; 2] = ["maelctl es show {}", "show the backlog and errors"];
     const CERTIFICATES: [&str; 2] = [
         "maelctl cert ls -o wide",
@@ -598,7 +601,7 @@ fn templates(problem: &LocalProblem) -> (&'static str, &'static str, &'static [[
             "volume",
             "Snapshots of volume {} are failing, overdue or corrupt",
             &[
-                ["maelctl volume snapshots {}", "list snapshots"],
+                ["maelctl volume show {}", "list snapshots"],
                 ["maelctl volume snapshot {}", "retry after fixing the error"],
                 [
                     "maelctl volume set {} --every off",
@@ -609,7 +612,7 @@ fn templates(problem: &LocalProblem) -> (&'static str, &'static str, &'static [[
         ProblemKind::Offsite => (
             "backup",
             "The off-site backup is failing, overdue or paused",
-            &[["maelctl offsite show", "show backup age and errors"]],
+            &[["maelctl backup show", "show backup age and errors"]],
         ),
         ProblemKind::Certificate => (
             "certificate",

@@ -209,7 +209,7 @@ impl Monitor {
         let definitions = self.catalog.read();
         text.metric(
             "maelstrom_revision",
-            "Current revision number, by `component` (cluster-wide).",
+            "Increases with each rollout, by `component` (cluster-wide).",
         );
         for name in names {
             if let Some(revisions) = summaries.revisions(&definitions, &name) {

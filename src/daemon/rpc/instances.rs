@@ -44,6 +44,7 @@ impl Rpc for ListInstances {
                 component: component.to_string(),
                 version: instance.fingerprint.clone(),
                 state: instance.state,
+                unhealthy: instance.unhealthy,
                 node: node.clone(),
                 address: instance.address.map(|address| address.to_string()),
                 handle: (!instance.handle.is_empty()).then(|| instance.handle.clone()),

@@ -12,9 +12,9 @@ use crate::base::time::Wall;
 use crate::daemon::monitor::event_log::EventLog;
 use crate::daemon::monitor::{Monitor, NodeSample};
 use crate::observe::events::EventBlock;
-use crate::observe::metrics::MetricsWindow;
-use crate::observe::metrics::blocks::{MetricsRange, StepMetrics};
+use crate::observe::metrics::blocks::MetricsRange;
 use crate::observe::metrics::paths::PathSummary;
+use crate::observe::metrics::{MetricCounters, MetricsWindow};
 use crate::registry::catalog::Catalog;
 
 /// Returns the node's recent metrics.
@@ -39,7 +39,7 @@ impl Rpc for GetHistory {
     const METHOD: &'static str = "get_history";
     /// Longer than the default timeout, because the handler accesses the disk.
     const TIMEOUT: Duration = Duration::from_secs(3);
-    type Response = Vec<(Wall, StepMetrics)>;
+    type Response = Vec<(Wall, MetricCounters)>;
     type State = Monitor;
 
     async fn handle(self, monitor: Arc<Monitor>) -> RpcResult<Self> {

@@ -69,12 +69,12 @@ const BLOBS_DIR: &str = "blobs";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OffsiteError {
-    #[error("no off-site backup is configured; set one up with `maelctl offsite put`")]
+    #[error("no off-site backup is configured; set one up with `maelctl backup put`")]
     NotConfigured,
     #[error(
         "the backup repository is read-only because this cluster was restored from a backup, and \
          the original cluster may still be using the repository; unless this is a recovery drill, \
-         resume backups with `maelctl offsite put`"
+         resume backups with `maelctl backup put`"
     )]
     ReadOnly,
     #[error(

@@ -96,7 +96,7 @@ fields! { ContainerOptions {
     user: "user" parsed(|text| values::key(text, "USER or USER:GROUP")),
     /// Working directory [default: the image's working directory; a temporary directory for a host
     /// process]
-    #[flag(Runtime, 4, "DIR", aliases = ["workdir", "working-dir"])]
+    #[flag(Runtime, 4, "DIR")]
     cwd: "cwd" parsed(volumes::absolute_path),
     /// Hostname of the container
     #[flag(Networking, 5, "NAME")]

@@ -134,12 +134,12 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     #[flag(Networking, 21, "NAME:ALIAS", long = "network-link")]
     network_links: live "network_links" with(mesh::read_links) = Vec::new(),
     /// Project on whose node and Docker networks the component runs as a direct service, unless it
-    /// has replicas, scales to zero or freezes. Set by `maelctl apply`
+    /// has replicas, scales to zero or freezes. Set by `maelctl deploy`
     // The fingerprint covers these three fields while they are in effect.
     project: live "project" parsed(direct::project_name),
     /// Last byte of a direct service's fixed address on its project's networks. Set by Maelstrom
     host_number: live "host_number" whole(HOST_NUMBERS),
-    /// Networks of a direct service that have no outbound connectivity. Set by `maelctl apply`
+    /// Networks of a direct service that have no outbound connectivity. Set by `maelctl deploy`
     internal_networks: live "internal_networks" with(container::words) = Vec::new(),
     /// Set an environment variable (repeatable)
     #[flag(Common, 5, "NAME=VALUE", short = 'e')]
@@ -299,7 +299,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
     /// bidirectional streaming [default: true]
     #[flag(Requests, 6, "on|off")]
     buffer: live "buffer" switch() = true,
-    /// Name of a job to run before a new revision is deployed, such as a database migration. If the
+    /// Name of a job to run before a new release is deployed, such as a database migration. If the
     /// job fails, the deployment is canceled
     #[flag(Rollouts, 1, "JOB")]
     before: live "before" parsed(values::component_name),
@@ -317,7 +317,7 @@ fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<
                     && direct::is_static(kind, min_instances, max_instances.get(), freeze_after)),
         ),
     /// When to replace a container that exits: `always`, `on-failure` or `no`. A service or worker
-    /// that is not replaced has completed, and runs again only after a new revision or `maelctl
+    /// that is not replaced has completed, and runs again only after a new release or `maelctl
     /// start`. Global components are always restarted [default: always]
     #[flag(Rollouts, 9, "POLICY")]
     restart_policy: live "restart_policy" choice() = RestartPolicy::Always,
@@ -428,16 +428,16 @@ fields! { RolloutStrategy {
     /// (one node, then all others) [default: series-first]
     #[flag(Rollouts, 3, "ORDER")]
     order: live "rollout.order" choice() = RolloutOrder::SeriesFirst,
-    /// Roll back automatically if a new revision fails [default: true]
+    /// Roll back automatically if a new release fails [default: true]
     #[flag(Rollouts, 4, "BOOL", long = "rollback")]
     rollback: live "rollout.rollback" flag() = true,
-    /// Time allowed for the first instance of a new revision to become ready before the rollout
+    /// Time allowed for the first instance of a new release to become ready before the rollout
     /// fails [default: 10m]
     #[flag(Rollouts, 5, "DURATION")]
     // Kubernetes' `progressDeadlineSeconds`: enough to pull a large image and to start a slow
     // program several times.
     deadline: live "rollout.deadline" duration(TIMEOUT_RANGE) = Duration::from_secs(600),
-    /// How long a rollout compares the error rate of a new revision that receives requests with that
+    /// How long a rollout compares the error rate of a new release that receives requests with that
     /// of the old one (the bake time). Use 0s to ignore errors [default: 15s]
     #[flag(Rollouts, 6, "DURATION", long = "bake-time")]
     // Deploy commands wait for it, and any outage during it is taken for a bad release.

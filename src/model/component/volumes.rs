@@ -143,7 +143,7 @@ impl ToDocValue for Volume {
             FieldSpec::scalar("options").with_help(
                 "Mount options, such as `size=64m` for tmpfs. For a bind mount, the option `create` creates the host directory if it does not exist, and `unpinned` lets the component run on any node, for example with a network file system. Propagation modes (`rslave`) and SELinux labels (`z`, `Z`) work as in Docker. For a volume, `nocopy` does not populate it from the image, and `file` mounts a single file instead of a directory, stored in the volume as `content`",
             ),
-            FieldSpec::scalar("seed").with_help("Uploaded files that a release merges into the volume. Set by `maelctl apply`"),
+            FieldSpec::scalar("seed").with_help("Uploaded files that a release merges into the volume. Set by `maelctl deploy`"),
         ])
     }
 }

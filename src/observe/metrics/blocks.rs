@@ -3,7 +3,7 @@
 //! A file is an append-only sequence of blocks. Each is prefixed with its length and checksum, so
 //! readers stop at a torn write. Blocks with the same timestamp are merged.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -26,14 +26,12 @@ const BLOCK_MAX: usize = 16 << 20;
 pub struct MetricsBlock {
     /// Start of the minute or hour.
     pub at: Wall,
-    pub records: Vec<RevisionMetrics>,
+    pub records: Vec<ComponentRecord>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RevisionMetrics {
+pub struct ComponentRecord {
     pub component: String,
-    /// Revision number; 0 for requests that no instance handled.
-    pub revision: u32,
     pub sums: MetricCounters,
 }
 
@@ -65,16 +63,11 @@ impl MetricsBlock {
 
     /// Rolls up minute blocks into the hour starting at `at`.
     pub fn hour(at: Wall, minutes: impl Iterator<Item = Self>) -> Self {
-        let mut all: BTreeMap<(String, u32), MetricCounters> = BTreeMap::new();
-        for record in minutes.flat_map(|minute| minute.records) {
-            let sums = all.entry((record.component, record.revision)).or_default();
-            sums.append(&record.sums);
+        let mut all: BTreeMap<String, MetricCounters> = BTreeMap::new();
+        for ComponentRecord { component, sums } in minutes.flat_map(|minute| minute.records) {
+            all.entry(component).or_default().append(&sums);
         }
-        let record = |((component, revision), sums)| RevisionMetrics {
-            component,
-            revision,
-            sums,
-        };
+        let record = |(component, sums)| ComponentRecord { component, sums };
         let records = all.into_iter().map(record).collect();
         Self { at, records }
     }
@@ -92,37 +85,24 @@ pub struct MetricsRange {
     pub step_ms: u64,
 }
 
-/// Aggregated metrics of one query step.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct StepMetrics {
-    pub revisions: BTreeSet<u32>,
-    pub sums: MetricCounters,
-}
-
 impl MetricsRange {
     /// Adds a block to its time bucket, if that is within the range.
-    pub fn add(&self, steps: &mut BTreeMap<Wall, StepMetrics>, block: &MetricsBlock) {
+    pub fn add(&self, steps: &mut BTreeMap<Wall, MetricCounters>, block: &MetricsBlock) {
         if !(self.since..self.until).contains(&block.at) {
             return;
         }
-        let is_selected = |record: &&RevisionMetrics| {
+        let is_selected = |record: &&ComponentRecord| {
             self.component
                 .as_ref()
                 .is_none_or(|name| *name == record.component)
         };
-        let mut found = StepMetrics::default();
+        let mut found = MetricCounters::default();
         for record in block.records.iter().filter(is_selected) {
-            found.sums.add(&record.sums);
-            if self.component.is_some() && record.revision > 0 && record.sums.requests() > 0 {
-                found.revisions.insert(record.revision);
-            }
+            found.add(&record.sums);
         }
-        if !found.sums.is_empty() {
-            let step = steps
-                .entry(Wall(block.at.0 - block.at.0 % self.step_ms.max(1)))
-                .or_default();
-            step.sums.append(&found.sums);
-            step.revisions.append(&mut found.revisions);
+        if !found.is_empty() {
+            let at = Wall(block.at.0 - block.at.0 % self.step_ms.max(1));
+            steps.entry(at).or_default().append(&found);
         }
     }
 }
@@ -133,14 +113,13 @@ mod tests {
     use super::*;
 
     fn minute(number: u64) -> MetricsBlock {
-        let record = |component: &str, revision| RevisionMetrics {
+        let record = |component: &str| ComponentRecord {
             component: component.to_owned(),
-            revision,
             sums: sums(3, 5, 1),
         };
         MetricsBlock {
             at: Wall(number * MINUTE_MS),
-            records: vec![record("db", 7), record("shop", 1), record("shop", 2)],
+            records: vec![record("db"), record("shop")],
         }
     }
 
@@ -175,10 +154,6 @@ mod tests {
             &MetricsBlock::hour(Wall(0), (0..60).map(minute)),
         );
         assert_eq!(of_minutes, of_hour);
-        let step = &of_hour[&Wall(0)];
-        assert_eq!(
-            (step.sums.requests(), &step.revisions),
-            (480, &[1, 2].into())
-        );
+        assert_eq!(of_hour[&Wall(0)].requests(), 240);
     }
 }

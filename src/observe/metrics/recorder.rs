@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::blocks::{MINUTE_MS, MetricsBlock, RevisionMetrics};
+use super::blocks::{ComponentRecord, MINUTE_MS, MetricsBlock};
 use super::{Gauges, MetricCounters};
 use crate::base::id::ComponentName;
 use crate::base::time::{Mono, Now, Wall};
@@ -49,41 +49,36 @@ pub struct Recorder {
     components: BTreeMap<ComponentName, Series>,
     /// Start of the minute currently being accumulated.
     minute: Wall,
-    open: BTreeMap<(ComponentName, u32), MetricCounters>,
+    open: BTreeMap<ComponentName, MetricCounters>,
 }
 
 impl Recorder {
-    /// Records each revision's counter deltas and current gauges. Returns the previous minute's
+    /// Records each component's counter deltas and current gauges. Returns the previous minute's
     /// block when the minute rolls over.
     pub fn record(
         &mut self,
-        samples: BTreeMap<(ComponentName, u32), MetricCounters>,
+        mut samples: BTreeMap<ComponentName, MetricCounters>,
         now: Now,
     ) -> Option<MetricsBlock> {
         let minute = Wall(now.wall.0 - now.wall.0 % MINUTE_MS);
         let ended = (minute != self.minute).then(|| self.take_minute());
         self.minute = minute;
-        let mut by_component: BTreeMap<ComponentName, MetricCounters> = BTreeMap::new();
-        for (key, mut sums) in samples {
-            by_component.entry(key.0.clone()).or_default().add(&sums);
-            self.components.entry(key.0.clone()).or_default();
+        for (name, mut sums) in samples.clone() {
+            self.components.entry(name.clone()).or_default();
             sums.peak.in_flight += std::mem::take(&mut sums.peak.connections);
-            self.open.entry(key).or_default().append(&sums);
+            self.open.entry(name).or_default().append(&sums);
         }
         for (name, series) in &mut self.components {
-            series.record(&by_component.remove(name).unwrap_or_default(), now);
+            series.record(&samples.remove(name).unwrap_or_default(), now);
         }
         ended.filter(|block| !block.records.is_empty())
     }
 
     /// Returns the current, incomplete minute.
     pub fn minute(&self) -> MetricsBlock {
-        let record = |((component, revision), sums): (&(ComponentName, u32), &MetricCounters)| {
-            RevisionMetrics {
-                component: component.to_string(),
-                revision: *revision,
-                sums: sums.clone(),
-            }
+        let record = |(component, sums): (&ComponentName, &MetricCounters)| ComponentRecord {
+            component: component.to_string(),
+            sums: sums.clone(),
         };
         MetricsBlock {
             at: self.minute,
@@ -157,7 +152,7 @@ mod tests {
             mono: Mono(0).after(Duration::from_secs(second)),
             wall: Wall(wall * 1000),
         };
-        let key = ("shop".parse().expect("a name"), 1);
+        let key = "shop".parse().expect("a name");
         recorder.record([(key, sums(requests, 5, 0))].into(), now)
     }
 

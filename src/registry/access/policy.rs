@@ -229,7 +229,7 @@ impl Change<'_> {
                         new.name
                     ),
                     hint: format!(
-                        "move the component to a project that no deploy token covers, or run `maelctl token revoke {token}`; to keep deploying this project with a token, create one with --privileged"
+                        "move the component to a project that no deploy token covers, or run `maelctl token rm {token}`; to keep deploying this project with a token, create one with --privileged"
                     ),
                 });
             }

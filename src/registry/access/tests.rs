@@ -178,6 +178,10 @@ impl Model {
     }
 
     /// Releases a project. As in the release controller, the node makes all edits but the first.
+    #[expect(
+        clippy::unwrap_in_result,
+        reason = "only the writer's errors are results"
+    )]
     fn release(&mut self, actor: &str, project: &str, services: &Value) -> Result<(), EditError> {
         self.edit(actor, self.begin(project, services))?;
         let owner: ReleaseOwner = project.parse().unwrap();
@@ -325,14 +329,14 @@ fn token_cannot_route_the_hostname_of_another_project() {
     ] {
         model.denies("shop", route("shop", &http), "belongs to project bank");
     }
-    let auth = json!({"host": "shop.test", "forward_auth": "bank"});
+    let auth = json!({"host": "shop.test", "forward_auth": "bank/verify"});
     model.denies("shop", route("shop", &auth), "component bank");
 
     // The route below would inherit a new policy.
     let mut shared = json!({"host": "bank.test", "path": "/shop"});
     model.allows("admin", route("shop", &shared));
     model.allows("shop", route("shop", &shared));
-    shared["forward_auth"] = json!("shop");
+    shared["forward_auth"] = json!("shop/verify");
     model.denies("shop", route("shop", &shared), "hostname bank.test");
 }
 
@@ -461,14 +465,10 @@ fn automatic_rollback_does_not_restore_privileges_after_a_token_could_write() {
     assert_eq!(current(&model), number);
     model.denies(
         "shop",
-        components::undo(name("shop"), Some(1)),
+        components::undo(name("shop"), 1),
         "a host path mount",
     );
-    model.denies(
-        "admin",
-        components::undo(name("shop"), Some(1)),
-        "token shop",
-    );
+    model.denies("admin", components::undo(name("shop"), 1), "token shop");
 }
 
 #[test]
@@ -553,7 +553,7 @@ fn violation(seed: u64, is_enforced: bool) -> Option<&'static str> {
         // Denied and invalid edits are part of the test.
         _ = match rng.below(4) {
             0 if exists => model.edit(by, put(&component, doc)),
-            1 if exists => model.edit(by, components::undo(name(&component), None)),
+            1 if exists => model.edit(by, components::undo(name(&component), 1)),
             _ => model.release(by, project, &json!({&component: doc})),
         };
         for project in PROJECTS {

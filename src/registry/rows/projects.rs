@@ -581,3 +581,52 @@ fn logged(writes: Vec<Write>, what: EventKind, owner: &ReleaseOwner, text: Strin
         ReleaseOwner::Component(_) => edit_outcome,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::base::id::NodeId;
+    use crate::base::time::Wall;
+    use crate::crdt::{Hlc, Registry};
+    use crate::registry::rows::components::ComponentRows;
+    use crate::registry::rows::releases::SettingRow;
+    use crate::registry::secrets;
+
+    #[test]
+    fn a_revision_that_a_new_setting_supersedes_keeps_its_definition_and_time() {
+        let name: ComponentName = "shop-api".parse().unwrap();
+        let owner: ReleaseOwner = "shop".parse().unwrap();
+        let release = Release::new(None, 1, Wall(1), NodeId(1));
+        let project = Project::begin(None, release, ProjectResources::default());
+        let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+        let writes = vec![
+            ComponentRows::write(&name, Some(json_row(&json!({"image": "app:1"})))).unwrap(),
+            ProjectRows::write(&owner, Some(json_row(&project))).unwrap(),
+        ];
+        registry.write(writes, Wall(1_000)).unwrap();
+        let before = Definitions::of(&registry);
+        let first = revisions::current_revision(&before, &name).unwrap();
+
+        let setting = SettingRow::from(&secrets::plain(b"debug"));
+        let wanted = DesiredComponent {
+            settings: [("LEVEL".to_owned(), setting)].into(),
+            ..DesiredComponent::default()
+        };
+        let observed = ObservedRelease {
+            name: owner,
+            project: Arc::new(project),
+        };
+        let unchanged = Edit::new(|_, _| Ok(EditOutcome::default()));
+        let edit = observed.put(name.clone(), wanted, unchanged);
+        let writes = edit.check(&before, Wall(2_000)).unwrap().writes;
+        registry.write(writes, Wall(2_000)).unwrap();
+
+        let all = Definitions::of(&registry).revisions(&name).unwrap();
+        let (kept, current) = (all.get(1).unwrap(), all.get(2).unwrap());
+        assert_eq!(kept.doc.as_ref().unwrap()["image"], "app:1");
+        assert_eq!(kept.at(), first.at());
+        assert!(current.at() > first.at());
+    }
+}

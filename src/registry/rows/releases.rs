@@ -80,6 +80,9 @@ pub(crate) struct ProjectSnapshot {
     pub(crate) preview: Option<Preview>,
     /// The names of the variables and env files that the client provided.
     pub(crate) inputs: BTreeSet<String>,
+    /// Hashes of the notes that the client has shown.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) notes: BTreeSet<String>,
     /// Call ID with which the client can interrupt the `before` job. Single-component releases
     /// only.
     pub(crate) call: Option<CallId>,
@@ -160,6 +163,7 @@ impl ProjectSnapshot {
         before.seeds = self.seeds;
         before.host = self.host;
         before.inputs = self.inputs;
+        before.notes = self.notes;
         before.policies = self.policies;
         before
     }
@@ -308,6 +312,10 @@ impl Definitions {
             inputs: known
                 .first()
                 .map(|content| content.inputs.clone())
+                .unwrap_or_default(),
+            notes: known
+                .first()
+                .map(|content| content.notes.clone())
                 .unwrap_or_default(),
             prune: true,
             ..ProjectSnapshot::default()

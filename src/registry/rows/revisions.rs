@@ -10,6 +10,7 @@ use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Kind, Register, Version, Write};
+use crate::deploy::release::Stage;
 use crate::deploy::{ChangeReason, Outcome, Revision, Revisions};
 use crate::model::Component;
 use crate::registry::edit::EditError;
@@ -139,6 +140,43 @@ pub(crate) fn current_revision(
         .cloned()
 }
 
+/// The release number under which users know the latest revision, `number`. The revisions of a
+/// project's component have the number of the project's release, which is known only while that
+/// release rolls them out.
+pub(crate) fn release_number(
+    definitions: &Definitions,
+    name: &ComponentName,
+    number: u32,
+) -> Option<u32> {
+    let Some((_, project)) = definitions.projects.containing(name) else {
+        return Some(number);
+    };
+    let release = &project.release;
+    (release.stage == Stage::Rolling && release.put.contains(name)).then_some(release.number)
+}
+
+/// Names the latest revision, `number`, in a message.
+pub(crate) fn label(definitions: &Definitions, name: &ComponentName, number: u32) -> String {
+    match release_number(definitions, name, number) {
+        Some(number) => format!("release {number}"),
+        None => "the latest definition".to_owned(),
+    }
+}
+
+/// Describes the automatic rollback of revision `of` to revision `to`.
+pub(crate) fn describe_rollback(
+    definitions: &Definitions,
+    name: &ComponentName,
+    (of, to): (u32, u32),
+    problem: &str,
+) -> String {
+    let failed = label(definitions, name, of);
+    match definitions.projects.containing(name) {
+        Some(_) => format!("{failed} failed and was rolled back: {problem}"),
+        None => format!("{failed} failed and was rolled back to release {to}: {problem}"),
+    }
+}
+
 /// Whether `revision` differs from the current definition, whose fingerprint is `now`, in more than
 /// its settings.
 pub(crate) fn has_different_definition(
@@ -179,15 +217,13 @@ pub(crate) fn rollback_target(
     ) {
         (Some(revisions), Some(now)) => (revisions, now),
         _ => {
-            return Err(nothing(
-                "has no revision that this node can read".to_owned(),
-            ));
+            return Err(nothing("has no release that this node can read".to_owned()));
         }
     };
     if let (None, ChangeReason::Rollback { of, to, .. }) = (to, &now.why) {
         return Err(nothing(format!(
-            "was already rolled back to revision {to} because revision {of} failed; choose an \
-             earlier revision with --to N"
+            "was already rolled back to release {to} because release {of} failed; choose an \
+             earlier release with --to N"
         )));
     }
     let is_other = |revision: &Revision| {
@@ -204,11 +240,11 @@ pub(crate) fn rollback_target(
             .collect();
         return Err(nothing(match to {
             None => format!(
-                "has no earlier successful revision that differs from revision {}; choose a revision with --to N",
+                "has no earlier successful release that differs from release {}; choose a release with --to N",
                 now.number
             ),
             Some(number) => format!(
-                "has no revision {number}; available revisions: {}",
+                "has no release {number}; available releases: {}",
                 kept.join(", ")
             ),
         }));
@@ -218,5 +254,5 @@ pub(crate) fn rollback_target(
         .clone()
         .or_else(|| Some(definitions.component(name)?.value.to_doc()));
     doc.map(|doc| (found.number, doc))
-        .ok_or_else(|| nothing(format!("no longer has revision {}", found.number)))
+        .ok_or_else(|| nothing(format!("no longer has release {}", found.number)))
 }

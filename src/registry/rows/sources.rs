@@ -277,9 +277,12 @@ fn check_port(
     if is_declared || !component.uses_host_network() {
         return Ok(());
     }
+    let advice = match definitions.projects.containing(name) {
+        Some(_) => "add the port to `expose` in the Compose file".to_owned(),
+        None => format!("run `maelctl comp set {name} --expose {port}`"),
+    };
     Err(EditError::Rejected(format!(
-        "component {name} does not expose host port {port}; run `maelctl comp set {name} --expose \
-         {port}`, or add the port to `expose` in the Compose file"
+        "component {name} does not expose host port {port}; {advice}"
     )))
 }
 

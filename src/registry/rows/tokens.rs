@@ -94,7 +94,7 @@ pub(crate) fn create(name: String, grant: TokenGrant) -> Edit {
             .is_some_and(|one| definitions.tokens.is_valid(one, now))
         {
             return Err(EditError::Rejected(format!(
-                "token {name} already exists; choose another name, or run `maelctl token revoke {name}` first"
+                "token {name} already exists; choose another name, or run `maelctl token rm {name}` first"
             )));
         }
         if all.len() >= TOKENS_MAX && !all.contains_key(&name) {

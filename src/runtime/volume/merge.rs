@@ -301,7 +301,7 @@ pub(crate) fn apply(
         && is_new
         && answer != Some(OnConflict::Keep)
     {
-        let cause = "a container changed the file during the release; run `maelctl apply` again";
+        let cause = "a container changed the file during the release; run `maelctl deploy` again";
         return Err(CopyError::at(Path::new(path), io::Error::other(cause)));
     }
     if merge.obstacle.is_some() {

@@ -93,22 +93,6 @@ impl SchedulePolicy {
         &self.times
     }
 
-    /// Returns the jitter offset between a run's scheduled time and its start.
-    pub fn start_delay(&self) -> Duration {
-        self.shift
-    }
-
-    /// Returns the time up to which scheduled runs have been handled. A watermark more than one
-    /// schedule period ahead is treated as a clock error and replaced by `now`.
-    pub fn floor(&self, history: &RunHistory, now: Wall) -> Wall {
-        let floor = history.floor();
-        if floor <= now.after(CLOCK_TOLERANCE) || floor <= self.horizon(now) {
-            floor
-        } else {
-            now
-        }
-    }
-
     /// Returns the latest timestamp that a valid history may contain.
     fn horizon(&self, now: Wall) -> Wall {
         let second = self

@@ -118,9 +118,9 @@ impl ApiContext {
         }
         Err(caller
             .deny(&format!(
-                "exec into instance {id}, which runs an earlier revision"
+                "exec into instance {id}, which runs an earlier definition"
             ))
-            .hint("choose an instance of the current revision from `maelctl ps`"))
+            .hint("choose an instance of the current definition from `maelctl ps`"))
     }
 
     /// Checks that the registry writer would accept the change that `describe` builds.

@@ -66,7 +66,7 @@ impl ApiContext {
                         artifact.digest()
                     );
                     return Err(token
-                        .deny(&what, "upload the image or files with `maelctl apply`")
+                        .deny(&what, "upload the image or files with `maelctl deploy`")
                         .into());
                 }
             }

@@ -64,7 +64,7 @@ impl<'a> ComponentRelease<'a> {
         context.check_volume_nodes(self.snapshots.keys())
     }
 
-    pub(super) fn describe_snapshots(&self) -> impl Iterator<Item = String> {
+    pub(in crate::daemon::api) fn describe_snapshots(&self) -> impl Iterator<Item = String> {
         self.snapshots.keys().map(|volume| {
             format!("a snapshot of volume {volume} will be taken before the change is applied")
         })

@@ -78,9 +78,7 @@ pub(super) async fn select(
             ),
         };
         let error = ApiError::new(ErrorCode::NotFound, message);
-        return Err(
-            error.hint("`maelctl cron history NAME -o name` lists the recent runs of a schedule")
-        );
+        return Err(error.hint("`maelctl es show NAME` lists the recent runs of a schedule"));
     }
     selection.spans = spans;
     Ok(())

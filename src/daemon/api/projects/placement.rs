@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::is_affected;
 use crate::admin::api::{ApiError, PlannedVolume, ProjectPlan};
 use crate::base::hash::hash64;
 use crate::base::id::{NodeId, ProjectName};
@@ -61,6 +62,7 @@ impl ApiContext {
                 && component.spans_nodes()
                 && component.has_shared_writes()
                 && !target.bindings.contains_key(&component.name)
+                && is_affected(plan, component.name.as_str())
             {
                 plan.warnings.push(format!(
                     "{}: the per-node instance limit spreads replicas across nodes, but volume data is not shared between nodes, so replicas will see different data",

@@ -25,8 +25,9 @@ use crate::registry::rows::releases::dropped_sources;
 use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 
 /// Prefixes of the fields whose values are safe to show.
-const NON_SECRET_FIELD_PREFIXES: [&str; 9] = [
+const NON_SECRET_FIELD_PREFIXES: [&str; 10] = [
     "image",
+    "pull",
     "kind",
     "port",
     "publish",
@@ -229,7 +230,7 @@ impl ApiContext {
                     new.name
                 );
                 let hint = format!(
-                    "configure the GPU or OCI runtime in Docker on a node and run `maelctl node label NODE {label}`, or remove the requirement"
+                    "configure the GPU or OCI runtime in Docker on a node and run `maelctl node set NODE --label {label}`, or remove the requirement"
                 );
                 return Err(ApiError::invalid(message).hint(hint));
             }
@@ -342,7 +343,7 @@ fn data_warnings(old: &Component, new: &Component, is_undo: bool) -> Vec<String>
 
 const JOB_RUN_EFFECT: &str = "runs once, before its dependents are updated";
 
-fn planned(
+pub(super) fn planned(
     action: PlannedAction,
     kind: &str,
     name: &str,
@@ -418,7 +419,7 @@ fn migrations(
 }
 
 /// Lists the differences between two definitions.
-fn fields(old: &Component, new: &Component) -> Vec<String> {
+pub(super) fn fields(old: &Component, new: &Component) -> Vec<String> {
     let (gone, changed) = old.differences(new);
     let (before, after) = (old.redacted(), new.redacted());
     let value = |doc: &Value, path: &str| match doc.pointer(&format!("/{}", path.replace('.', "/")))
@@ -429,8 +430,9 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
             .map_or_else(|| value.to_string(), str::to_owned),
     };
     let mut all = Vec::new();
-    if before["image"] == after["image"] && before["pinned"] != after["pinned"] {
-        all.push(format!("image {}: new digest", value(&after, "image")));
+    let is_new_image = before["pinned"] != after["pinned"];
+    if is_new_image && before["image"] == after["image"] {
+        all.push("image: new digest".to_owned());
     }
     let files = new
         .volumes
@@ -439,6 +441,10 @@ fn fields(old: &Component, new: &Component) -> Vec<String> {
     let files = Vec::from_iter(files.filter(|one| !old.volumes.contains(one)));
     all.extend(files.iter().map(|one| format!("files at {}", one.target)));
     for path in BTreeSet::from_iter(gone.into_iter().chain(changed)) {
+        // Maelstrom derives these: the address of a direct service, and the origin of a new image.
+        if path == "host_number" || (path == "pull" && is_new_image) {
+            continue;
+        }
         if NON_SECRET_FIELD_PREFIXES
             .iter()
             .any(|start| path.starts_with(start))

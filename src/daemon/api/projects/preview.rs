@@ -23,13 +23,13 @@ fn conflict(message: String) -> ApiError {
 
 impl ApiContext {
     /// Makes `target` a preview if it has a TTL. Expiry deletes all that a preview owns, so it
-    /// adopts nothing that exists. Returns warnings.
+    /// adopts nothing that exists. Returns the warnings of [`scale_to_zero`].
     pub(super) async fn plan_preview(
         &self,
         name: &ProjectName,
         target: &mut ProjectSnapshot,
         ttl_seconds: Option<u64>,
-    ) -> Result<Vec<String>, ApiError> {
+    ) -> Result<Vec<(String, String)>, ApiError> {
         let old = self.catalog.read().previews.0.get(name).cloned();
         let exists = self.catalog.read().projects.contains_key(name);
         let ttl = match (&old, ttl_seconds) {
@@ -136,8 +136,8 @@ impl ApiContext {
     }
 }
 
-/// Leaves only requests to start instances. Returns warnings.
-fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<String> {
+/// Leaves only requests to start instances. Returns warnings, each after the name of its resource.
+fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<(String, String)> {
     let mut warnings = Vec::new();
     for (name, wanted) in &mut target.components {
         let doc = &mut wanted.doc;
@@ -150,7 +150,10 @@ fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<String> {
             merge(doc, &json!({"queue": null}));
         }
         if doc["kind"] == "worker" {
-            warnings.push(format!("worker {name} is scaled to zero in a preview environment; start it with `maelctl comp set {name} --min 1`"));
+            let warning = format!(
+                "worker {name} is scaled to zero in a preview environment; start it with `maelctl scale {name} 1`"
+            );
+            warnings.push((name.to_string(), warning));
         } else if doc["kind"] == "service" {
             // A service that has completed would not start for the next request.
             merge(doc, &json!({"restart_policy": null}));
@@ -160,12 +163,16 @@ fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<String> {
         if doc.get("http").is_some() {
             return true;
         }
-        warnings.push(format!(
-            "event source {name} is disabled in a preview environment"
-        ));
         doc["enabled"] = false.into();
         // Unlike a queue or port, a schedule is the preview's own, and may be enabled for a test.
-        doc.get("cron").is_some()
+        let is_kept = doc.get("cron").is_some();
+        // A plan never lists an omitted source, so its component stands for it.
+        let component = doc["component"].as_str().filter(|_| !is_kept);
+        warnings.push((
+            component.map_or_else(|| name.to_string(), str::to_owned),
+            format!("event source {name} is disabled in a preview environment"),
+        ));
+        is_kept
     });
     warnings
 }

@@ -97,6 +97,7 @@ impl ApiContext {
             .collect();
         content.host = spec.host;
         content.inputs = spec.inputs;
+        content.notes = spec.notes;
         content.policies = spec.snapshot_policies;
         content.external_volumes = spec.external_volumes;
         Ok((content, Vec::from_iter(unresolved)))

@@ -84,7 +84,7 @@ impl ApiContext {
                     && volumes.any(|one| one.target == *path && one.kind != VolumeKind::Bind);
                 if is_uploaded && directory != Some(origin.as_str()) {
                     conflicts.insert(format!(
-                        "{subject} has data in {source}; to import the data, run `maelctl apply` from directory {origin} on that node; {discard}"
+                        "{subject} has data in {source}; to import the data, run `maelctl deploy` from directory {origin} on that node; {discard}"
                     ));
                 }
             } else if let Some(volume) = self.volume_at(component, path) {

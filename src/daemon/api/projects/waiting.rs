@@ -1,12 +1,13 @@
 //! Explains what a release is waiting for. Uses only replicated state, so every node can respond.
 
-use crate::base::id::ProjectName;
+use crate::base::id::{ComponentName, ProjectName};
 use crate::deploy::release::{Project, Stage};
 use crate::deploy::{Revision, progress};
 use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::instance::InstanceState;
 use crate::node::ClusterView;
+use crate::node::status::StatusView;
 use crate::placement::scheduler::needs;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::releases::SnapshotKind;
@@ -56,6 +57,16 @@ pub(super) fn reasons(
         .collect()
 }
 
+/// Describes the problem of a starting component. An instance that is only slow also has one: the
+/// reason why it is not ready yet.
+pub(super) fn start_problem(status: &StatusView, name: &ComponentName, problem: &str) -> String {
+    if status.start_failures(name).any(|one| one.count > 0) {
+        format!("failing to start: {problem}")
+    } else {
+        format!("not ready yet: {problem}")
+    }
+}
+
 fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Option<String> {
     let (name, placement, needs) = (&component.name, view.placement(), needs(component));
     let status = view.status();
@@ -74,7 +85,7 @@ fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Opt
             placement.explain_no_fit(&needs)
         )
     } else if let Some(problem) = nodes.values().find_map(|node| node.problem.as_ref()) {
-        format!("failing to start: {problem}")
+        start_problem(&status, name, problem)
     } else if has(InstanceState::Pulling) {
         "the image is being pulled".to_owned()
     } else if has(InstanceState::Starting) {

@@ -408,8 +408,7 @@ impl<'a> Planner<'a> {
             } else {
                 "is"
             };
-            message +=
-                &format!(" that {condition} reachable (see `maelctl volume snapshots {source}`)");
+            message += &format!(" that {condition} reachable (see `maelctl volume show {source}`)");
         }
         if may_be_empty {
             message += &format!(

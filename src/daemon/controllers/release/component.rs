@@ -27,7 +27,7 @@ pub(super) async fn commit(
 ) -> Result<(), EditError> {
     let (new, precondition) = resolve(&context.catalog.read(), name, before, target)?;
     let change = if let Some(revision) = observed.project.release.undo_to {
-        components::undo(name.clone(), Some(revision))
+        components::undo(name.clone(), revision)
     } else {
         let (component, binding) = context
             .node_bindings

@@ -149,7 +149,7 @@ impl HealthTracker {
         }
         let reason = problem
             .cloned()
-            .unwrap_or_else(|| format!("see `maelctl explain placement {name}`"));
+            .unwrap_or_else(|| format!("see `maelctl explain {name}`"));
         let time = format_duration(component.rollout.deadline);
         Health::Failed(format!(
             "timed out after {time} with only {ready} instance(s) ready: {reason}"

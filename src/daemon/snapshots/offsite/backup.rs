@@ -1,4 +1,4 @@
-//! Backs up the cluster state and the blobs, and performs `maelctl offsite run`.
+//! Backs up the cluster state and the blobs, and performs `maelctl backup run`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -90,15 +90,11 @@ impl From<PutComponent> for Edit {
     }
 }
 
-/// Restores the definition of revision `to`, or by default of the latest earlier revision that did
-/// not fail.
-pub(crate) fn undo(name: ComponentName, to: Option<u32>) -> Edit {
+/// Restores the definition of revision `to` of a component outside any project.
+pub(crate) fn undo(name: ComponentName, to: u32) -> Edit {
     Edit::new(move |definitions, now| {
-        let text = match to {
-            Some(to) => format!("rolled back to revision {to}"),
-            None => "rolled back to the previous revision".to_owned(),
-        };
-        let outcome = roll_back(definitions, &name, to, |to| ChangeReason::Undo { to }, now)?;
+        let outcome = roll_back(definitions, &name, to, ChangeReason::Undo { to }, now)?;
+        let text = format!("rolled back to release {to}");
         Ok(outcome.logged(AuditEntry::put(definitions, &name, text)))
     })
 }
@@ -116,16 +112,15 @@ pub(crate) fn record_outcome(
             // Another node has rolled the revision back, or its release is done.
             return Ok(EditOutcome::default());
         }
-        let (kind, text) = outcome_event(number, &outcome, rollback_to);
-        let edit_outcome = match outcome {
-            Outcome::Failed { problem } | Outcome::Errors { problem } if rollback_to.is_some() => {
-                let of = number;
-                let reason = |to| ChangeReason::Rollback {
-                    of,
+        let (kind, text) = outcome_event(definitions, &name, number, &outcome, rollback_to);
+        let edit_outcome = match (outcome, rollback_to) {
+            (Outcome::Failed { problem } | Outcome::Errors { problem }, Some(to)) => {
+                let reason = ChangeReason::Rollback {
+                    of: number,
                     to,
                     problem: problem.clone(),
                 };
-                let writes = roll_back(definitions, &name, rollback_to, reason, now)?.writes;
+                let writes = roll_back(definitions, &name, to, reason, now)?.writes;
                 // The writer would reject the whole edit, and the failure would never be recorded.
                 if let Err(denied) =
                     Change::of_writes(definitions, &writes)?.check(&Principal::Rollback, now)
@@ -139,7 +134,7 @@ pub(crate) fn record_outcome(
                 }
                 EditOutcome::of(writes)
             }
-            Outcome::Failed { .. } | Outcome::Errors { .. } | Outcome::Healthy => {
+            (outcome, _) => {
                 EditOutcome::of(revisions::marked(definitions, &name, number, outcome)?)
             }
         };
@@ -148,19 +143,23 @@ pub(crate) fn record_outcome(
 }
 
 /// Returns the event log entry for an outcome.
-fn outcome_event(number: u32, outcome: &Outcome, rollback_to: Option<u32>) -> (EventKind, String) {
+fn outcome_event(
+    definitions: &Definitions,
+    name: &ComponentName,
+    number: u32,
+    outcome: &Outcome,
+    rollback_to: Option<u32>,
+) -> (EventKind, String) {
+    let label = revisions::label(definitions, name, number);
     match (outcome.problem(), rollback_to) {
-        (None, _) => (
-            EventKind::RolledOut,
-            format!("revision {number} is rolled out"),
-        ),
+        (None, _) => (EventKind::RolledOut, format!("{label} is rolled out")),
         (Some(problem), Some(to)) => (
             EventKind::RolledBack,
-            format!("revision {number} failed and was rolled back to revision {to}: {problem}"),
+            revisions::describe_rollback(definitions, name, (number, to), problem),
         ),
         (Some(problem), None) => (
             EventKind::RolloutFailed,
-            format!("revision {number} failed: {problem}"),
+            format!("{label} failed: {problem}"),
         ),
     }
 }
@@ -247,24 +246,23 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
     })
 }
 
-/// Builds the writes that roll back to an earlier revision. `why` builds the change reason from
-/// that revision's number.
+/// Builds the writes that roll back to revision `to`.
 fn roll_back(
     definitions: &Definitions,
     name: &ComponentName,
-    to: Option<u32>,
-    why: impl FnOnce(u32) -> ChangeReason,
+    to: u32,
+    why: ChangeReason,
     now: Wall,
 ) -> Result<EditOutcome, EditError> {
     definitions.require_component(name)?;
-    let (to, doc) = revisions::rollback_target(definitions, name, to)?;
+    let (_, doc) = revisions::rollback_target(definitions, name, Some(to))?;
     let declared = definitions.image_volumes.of(name);
     let component = Component::parse_stored(name, &doc, declared).map_err(EditError::Invalid)?;
     let writes = put(
         definitions,
         &component,
         WritePrecondition::Any,
-        why(to),
+        why,
         false,
         now,
     )?;

@@ -143,6 +143,22 @@ fn inspected(mode: &str, networks: &[(&str, &str)]) -> ContainerInspectResponse 
 }
 
 #[test]
+fn container_has_only_the_addresses_of_its_networks() {
+    let container = inspected("shop", &[("bridge", "172.17.0.2"), ("shop", "10.1.0.3")]);
+    for (ip, expected) in [
+        ("172.17.0.2", true),
+        ("10.1.0.3", true),
+        ("169.254.169.254", false),
+    ] {
+        assert_eq!(
+            has_ip(&container, ip.parse().expect("an address")),
+            expected,
+            "{ip}"
+        );
+    }
+}
+
+#[test]
 fn address_is_taken_from_component_network() {
     let at =
         |mode: &str, networks: &[(&str, &str)]| address(&inspected(mode, networks), 80).to_string();

@@ -324,7 +324,7 @@ fn lost_run_is_retried_despite_zero_retries() {
 #[test]
 fn jitter_shifts_start_but_not_run_id() {
     let mut fixture = Fixture::new(json!({"jitter": "50s"}));
-    let shift = fixture.rules.start_delay().as_secs() + 1;
+    let shift = fixture.rules.shift.as_secs() + 1;
     assert!((1..=50).contains(&shift));
     assert_eq!(
         (fixture.tick(60 + shift - 2), fixture.tick(60 + shift)),
