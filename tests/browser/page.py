@@ -32,9 +32,11 @@ import { buildApp } from 'fauxqs';
 await buildApp({ logger: false }).listen({ port: Number(process.argv.at(-1)), host: '127.0.0.1' });
 """
 
-# The services: instances that always run, milliseconds for an answer, and requests a second.
-SERVICES = {'checkout': (2, 40, 8), 'shop': (3, 15, 12)}
-MORE_FOR_PICTURES = {'accounts': (1, 8, 3), 'images': (2, 60, 6), 'search': (2, 30, 5), 'wiki': (0, 10, 0)}
+# The HTTP services, by component: instances that always run, milliseconds for an answer, and requests a second.
+SERVICES = {'shop-checkout': (2, 40, 8), 'shop-web': (3, 15, 12), 'wiki-web': (0, 10, 0)}
+MORE_FOR_PICTURES = {'shop-search': (2, 30, 5), 'wiki-web': (1, 10, 3)}
+
+APP = [sys.executable, '-S', str(Path(__file__).resolve().with_name('page_app.py'))]
 
 MARKUP = '<img src=x onerror=alert(1)>'
 
@@ -45,6 +47,7 @@ class Play:
         self.cluster = Cluster(processes)
         self.services = SERVICES | (MORE_FOR_PICTURES if options.screenshots else {})
         self.sqs = f'http://127.0.0.1:{free_ports(1)}'
+        self.broken = set()
         self.delays = {}
         self.url = None
 
@@ -62,10 +65,8 @@ class Play:
         self.cluster.api = first + 4
         await self.open('/')
         await self.shows('h1:has-text("No components are deployed yet")')
-        for name, (count, ms, _) in self.services.items():
-            await self.put(name, count, ms)
-            await self.cluster.ctl('es', 'put', name, '--component', name, '--http-host', f'{name}.example.com')
-        await self.put('mailer', 0, 500)
+        await asyncio.gather(self.deploy('shop'), self.deploy('wiki'))
+        await self.cluster.ctl('comp', 'put', 'mailer', '--command', ' '.join(APP), '--env', 'MS=500', '--max', 1)
         self.queue = (await until(lambda: self.call_sqs('CreateQueue', QueueName='mails'), PATIENCE, 'SQS'))['QueueUrl']
         await self.cluster.ctl('es', 'put', 'mails', '--component', 'mailer', '--sqs', 'mails', '--endpoint', self.sqs,
                                '--concurrency', 1, '--poll-wait', '1s')
@@ -74,16 +75,31 @@ class Play:
         # Half a day away, so that only the test starts it.
         hour = (time.gmtime().tm_hour + 12) % 24
         await self.cluster.ctl('es', 'put', 'nightly', '--component', 'backup', '--cron', f'0 {hour} * * *')
-        await self.cluster.ctl('cron', 'run', 'nightly')
+        await self.cluster.ctl('es', 'run', 'nightly')
         await self.shows('.side :text("last success")')
         for name, (count, _, _) in self.services.items():
             if count:
                 await self.shows(f'[data-component={name}] .pill.ready >> nth={count - 1}')
+        rows = await self.page.locator('[data-project], [data-component]').evaluate_all(
+            'all => all.map(row => row.dataset.project ?? row.dataset.component)')
+        if rows != [*sorted(['shop', 'shop-db', 'wiki', *self.services]), 'backup', 'mailer']:
+            raise Failure(f'the rows are not grouped by project: {rows}')
 
-    async def put(self, name, count, ms, *more):
-        command = f'{sys.executable} -S {Path(__file__).resolve().with_name("page_app.py")}'
-        await self.cluster.ctl('comp', 'put', name, '--command', command, '--env', f'MS={ms}', '--min', count,
-                               '--max', max(count, 1), *more)
+    async def deploy(self, project, check=True):
+        """Deploys the services of a project. The shop also has a database, which only node2 can run."""
+        services = {}
+        for name, (count, ms, _) in self.services.items():
+            if name.startswith(f'{project}-'):
+                services[name.removeprefix(f'{project}-')] = {
+                    'command': APP,
+                    'environment': {'MS': str(ms)} | ({'BROKEN': '1'} if name in self.broken else {}),
+                    'x-maelstrom': {'http': {'host': host(name)}, 'instances': {'min': count, 'max': max(count, 1)}},
+                }
+        if project == 'shop':
+            services['db'] = {'command': ['sleep', 'infinity'], 'x-maelstrom': {'constraints': ['node=node2']}}
+        file = self.cluster.folder / f'{project}.yaml'
+        file.write_text(json.dumps({'name': project, 'services': services}))
+        await self.cluster.ctl('deploy', '-f', file, '--allow', 'host-process', check=check, cwd=file.parent)
 
     async def call_sqs(self, action, **arguments):
         headers = {'X-Amz-Target': f'AmazonSQS.{action}', 'Content-Type': 'application/x-amz-json-1.0'}
@@ -94,8 +110,8 @@ class Play:
             return None
 
     async def visit(self, name, per_second):
-        """Sends POSTs to node1. A GET that a new revision fails would be answered by the old one."""
-        url, headers = f'http://127.0.0.1:{self.cluster.first + 3}/orders/7', {'Host': f'{name}.example.com'}
+        """Sends POSTs to node1. A GET that a new release fails would be answered by the old one."""
+        url, headers = f'http://127.0.0.1:{self.cluster.first + 3}/orders/7', {'Host': host(name)}
         while per_second:
             try:
                 async with self.http.post(url, headers=headers) as answer:
@@ -109,6 +125,13 @@ class Play:
 
     async def shows(self, selector):
         await self.page.locator(selector).first.wait_for(state='attached')
+
+    async def shows_at_a_glance(self, *selectors):
+        """Waits for each element, which must be on the first screen, above the footer."""
+        for selector in selectors:
+            box = await self.page.locator(selector).first.bounding_box()
+            if box['y'] + box['height'] > (await self.page.locator('footer').bounding_box())['y']:
+                raise Failure(f'{selector}: not seen without scrolling')
 
     async def see(self, what, selector, path, is_there, cause=None):
         """Waits until the page has `selector`, and until `is_there` holds for the answer of node1 to `path`."""
@@ -145,10 +168,14 @@ class Play:
             await run('pngquant', '--force', '--strip', '--nofs', '--output', file, '128', file)
         await self.page.set_viewport_size({'width': 1280, 'height': 800})
 
-    async def rollout(self):
-        await self.see('a rollout', '[data-component=shop][data-revision="2"]', 'components/shop/rollout',
-                       lambda rollout: rollout['revision'] == 2, self.put('shop', 3, 12))
-        await self.shows('[data-component=shop] .pill.ready:not(.old) >> nth=2')
+    async def good_release(self):
+        self.services['shop-web'] = (3, 12, 12)
+        await asyncio.gather(
+            self.shows('[data-project=shop]:has-text("Release 2 is in progress") code:text("--wait")'),
+            self.see('a release', '[data-project=shop][data-release="2"]', 'projects/shop',
+                     lambda project: (project['number'], project['state']) == (2, 'done'), self.deploy('shop')))
+        await self.shows('[data-component=shop-web] .pill.ready:not(.old) >> nth=2')
+        await self.shows_at_a_glance('[data-project=shop] code:text-is("maelctl project show shop")')
 
     async def node_dies(self):
         def has_state(state):
@@ -156,32 +183,33 @@ class Play:
 
         self.processes.cut('node2')
         await self.see('a node dies', '[data-node=node2][data-state=down]', 'nodes', has_state('down'))
-        await self.shows('[data-problem="node/node2"] code:text-is("maelctl help runbook node")')
+        await self.shows_at_a_glance('[data-problem="node/node2"] code:text-is("maelctl help runbook node")',
+                                     '[data-component=shop-db].unavailable')
+        await self.picture('dead-node')
         await self.see('the node returns', '[data-node=node2][data-state=alive]', 'nodes', has_state('alive'),
                        self.cluster.start_node(2))
         await self.shows('main:not(:has([data-problem="node/node2"]))')
+        await self.shows('[data-component=shop-db]:not(.unavailable) .pill.ready')
 
     async def bad_release(self):
-        # Only a revision that has worked is gone back to.
-        await until(self.checkout_has_worked, PATIENCE, 'checkout is healthy')
-        failing = self.see('an error spike', '[data-component=checkout] .number.bad', 'overview',
-                           lambda overview: error_share(overview, 'checkout') >= 0.01)
-        going_back = self.see('its rollback', '[data-component=checkout][data-revision="3"]',
-                              'components/checkout/rollout', lambda rollout: rollout['revision'] == 3)
-        await asyncio.gather(failing, going_back, self.put('checkout', 2, 40, '--env', 'BROKEN=1'))
-        await self.shows('.entry .name:text("Rollout of checkout failed")')
-        await self.picture('problem', 'dark', height=870)
-        await self.page.click('[data-component=checkout] .name')
-        await self.shows('.difference:text("env.BROKEN added")')
+        self.broken.add('shop-checkout')
+        failing = self.see('an error spike', '[data-component=shop-checkout] .number.bad', 'overview',
+                           lambda overview: error_share(overview, 'shop-checkout') >= 0.01)
+        going_back = self.see('its rollback', '[data-project=shop][data-release="2"] .bad:has-text("was rolled back")',
+                              'projects/shop', lambda project: project['state'] == 'failed')
+        await asyncio.gather(failing, going_back, self.deploy('shop', check=False))
+        await self.shows_at_a_glance('[data-project=shop] .bad:has-text("Release 3")',
+                                     '[data-project=shop] code:text-is("maelctl logs shop-checkout")')
+        await self.shows('.side .entry:has-text("shop-checkout failed") code')
+        await self.picture('problem', 'dark')
+        await self.page.click('[data-component=shop-checkout] .name')
+        await self.shows('.title :text("release 2 of project shop")')
+        await self.shows('.entry[data-release="3"] .bad:text-is("failed")')
         await self.shows('.log li')
         await self.shows('.timeline .bars.bad[d^=M]')
         await self.shows('.strip:has-text("CPU") .most:has-text("cores")')
         await self.shows('[aria-label="Top failing paths"] .path:text-is("POST /orders/:id")')
         await self.picture('component', height=1000)
-
-    async def checkout_has_worked(self):
-        revisions = await self.cluster.list('comp', 'rollout', 'history', 'checkout')
-        return any(revision.get('outcome') for revision in revisions)
 
     async def queue_fills(self):
         async def send():
@@ -199,12 +227,14 @@ class Play:
         (self.cluster.folder / 'full').touch()
         await self.see('a backup fails', '[data-problem="failed-run/nightly"]', 'sources/nightly/runs',
                        lambda runs: any(run['status'] == 'failed' for run in runs['items']),
-                       self.cluster.ctl('cron', 'run', 'nightly', check=False))
+                       self.cluster.ctl('es', 'run', 'nightly', check=False))
 
     async def other_views(self):
         for path, selector in [('/schedules', 'td .bad'), ('/nodes', 'td :text("current node")'),
                                ('/volumes', ':text("No volumes yet")'),
-                               ('/events/checkout', '.entry :text("rolled back")'),
+                               ('/events/shop-checkout', '.entry :text("rolled back")'),
+                               ('/?range=2d', 'h2:has-text("Requests, last 2 days")'),
+                               ('/c/mailer', '.entry[data-release="1"]'),
                                ('/logs?grep=space', f'.log :text("{MARKUP}")'),
                                ('/c/backup?at=0m', 'td .bad'), (f'/c/{MARKUP}', f'h1:text("{MARKUP}")')]:
             await self.open(path)
@@ -221,18 +251,24 @@ class Play:
         await self.start()
         visitors = [asyncio.create_task(self.visit(name, rate)) for name, (_, _, rate) in self.services.items()]
         try:
-            await self.shows('[data-component=shop] .flow')
+            await self.shows('[data-component=shop-web] .flow')
+            await self.shows('h2:has-text("Requests, last hour")')
             if self.options.screenshots:
                 print('the charts get some minutes of history', flush=True)
                 await asyncio.sleep(self.options.minutes * 60)
-            await self.rollout()
-            await self.picture('green', height=720)
+                await self.open('/?range=15m')
+            await self.good_release()
+            await self.picture('green')
             await self.picture('phone', width=390, height=800)
             for step in self.node_dies, self.bad_release, self.queue_fills, self.backup_fails, self.other_views:
                 await step()
         finally:
             for visitor in visitors:
                 visitor.cancel()
+
+
+def host(component):
+    return f'{component.removesuffix("-web").rpartition("-")[2]}.example.com'
 
 
 def error_share(overview, name):

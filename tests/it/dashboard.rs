@@ -1,4 +1,4 @@
-//! `maelctl ui` against a real daemon. Dashboard rendering is tested in
+//! `maelctl ui` and the dashboard's data, against a real daemon. Dashboard rendering is tested in
 //! `tests/browser/page.py`.
 
 use std::io::{BufRead as _, BufReader};
@@ -6,8 +6,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Stdio};
 
+use serde_json::{Value, json};
+
+use crate::access::{call, token};
 use crate::support::daemon::{Daemon, exchange, request};
 use crate::support::maelctl::{address, command};
+use crate::support::workstation::Workstation;
 
 /// A running `maelctl ui`.
 struct UiProcess(Child);
@@ -61,6 +65,7 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
         "v1/overview",
         "v1/events?tail=1",
         "v1/components/shop/paths",
+        "v1/projects/shop/releases",
     ] {
         assert_eq!(ask("GET", &format!("/{key}/{path}")).0, 200, "{path}");
         assert_eq!(ask("GET", &format!("/{path}")).0, 403, "{path}");
@@ -74,6 +79,7 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
         "page/..%2Fv1%2Fbackup",
         "v1/sources/../runs",
         "v1/components/shop/connect",
+        "v1/projects/shop/spec",
     ] {
         assert_eq!(ask("GET", &format!("/{key}/{path}")).0, 403, "{path}");
     }
@@ -86,4 +92,36 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     assert_ne!(ticket, key);
     assert_eq!(ask("GET", &format!("/{ticket}/")).0, 303);
     assert_eq!(ask("GET", &format!("/{ticket}/")).0, 403);
+}
+
+#[test]
+fn the_overview_has_the_releases_of_the_projects_that_the_caller_may_see() {
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    // The job runs in every release that changes it, and decides the outcome.
+    for (project, program, code) in [
+        ("bank", "true", 0),
+        ("shop", "true", 0),
+        ("shop", "false", 1),
+    ] {
+        let job = json!({"command": [program], "x-maelstrom": {"kind": "job", "run": true}});
+        let file = json!({"name": project, "services": {"migrate": job}});
+        laptop.write("compose.yaml", &file.to_string());
+        laptop.expect(code, node, "deploy");
+    }
+    node.put("components", "alone", r#"{"command": ["true"]}"#);
+
+    let overview = node.get_json("/v1/overview");
+    let (components, shop) = (&overview["components"], &overview["projects"]["shop"]);
+    assert_eq!(components["shop-migrate"]["project"], "shop");
+    assert!(components["alone"].is_object() && components["alone"]["project"].is_null());
+    assert_eq!(shop["current"]["number"], 1);
+    assert_eq!(shop["latest"]["number"], 2);
+    assert_eq!(shop["latest"]["failed"], "shop-migrate");
+    assert_eq!(shop["latest"]["in_progress"], false);
+
+    let bank = token(node, "bank", "view", &["bank"]);
+    let (_, scoped) = call(node, &bank, "GET overview", &Value::Null);
+    assert!(!scoped.contains("shop"), "{scoped}");
+    let scoped: Value = serde_json::from_str(&scoped).expect("JSON");
+    assert_eq!(scoped["projects"]["bank"]["current"]["number"], 1);
 }

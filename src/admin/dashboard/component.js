@@ -18,12 +18,14 @@ import {
   timeField,
   titleBar,
 } from './parts.js';
-import { filledSteps, fittingRange, place, RANGES, timeline } from './timeline.js';
+import { filledSteps, fittingRange, place, rangeLinks, RANGES, timeline } from './timeline.js';
 import { bytes, DAY, duration, exactClock, HOUR, MINUTE, percent, shell, utcMinute, when, whole } from './words.js';
 
 /** How many events, log lines, releases and runs are shown. */
 const LIST_LENGTH = 8;
 const PATHS_LENGTH = 5;
+
+const STATES = { rolling: 'in progress', 'going-back': 'rolling back', done: 'done', failed: 'failed' };
 
 export const componentView = {
   title: ({ name }) => name,
@@ -43,25 +45,23 @@ export const componentView = {
     }
     const range = at ? null : chosenRange(route, component);
     const span = at ? spanAround(at) : { from: now() - RANGES[range].ms, to: now(), step: RANGES[range].step };
-    const revisions = loadRevisions(name, component.revision);
+    const history = loadReleases(name, component);
     const problems = allProblems().filter((problem) => problem.component === name);
     const schedules = named(cluster.overview.schedules).filter((schedule) => schedule.component === name);
     const past = problems.filter((problem) => problem.until > span.from && problem.since < span.to);
-    const subtitle = [component.kind, `revision ${component.revision}`, component.source?.[1]]
-      .filter(Boolean)
-      .join(' · ');
+    const subtitle = [component.kind, currentRelease(component), component.source?.[1]].filter(Boolean).join(' · ');
     return [
-      titleBar(name, subtitle, rangeLinks(name, range), timeField(route)),
+      titleBar(name, subtitle, rangeLinks(['c', name], range), timeField(route)),
       problems.filter((problem) => !problem.until).map((problem) => problemCard(problem, 'h2')),
       past.length > 0 && h('ul.entries.past', past.slice(0, 3).map(pastProblem)),
-      numbers(route, span, revisions.value ?? [], problems),
+      numbers(route, span, history.value ?? [], problems),
       !at && paths(name),
       h(
         'div.halves',
         h(
           'div',
           schedules.map((schedule) => runs(schedule, at)),
-          releases(revisions, at),
+          releaseList(history, component.project, at),
           instances(name, component, schedules),
         ),
         h('div', events(route), log(route)),
@@ -82,53 +82,31 @@ function spanAround(at) {
   return { from: to - length, to, step };
 }
 
-function rangeLinks(name, current) {
-  const item = ([range, { name: text }]) =>
-    h(
-      'a',
-      {
-        href: link(['c', name], { range }),
-        'aria-current': range === current ? 'true' : null,
-        'aria-label': `${range}: ${text}`,
-      },
-      range,
-    );
-  return h('div.ranges', Object.entries(RANGES).map(item));
+/** A component outside a project has releases of its own, which the overview counts in `revision`. */
+function currentRelease({ project, revision }) {
+  if (!project) return `release ${revision}`;
+  const { current } = cluster.overview.projects[project];
+  return current ? `release ${current.number} of project ${project}` : `project ${project}`;
 }
 
-/** Newest first, each with what it changed. */
-function loadRevisions(name, current) {
-  return resource(`revisions ${name} ${current}`, 10_000, async (signal) => {
-    const { items } = await fetchJson(`components/${encodeURIComponent(name)}/revisions`, {}, signal);
-    return items.map((revision, index) => ({
-      ...revision,
-      at: Date.parse(revision.at),
-      changes: items[index + 1] ? differences(items[index + 1].definition, revision.definition) : [],
-    }));
+/** The releases of the component's project, or else its own, newest first. */
+function loadReleases(name, { project, revision }) {
+  const path = `projects/${encodeURIComponent(project ?? name)}/releases`;
+  const latest = project ? JSON.stringify(cluster.overview.projects[project].latest) : revision;
+  return resource(`${path} ${latest}`, 10_000, async (signal) => {
+    const { items } = await fetchJson(path, {}, signal);
+    return items.map((release) => ({ ...release, at: Date.parse(release.began_at) }));
   });
 }
 
-/** What differs between two definitions. People show this page around, so the values of variables are left out. */
-function differences(before, after, path = '') {
-  const isObject = (value) => value?.constructor === Object;
-  const text = (value) => (value === undefined ? 'none' : JSON.stringify(value).replace(/^"|"$/g, ''));
-  if (text(before) === text(after)) return [];
-  if (isObject(before) || isObject(after)) {
-    const keys = Object.keys({ ...before, ...after });
-    return keys.flatMap((key) => differences(before?.[key], after?.[key], path ? `${path}.${key}` : key));
-  }
-  if (!/(^|\.)(env|headers)\b/.test(path)) return [`${path}: ${text(before)} → ${text(after)}`];
-  return [`${path} ${before === undefined ? 'added' : after === undefined ? 'removed' : 'changed'}`];
-}
-
-function numbers({ name, at }, span, revisions, problems) {
+function numbers({ name, at }, span, releases, problems) {
   const query = { component: name, since: span.from, until: span.to, step: span.step };
   const refreshMs = Math.min(span.step / 6, MINUTE);
   const key = `history ${name} ${at} ${span.to - span.from}`;
   const { value: history, error } = resource(key, refreshMs, (signal) => fetchJson('history', query, signal));
   const rates = cluster.overview.rates[name] ?? { requests: 0, errors: 0 };
   const count = Object.values(cluster.overview.instances).filter((instance) => instance.component === name).length;
-  const inSpan = revisions.filter((revision) => revision.at > span.from && revision.at <= span.to);
+  const inSpan = releases.filter((release) => release.at > span.from && release.at <= span.to);
   const shade = ({ since, until = span.to }) => {
     const width = place(span, span.from + Math.min(until, span.to) - Math.max(since, span.from));
     return until > span.from && since < span.to && h('i.shade', { style: { left: place(span, since), width } });
@@ -143,7 +121,7 @@ function numbers({ name, at }, span, revisions, problems) {
       marks: releaseMarks(name, inSpan, span),
       overlays: [
         problems.map(shade),
-        inSpan.map((revision) => h('i.release', { style: { left: place(span, revision.at) } })),
+        inSpan.map((release) => h('i.release', { style: { left: place(span, release.at) } })),
       ],
       open: (time) => (location.hash = link(['c', name], { at: time })),
     }),
@@ -179,40 +157,42 @@ function paths(name) {
 }
 
 /** Releases that would cover each other share a box. */
-function releaseMarks(name, revisions, span) {
+function releaseMarks(name, releases, span) {
   const groups = [];
-  for (const revision of revisions) {
+  for (const release of releases) {
     const group = groups.at(-1);
-    if (group && group.at(-1).at - revision.at < (span.to - span.from) / 20) group.unshift(revision);
-    else groups.push([revision]);
+    if (group && group.at(-1).at - release.at < (span.to - span.from) / 20) group.unshift(release);
+    else groups.push([release]);
   }
-  const mark = ({ revision, at, reason, outcome }) =>
+  const mark = ({ number, at, state, problem }) =>
     h(
       'a',
-      { href: link(['c', name], { at }), class: outcome === 'failed' && 'bad', title: `${when(at)}: ${reason}` },
-      `r${revision}`,
+      { href: link(['c', name], { at }), class: problem && 'bad', title: `${when(at)}: release ${number}, ${STATES[state]}` },
+      number,
     );
   return groups.map((group) => h('span', { style: { left: place(span, group.at(-1).at) } }, group.slice(-3).map(mark)));
 }
 
-function releases(revisions, at) {
-  const item = (revision) =>
-    h(
+function releaseList(history, project, at) {
+  const item = ({ number, at, state, current, undo_to, commit, author, problem }) => {
+    const origin = [undo_to && `rollback to release ${undo_to}`, commit && `commit ${commit}`, author && `by ${author}`];
+    return h(
       'li.entry',
-      h('span.soft', when(revision.at)),
+      { 'data-release': number },
+      h('span.soft', when(at)),
       h(
         'div',
-        h('b', `revision ${revision.revision} `),
-        revision.outcome === 'failed' && h('span.bad', 'failed '),
-        h('span.soft', revision.problem ?? revision.reason),
-        revision.changes.slice(0, LIST_LENGTH).map((change) => h('code.difference', change)),
+        h('b', `release ${number} `),
+        h('span', { class: problem && 'bad' }, current ? 'current' : STATES[state]),
+        h('span.soft', origin.filter(Boolean).map((text) => `, ${text}`)),
+        problem && h('p.soft', problem),
       ),
     );
-  const value = revisions.value?.filter((revision) => !at || revision.at < at + MINUTE).slice(0, LIST_LENGTH / 2);
-  const list = loaded({ ...revisions, value }, 'No revisions found.', (value) =>
-    h('ul.entries', value.map(item)),
-  );
-  return section(at ? `Revisions up to ${when(at)}` : 'Revisions', null, list);
+  };
+  const value = history.value?.filter((release) => !at || release.at < at + MINUTE).slice(0, LIST_LENGTH / 2);
+  const list = loaded({ ...history, value }, 'No releases found.', (value) => h('ul.entries', value.map(item)));
+  const title = project ? `Releases of project ${project}` : 'Releases';
+  return section(at ? `${title} up to ${when(at)}` : title, null, list);
 }
 
 function runs(schedule, at) {
@@ -237,13 +217,14 @@ function instances(name, component, schedules) {
   const cells = (instance) => [
     [h('b', instance.node), h('code.soft', ` ${instance.name}`)],
     instance.state,
-    instance.revision || '',
+    instance.revision === component.revision ? 'latest' : 'old',
     instance.memory ? bytes(instance.memory) : '',
     percent(instance.busy),
     duration(now() - instance.started),
   ];
-  const columns = ['Node', 'State', '>Revision', '>Memory', '>Utilization', '>Age'];
-  const none = h('p.note.soft', `No instances (${whyNoInstance(component, schedules)}).`);
+  const columns = ['Node', 'State', 'Release', '>Memory', '>Utilization', '>Age'];
+  const tone = { class: component.unavailable ? 'bad' : 'soft' };
+  const none = h('p.note', tone, `No instances (${whyNoInstance(component, schedules)}).`);
   return section('Current instances', null, own.length ? table('Instances', columns, own.map(cells)) : none);
 }
 

@@ -27,7 +27,7 @@ export function lastRun({ problem, last_ok }) {
 
 export const schedulesView = {
   title: () => 'Schedules',
-  command: () => 'maelctl cron ls',
+  command: () => 'maelctl es ls',
   draw() {
     const schedules = named(cluster.overview.schedules).sort((a, b) => Boolean(b.problem) - Boolean(a.problem));
     const columns = ['Schedule', 'Last run', 'Last success', 'Next run', 'Recent run durations'];

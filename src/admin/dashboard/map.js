@@ -1,11 +1,12 @@
 // The map: components are rows, nodes are columns, instances stand where they run, and requests flow to them.
 //
-// Rows keep their place, so that one hits the row that one aims at. Only a problem moves a row to the top.
+// Rows are grouped by project. They keep their place, so that one hits the row that one aims at. Only a problem or a
+// failed release moves a row or a project to the top.
 
 import { cluster, named, redraw } from './cluster.js';
 import { h, lazy } from './dom.js';
-import { componentLink, icon, meter } from './parts.js';
-import { bytes, counted, duration, errorShare, percent, rate, when, whole } from './words.js';
+import { command, componentLink, icon, meter } from './parts.js';
+import { ago, bytes, counted, duration, errorShare, percent, rate, shell, when, whole } from './words.js';
 
 /** With more nodes a column has no room for words. */
 const LABELLED_NODES = 8;
@@ -45,10 +46,11 @@ export function map() {
   if (!order) sortBy(all.length > ALPHABETICAL_COMPONENTS ? 'Req/s' : 'Component');
   const value = (component) => order.values.get(component.name) ?? 0;
   const found = all.filter(matches).sort((a, b) => b.isIll - a.isIll || value(b) - value(a));
-  const pages = Math.ceil(found.length / PAGE_ROWS);
+  const rows = groupedRows(found, value);
+  const pages = Math.ceil(rows.length / PAGE_ROWS);
   page = Math.max(0, Math.min(page, pages - 1));
   const places = new Map(nodes.map((node, lane) => [node.name, { ...node, lane }]));
-  const shown = found.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS).map((component) => rowFacts(component, places));
+  const shown = rows.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS);
   const part = found.length < all.length && `${whole(found.length)} of `;
   const find = { id: 'find', type: 'search', placeholder: 'Search', 'aria-label': 'Search components', value: filter };
   const lanes = nodes.map((node) => h('i', { class: node.state !== 'alive' && 'down' }));
@@ -69,7 +71,7 @@ export function map() {
         'div.rows',
         { role: 'rowgroup' },
         h('div.ground', { 'aria-hidden': true }, h('div.lanes', lanes)),
-        shown.map((facts) => lazy('div', facts.name, facts, row)),
+        shown.map((item) => item.heading ?? lazy('div', item.name, rowFacts(item, places), row)),
       ),
     ),
     legend(),
@@ -81,16 +83,62 @@ function components() {
   const idsOf = Map.groupBy(Object.keys(instances), (id) => instances[id].component);
   const ill = new Set(cluster.problems.map((problem) => problem.component));
   const isIll = (name) => ill.has(name) || Boolean(components[name].unavailable);
-  const withInstances = (name) => ({ name, isIll: isIll(name), ids: idsOf.get(name) ?? [] });
-  return Object.keys(components).sort().map(withInstances);
+  return named(components).map(({ name, project }) => ({ name, project, isIll: isIll(name), ids: idsOf.get(name) ?? [] }));
 }
 
-function matches({ name, ids }) {
-  const { components, instances } = cluster.overview;
-  const text = filter.trim().toLowerCase();
-  return (
-    name.includes(text) || components[name].source?.[1].includes(text) || ids.some((id) => instances[id].node === text)
+/** Each project's heading and components, and then the components outside a project. `found` is sorted. */
+function groupedRows(found, value) {
+  const membersOf = Map.groupBy(found, (component) => component.project);
+  const projects = named(cluster.overview.projects)
+    .map((project) => ({ ...project, members: membersOf.get(project.name) ?? [] }))
+    .filter(({ name, members }) => members.length > 0 || name.includes(searchText()));
+  const urgency = ({ members, latest }) => (members.some((member) => member.isIll) ? 2 : latest.problem ? 1 : 0);
+  const highest = ({ members }) => Math.max(0, ...members.map(value));
+  projects.sort((a, b) => urgency(b) - urgency(a) || highest(b) - highest(a));
+  const outside = membersOf.get(undefined) ?? [];
+  const others = outside.filter((component) => !component.isIll);
+  const divider = h('div.heading', { role: 'row' }, h('span.soft', { role: 'cell' }, 'Outside a project'));
+  return [
+    ...outside.filter((component) => component.isIll),
+    ...projects.flatMap((project) => [{ heading: projectHeading(project) }, ...project.members]),
+    ...(projects.length > 0 && others.length > 0 ? [{ heading: divider }] : []),
+    ...others,
+  ];
+}
+
+/** The release that a project runs, what became of a later one, and the command that tells more. */
+function projectHeading({ name, current, latest }) {
+  const { number, began, in_progress, problem, failed } = latest;
+  const outcome = in_progress ? 'is being rolled back' : 'was rolled back';
+  const news = problem
+    ? h('b.bad', icon('bad'), ` Release ${number} (${ago(began)}) failed and ${outcome}`)
+    : in_progress && h('b.news', `Release ${number} is in progress (started ${ago(began)})`);
+  const next = failed
+    ? shell('maelctl', 'logs', failed)
+    : shell('maelctl', 'project', 'show', name, in_progress && '--wait');
+  const reason = problem && [failed, problem].filter(Boolean).join(': ');
+  return h(
+    'div.heading',
+    { key: name, role: 'row', 'data-project': name, 'data-release': current?.number },
+    h(
+      'div',
+      { role: 'cell' },
+      h('h3', name),
+      current && h('span.soft', `release ${current.number}, ${ago(current.began)}`),
+      news,
+      command(next),
+      reason && h('p.soft', { title: reason }, reason),
+    ),
   );
+}
+
+const searchText = () => filter.trim().toLowerCase();
+
+function matches({ name, project, ids }) {
+  const { components, instances } = cluster.overview;
+  const text = searchText();
+  const labels = [name, project, components[name].source?.[1]];
+  return labels.some((label) => label?.includes(text)) || ids.some((id) => instances[id].node === text);
 }
 
 function pager(pages) {
@@ -151,16 +199,16 @@ function nodeHead({ name, state, mode, memory }) {
 function rowFacts({ name, isIll, ids }, places) {
   const { components, instances, rates, schedules } = cluster.overview;
   const component = components[name];
-  const { revision, rolling, source } = component;
+  const { rolling, source, unavailable } = component;
   const own = ids.map((id) => ({ id, ...instances[id] })).filter((instance) => places.has(instance.node));
   const ownSchedules = Object.values(schedules).filter((schedule) => schedule.component === name);
   const { requests = 0, p95_ms, waiting } = rates[name] ?? {};
   const errors = errorShare(rates[name]);
   return {
     name,
-    revision,
     rolling,
     isIll,
+    unavailable,
     waiting,
     source: source ? (source[0] === 'sqs' ? `queue ${source[1]}` : source[1]) : '',
     rest: own.length === 0 && whyNoInstance(component, ownSchedules),
@@ -204,23 +252,20 @@ function groupsByNode(component, instances, places) {
 }
 
 function row(facts) {
-  const { name, isIll, source, groups, numbers, rolling, revision, waiting } = facts;
+  const { name, isIll, unavailable, source, groups, numbers, rolling, waiting } = facts;
   const cell = { role: 'cell' };
   const isAwake = groups.some((group) => group.pills.some((pill) => pill.state !== 'frozen'));
   const inWords = groups
     .map(({ node, pills }) => `${pills.map((pill) => pill.state).join(', ')} on ${node}`)
     .join('; ');
-  const news = rolling
-    ? `revision ${revision}: ${rolling[0]}/${rolling[1]} updated`
-    : waiting > 0 && `${whole(waiting)} queued`;
+  const news = rolling ? `${rolling[0]}/${rolling[1]} updated` : waiting > 0 && `${whole(waiting)} queued`;
   return h(
     'div.row',
     {
       role: 'row',
-      class: [isIll && 'ill', !isAwake && 'resting'],
+      class: [isIll && 'ill', unavailable && 'unavailable', !isAwake && 'resting'],
       title: inWords,
       'data-component': name,
-      'data-revision': revision,
     },
     h('span.who', cell, isIll && icon('bad', 'Problem:'), componentLink(name)),
     h('span.source', { ...cell, class: news && 'news' }, news || source),
@@ -258,7 +303,7 @@ function legend() {
     sign('ready', 'running (fill: utilization, width: memory)'),
     sign('starting', 'starting'),
     sign('frozen', 'frozen'),
-    sign('ready old', 'old revision'),
+    sign('ready old', 'old release'),
     sign('stopping', 'stopping'),
   );
 }

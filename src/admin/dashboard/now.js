@@ -1,4 +1,4 @@
-// The first screen: whether all is green or what to do, the last two days, the map, and what comes and happened.
+// The first screen: whether all is green or what to do, the last hour, the map, and what comes and happened.
 
 import { allProblems, cluster, fetchJson, latestEvents, named, now, resource } from './cluster.js';
 import { h } from './dom.js';
@@ -16,7 +16,7 @@ import {
   problemLink,
   section,
 } from './parts.js';
-import { area, axis, filledSteps, fittingRange, place, RANGES } from './timeline.js';
+import { area, axis, filledSteps, place, rangeLinks, RANGES } from './timeline.js';
 import { clock, counted, DAY, day, errorShare, MINUTE, percent, rate, when } from './words.js';
 
 /** Further problems take one line each, so that the map stays in sight. */
@@ -27,15 +27,16 @@ const NARROW_MAP_NODES = 8;
 export const nowView = {
   title: () => 'Overview',
   command: () => 'maelctl status',
-  draw() {
-    const { components, health, nodes } = cluster.overview;
-    if (Object.keys(components).length === 0) {
+  draw({ query }) {
+    const { components, health, nodes, projects } = cluster.overview;
+    // A first release that failed leaves a project without components.
+    if (Object.keys({ ...components, ...projects }).length === 0) {
       return health.verdict === 'unknown' ? answer() : [health.verdict === 'problems' && answer(), firstSteps()];
     }
     const isWide = Object.keys(nodes).length > NARROW_MAP_NODES;
     return [
       answer(),
-      lastDays(),
+      traffic(Object.hasOwn(RANGES, query.range) ? query.range : '1h'),
       h('div.columns', { class: isWide && 'wide' }, map(), h('div.side', nextRuns(), pastProblems(), happenings())),
     ];
   },
@@ -104,8 +105,8 @@ function checks() {
 }
 
 /** The requests of the whole cluster, with a mark for each problem and each recent change. */
-function lastDays() {
-  const range = RANGES[fittingRange(undefined, '2d')];
+function traffic(rangeName) {
+  const range = RANGES[rangeName];
   const span = { from: now() - range.ms, to: now() };
   const query = { since: span.from, until: span.to, step: range.step };
   const history = resource(`all ${range.ms}`, range.ms / 100, (signal) => fetchJson('history', query, signal)).value;
@@ -119,8 +120,12 @@ function lastDays() {
   };
   const missing = history?.missing.length > 0 && `, no data from ${history.missing.join(', ')}`;
   return h(
-    'section.days',
-    h('h2', `Requests, last ${range.name}`, most > 0 && ` (peak ${rate(most)} req/s)`, missing),
+    'section.traffic',
+    h(
+      'div.bar',
+      h('h2', `Requests, last ${range.name}`, most > 0 && ` (peak ${rate(most)} req/s)`, missing),
+      rangeLinks([], rangeName),
+    ),
     h(
       'div.plot',
       area(steps, span, (step) => step.requests / (most || 1)),
@@ -193,10 +198,10 @@ function firstSteps() {
     h('div.answer', h('h1', `${cluster.overview.node} is ready. No components are deployed yet.`)),
     h(
       'ol.steps',
-      step('Create a component.', 'Instances start on demand.', "maelctl comp put hello --command 'maelstromd hello'"),
+      step('Deploy a Compose file.', 'Run this in its directory. Each service becomes a component.', 'maelctl deploy'),
+      step('Or create a component.', 'Instances start on demand.', "maelctl comp put hello --command 'maelstromd hello'"),
       step('Add an HTTP route.', '', 'maelctl es put hello --component hello --http-host hello.localhost'),
       step('Send a request, and watch this page.', '', 'curl http://hello.localhost:8008/'),
-      step('Or deploy a Compose file.', 'Each service becomes a component.', 'maelctl apply -f compose.yaml'),
     ),
   ];
 }

@@ -81,6 +81,8 @@ export function pastProblem(problem) {
       'div',
       h('a.name', { href: problemLink(problem) }, problem.title),
       h('span.soft', problem.text && `. ${problem.text}`),
+      // A failed release is over at once, but still has to be fixed.
+      problem.kind === 'rollback' && h('p', command(problem.commands[0][0])),
     ),
   );
 }

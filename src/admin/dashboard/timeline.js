@@ -4,6 +4,7 @@
 
 import { fetchJson, now, redraw, resource } from './cluster.js';
 import { h } from './dom.js';
+import { link } from './parts.js';
 import {
   bytes,
   clock,
@@ -23,7 +24,7 @@ import {
 
 export const RANGES = {
   '15m': { name: '15 minutes', ms: 15 * MINUTE, step: MINUTE },
-  '1h': { name: '1 hour', ms: HOUR, step: MINUTE },
+  '1h': { name: 'hour', ms: HOUR, step: MINUTE },
   '6h': { name: '6 hours', ms: 6 * HOUR, step: MINUTE },
   '2d': { name: '2 days', ms: 2 * DAY, step: 5 * MINUTE },
   '30d': { name: '30 days', ms: 30 * DAY, step: HOUR },
@@ -35,6 +36,21 @@ export function fittingRange(component, longest) {
   const { value } = resource(`age ${component}`, 5 * MINUTE, (signal) => fetchJson('history', query, signal));
   const age = value ? now() - (value.points[0]?.at ?? now()) : Infinity;
   return Object.keys(RANGES).find((name) => name === longest || RANGES[name].ms >= age);
+}
+
+/** Links that show the view at `parts` with another range. */
+export function rangeLinks(parts, current) {
+  const item = ([range, { name }]) =>
+    h(
+      'a',
+      {
+        href: link(parts, { range }),
+        'aria-current': range === current ? 'true' : null,
+        'aria-label': `${range}: last ${name}`,
+      },
+      range,
+    );
+  return h('div.ranges', Object.entries(RANGES).map(item));
 }
 
 const share = (span, at) => Math.max(0, Math.min(1, (at - span.from) / (span.to - span.from)));
@@ -216,7 +232,7 @@ export function timeline({ steps, span, at, present, marks, overlays, open }) {
   return h(
     'div.timeline',
     h('div.overlays', overlays),
-    h('div.strip.marks', h('div.label', 'Revisions'), h('div.plot', marks)),
+    h('div.strip.marks', h('div.label', 'Releases'), h('div.plot', marks)),
     rows.map((row) =>
       h('div.strip', { class: row.size }, h('div.label', row.name, h('b', row.text)), h('div.plot', row.plot)),
     ),

@@ -1,16 +1,17 @@
 //! Builds the cluster overview from replicated state and a sample from every node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Monitor, NodeSample, volumes};
 use crate::admin::api::{
     ComponentSummary, EventSummary, HealthView, InstanceSummary, NodeSummary, Overview,
-    ProblemView, RequestRates,
+    ProblemView, ProjectRelease, ProjectSummary, RequestRates, Verdict,
 };
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Mono, Wall, millis};
+use crate::deploy::release::{Release, Stage};
 use crate::gossip::State as MemberState;
 use crate::model::instance::InstanceState;
 use crate::model::source::Trigger;
@@ -53,6 +54,21 @@ fn event_summary(record: &EventRecord) -> EventSummary {
     }
 }
 
+fn project_release(release: &Release) -> ProjectRelease {
+    let failure = match &release.stage {
+        Stage::GoingBack(failure) | Stage::Failed(failure) => Some(failure),
+        Stage::Rolling | Stage::Done => None,
+    };
+    let failed = failure.and_then(|failure| failure.component.as_ref());
+    ProjectRelease {
+        number: release.number,
+        began: release.began.0,
+        in_progress: release.is_open(),
+        problem: failure.map(|failure| failure.text.clone()),
+        failed: failed.map(ToString::to_string),
+    }
+}
+
 impl Monitor {
     /// Builds the overview of the components whose names pass `is_visible`. Problems and events
     /// without a component are checked as the empty name.
@@ -78,8 +94,10 @@ impl Monitor {
                 (key, event_summary(record))
             });
         let problems = self.problems.borrow().iter().map(problem).collect();
+        let old_key_expiry = self.catalog.cluster_key.keyring.borrow().deadline();
         let mut overview = Overview {
             at: now.0,
+            rotating: old_key_expiry.is_some(),
             node: self.node_name(self.cluster.me),
             nodes: self.node_summaries(samples, now),
             rates: recent_rates(samples, MetricsWindow::TenSeconds),
@@ -109,7 +127,14 @@ impl Monitor {
             );
         }
         let open = overview.problems.values().filter(|one| one.until.is_none());
-        overview.health = HealthView::new(open.count(), self.uncertainty(&overview, is_visible));
+        overview.health = match (open.count(), recent_errors(&overview)) {
+            // A problem opens only once failures have lasted, but "healthy" would be wrong until then.
+            (0, Some(summary)) => HealthView {
+                verdict: Verdict::Unknown,
+                summary,
+            },
+            (count, _) => HealthView::new(count, self.uncertainty(&overview, is_visible)),
+        };
         overview
     }
 
@@ -133,16 +158,6 @@ impl Monitor {
         }
         if overview.nodes.len() > 1 && self.view.current_since(now).is_none() {
             return Some(format!("node {me} is synchronizing with its peers"));
-        }
-        // A problem opens only once failures have lasted, but "healthy" would be wrong until then.
-        for (name, rates) in &overview.rates {
-            let is_stopped = overview.components.get(name).is_none_or(|one| one.stopped);
-            if !is_stopped && rates.errors >= ERROR_RATE_MIN.max(rates.requests / 2.0) {
-                let percent = rates.errors / rates.requests * 100.0;
-                return Some(format!(
-                    "{percent:.0}% of requests to {name} failed in the last 10 seconds"
-                ));
-            }
         }
         let faults = self.faults.lock();
         let (name, _) = faults.iter().find(|(name, (since, _))| {
@@ -219,7 +234,7 @@ impl Monitor {
         nodes.into_iter().map(summary).collect()
     }
 
-    /// Adds the components with their instances and schedules.
+    /// Adds the components with their projects, instances and schedules.
     fn add_components(
         &self,
         overview: &mut Overview,
@@ -240,6 +255,13 @@ impl Monitor {
         overview.schedules = schedules
             .map(|(name, one)| (name.to_string(), one.summary.clone()))
             .collect();
+        for (name, project) in &*definitions.projects {
+            let summary = ProjectSummary {
+                latest: project_release(&project.release),
+                current: project.current().map(project_release),
+            };
+            overview.projects.insert(name.to_string(), summary);
+        }
         let mut sources = BTreeMap::new();
         for source in definitions.sources.values().map(|entry| &entry.value) {
             sources.entry(&source.component).or_insert(&source.trigger);
@@ -274,8 +296,10 @@ impl Monitor {
                     overview.instances.insert(instance.id.clone(), summary);
                 }
             }
+            let project = definitions.projects.containing(name);
             let summary = ComponentSummary {
                 kind: component.kind,
+                project: project.map(|(project, _)| project.to_string()),
                 revision: revisions.number_of(&revisions.current),
                 rolling: (new < all).then_some([new, all]),
                 source: sources
@@ -289,6 +313,18 @@ impl Monitor {
             overview.components.insert(name.to_string(), summary);
         }
     }
+}
+
+/// Describes a component that has just failed most of its requests.
+fn recent_errors(overview: &Overview) -> Option<String> {
+    let (name, rates) = overview.rates.iter().find(|(name, rates)| {
+        let is_stopped = overview.components.get(*name).is_none_or(|one| one.stopped);
+        !is_stopped && rates.errors >= ERROR_RATE_MIN.max(rates.requests / 2.0)
+    })?;
+    let percent = rates.errors / rates.requests * 100.0;
+    Some(format!(
+        "{percent:.0}% of requests to {name} failed in the last 10 seconds."
+    ))
 }
 
 fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
@@ -308,6 +344,11 @@ fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
         .retain(|_, one| concerns(one.component.as_deref()));
     if concerns(None) {
         overview.problems.retain(|_, one| one.down_node.is_none());
+    } else {
+        // `is_visible` takes component names, and a project can be named like a foreign component.
+        let components = overview.components.values();
+        let own = BTreeSet::from_iter(components.filter_map(|one| one.project.as_ref()));
+        overview.projects.retain(|name, _| own.contains(name));
     }
     overview
         .events
