@@ -1,9 +1,11 @@
 //! The command line of `maelctl`: the options that all commands share. The flags of a command are
 //! in its own file.
 
+use std::ffi::OsString;
+
 use anyhow::bail;
 use clap::error::{ContextKind, ContextValue};
-use clap::{Args, Parser, ValueEnum};
+use clap::{Args, FromArgMatches as _, Parser, ValueEnum};
 use maelstrom::admin::api::VersionPrecondition;
 use maelstrom::admin::client::Target;
 use maelstrom::base::id::{NameError, check_name};
@@ -14,19 +16,16 @@ use crate::config::ClientConfig;
 use crate::exit::Failure;
 
 pub(crate) mod layout;
+mod suggestions;
 
 const EXAMPLES: &str = "\
 Examples:
-  maelctl deploy --handler app.handler
-  maelctl apply -f compose.yaml
-  maelctl comp put hello --command '/usr/local/bin/hello --fast'
+  maelctl deploy
+  maelctl logs -f web
+  maelctl rollback
+  maelctl comp put hello --image nginx:1 --port 80
   maelctl es put hello --component hello --http-host hello.example
-  maelctl ps
-  maelctl logs -f hello
 ";
-
-const AFTER_HELP: &str = "\
-    Run `maelctl COMMAND --help` for details, or `maelctl help exit-codes` for the exit codes.";
 
 /// Deploy and manage applications on a Maelstrom cluster
 #[derive(Debug, Parser)]
@@ -34,7 +33,6 @@ const AFTER_HELP: &str = "\
     name = "maelctl",
     version,
     before_help = EXAMPLES,
-    after_help = AFTER_HELP,
     disable_help_subcommand = true,
     max_term_width = 110
 )]
@@ -153,9 +151,29 @@ impl RmPrecondition {
     }
 }
 
+/// The flag of every command that asks for confirmation.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct Confirmation {
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    pub(crate) yes: bool,
+}
+
+/// Parses a command line. Help is returned as an error, as in clap.
+pub(crate) fn parse(
+    words: impl IntoIterator<Item = impl Into<OsString>>,
+) -> Result<Cli, clap::Error> {
+    let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
+    let mut command = layout::command();
+    let matches = command.try_get_matches_from_mut(&words);
+    matches
+        .and_then(|matches| Cli::from_arg_matches(&matches))
+        .map_err(|error| without_global_options(suggestions::add(error, &command, &words)))
+}
+
 /// Removes the global options from an error's usage line. clap lists any that were set by flag or
 /// environment variable, which makes them look required.
-pub(crate) fn without_global_options(mut error: clap::Error) -> clap::Error {
+fn without_global_options(mut error: clap::Error) -> clap::Error {
     if let Some(usage) = error.get(ContextKind::Usage) {
         let mut usage = usage.to_string();
         for option in [
@@ -262,8 +280,7 @@ mod tests {
             "json",
             "invoke",
         ];
-        let error = Cli::try_parse_from(words).expect_err("a name is missing");
-        let text = without_global_options(error).to_string();
+        let text = parse(words).expect_err("a name is missing").to_string();
         assert!(text.contains("Usage: maelctl invoke <NAME>\n"), "{text}");
     }
 

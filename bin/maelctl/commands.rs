@@ -9,7 +9,6 @@ use crate::context::Context;
 use crate::exit::Failure;
 
 mod alert;
-mod apply;
 mod backup;
 mod cert;
 mod cfg;
@@ -18,7 +17,7 @@ mod comp;
 mod completions;
 mod context;
 mod cp;
-mod cron;
+mod deploy;
 mod doctor;
 mod es;
 mod events;
@@ -28,11 +27,11 @@ mod help;
 mod invoke;
 mod logs;
 mod node;
-mod offsite;
 mod port_forward;
 mod project;
 mod ps;
 mod queue;
+mod release;
 mod restart;
 mod run;
 mod scale;
@@ -46,67 +45,55 @@ mod volume;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Deploy a directory or zip file, and print its URL
-    Deploy(Box<apply::DeployArgs>),
-    /// Deploy or update a project from a Compose file
-    #[command(alias = "up")]
-    Apply(apply::ApplyArgs),
-    /// Preview the changes that `maelctl apply` would make
-    Diff(apply::DiffArgs),
+    /// Deploy a Compose project, Dockerfile or function
+    Deploy(Box<deploy::DeployArgs>),
     /// Roll back a project to an earlier release
     #[command(before_help = "Examples:\n  maelctl rollback shop\n  maelctl rollback shop --to 3\n")]
     Rollback(project::RollbackArgs),
-    /// Remove the project defined by a Compose file
-    #[command(alias = "down")]
-    Delete(apply::DeleteArgs),
     /// Manage projects and their releases
-    #[command(subcommand, alias = "projects")]
+    #[command(subcommand)]
     Project(project::ProjectCommand),
     /// Manage components (services, workers, jobs and functions)
-    #[command(subcommand, alias = "component", alias = "components")]
+    #[command(subcommand)]
     Comp(comp::ComponentCommand),
     /// Manage event sources (routes, TCP ports, schedules and queues)
-    #[command(subcommand, alias = "source", alias = "sources")]
-    Es(es::EventSourceCommand),
-    /// Manage cron schedules and view their run history
     #[command(subcommand)]
-    Cron(cron::CronCommand),
-    /// Manage settings (configuration values, like Kubernetes ConfigMaps)
-    #[command(subcommand, aliases = ["config", "setting", "settings"])]
+    Es(es::EventSourceCommand),
+    /// Manage settings (configuration values)
+    #[command(subcommand)]
     Cfg(cfg::SettingCommand),
     /// Manage secrets (encrypted configuration values)
-    #[command(subcommand, alias = "secrets")]
+    #[command(subcommand)]
     Secret(cfg::SecretCommand),
     /// Manage queues and their messages
-    #[command(subcommand, alias = "queues")]
+    #[command(subcommand)]
     Queue(queue::QueueCommand),
     /// Manage cluster nodes
-    #[command(subcommand, alias = "nodes")]
+    #[command(subcommand)]
     Node(node::NodeCommand),
     /// Manage persistent volumes
-    #[command(subcommand, alias = "volumes")]
+    #[command(subcommand)]
     Volume(volume::Volume),
     /// Manage TLS certificates
-    #[command(subcommand, alias = "certs")]
+    #[command(subcommand)]
     Cert(cert::CertCommand),
     /// Manage alert notifications
-    #[command(subcommand, alias = "alerts")]
+    #[command(subcommand)]
     Alert(alert::AlertCommand),
     /// Manage API tokens for users and CI
-    #[command(subcommand, alias = "tokens")]
+    #[command(subcommand)]
     Token(token::Token),
-    /// Create or upgrade a cluster, or rotate its key
+    /// Create, upgrade or configure a cluster, or rotate its key
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Explain a failed request or a component's placement
-    Explain(explain::ExplainArgs),
+    Explain(explain::Args),
     /// Open the dashboard in a browser
-    #[command(alias = "dashboard")]
     Ui(ui::Args),
     /// Check whether the cluster is healthy, and list its problems
     #[command(before_help = status::EXAMPLES, after_help = status::AFTER_HELP)]
     Status,
-    /// Check UDP between nodes, clocks, Docker, disks, DNS and certificates
+    /// Check the network, clocks, Docker, disks, DNS and certificates
     #[command(before_help = doctor::EXAMPLES, after_help = doctor::AFTER_HELP)]
     Doctor,
     /// List instances
@@ -121,11 +108,9 @@ pub(crate) enum Command {
     Start(stop::Start),
     /// Show, follow or search component logs
     Logs(logs::Args),
-    /// Back up the cluster state (volume data is not included)
-    Backup(backup::Args),
-    /// Manage off-site backups of volumes and the cluster state
+    /// Back up volumes and the cluster state
     #[command(subcommand)]
-    Offsite(offsite::OffsiteCommand),
+    Backup(backup::BackupCommand),
     /// Show cluster events and the audit log
     Events(events::Args),
     /// Send a request to a component and print the response
@@ -139,7 +124,7 @@ pub(crate) enum Command {
     /// Forward a local port to a component
     PortForward(port_forward::Args),
     /// Manage saved cluster connections
-    #[command(subcommand, alias = "contexts")]
+    #[command(subcommand)]
     Context(context::Command),
     /// Proxy stdin and stdout to the local node (used by `--node ssh://...`)
     #[command(name = DIAL_COMMAND, hide = true, before_help = "Examples:\n  maelctl dial-stdio\n")]
@@ -167,17 +152,13 @@ impl Command {
 
 pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failure> {
     match command {
-        Command::Deploy(args) => apply::deploy(*args, context).await,
-        Command::Apply(args) => apply::apply(args, context).await,
-        Command::Diff(args) => apply::diff(args, context).await,
-        Command::Rollback(args) => project::run(project::ProjectCommand::Undo(args), context).await,
-        Command::Delete(args) => apply::delete(args, context).await,
+        Command::Deploy(args) => deploy::run(*args, context).await,
+        Command::Rollback(args) => project::rollback(args, context).await,
         Command::Project(command) => project::run(command, context).await,
         Command::Context(command) => context::run(command, context).await,
         Command::DialStdio => Ok(serve_stdio(&context.client).await?),
         Command::Comp(command) => comp::run(command, context).await,
         Command::Es(command) => es::run(command, context).await,
-        Command::Cron(command) => cron::run(command, context).await,
         Command::Cfg(command) => cfg::run(command, context).await,
         Command::Secret(command) => cfg::run_secret(command, context).await,
         Command::Queue(command) => queue::run(command, context).await,
@@ -187,18 +168,17 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
         Command::Alert(command) => alert::run(command, context).await,
         Command::Token(command) => token::run(command, context).await,
         Command::Cluster(command) => cluster::run(command, context).await,
-        Command::Explain(command) => explain::run(command, context).await,
+        Command::Explain(args) => explain::run(args, context).await,
         Command::Ui(args) => ui::run(args, context).await,
         Command::Status => status::run(context).await,
         Command::Doctor => doctor::run(context).await,
         Command::Ps(args) => ps::run(&args, context).await,
         Command::Restart(args) => restart::run(&args, context).await,
-        Command::Scale(args) => scale::run(&args, context).await,
+        Command::Scale(args) => scale::run(args, context).await,
         Command::Stop(args) => stop::stop(&args, context).await,
         Command::Start(args) => stop::start(&args, context).await,
         Command::Logs(args) => logs::run(args, context).await,
-        Command::Backup(args) => backup::run(&args, context).await,
-        Command::Offsite(command) => offsite::run(command, context).await,
+        Command::Backup(command) => backup::run(command, context).await,
         Command::Events(args) => events::run(args, context).await,
         Command::Invoke(args) => invoke::run(*args, context).await,
         Command::Run(args) => run::run(args, context).await,

@@ -104,6 +104,12 @@ impl Context {
         let _ = writeln!(io::stderr(), "{}", sanitized(text));
     }
 
+    pub(crate) fn warn_all(&self, warnings: impl IntoIterator<Item = impl Display>) {
+        for warning in warnings {
+            self.print_status(&format!("warning: {warning}"));
+        }
+    }
+
     /// Whether both stdin and stdout are terminals.
     pub(crate) fn is_interactive(&self) -> bool {
         self.terminal && io::stdin().is_terminal()
@@ -126,7 +132,7 @@ impl Context {
         ))
     }
 
-    /// Asks for confirmation, unless `yes` is set.
+    /// Asks for confirmation, unless `yes` is set. Every destructive command calls this.
     pub(crate) fn require_confirmation(&self, prompt: &str, yes: bool) -> Result<(), Failure> {
         if yes {
             return Ok(());
@@ -142,6 +148,18 @@ impl Context {
         } else {
             Err(Failure::new(Exit::Failure, "nothing was changed"))
         }
+    }
+
+    /// Asks before removing these resources, unless `yes` is set.
+    pub(crate) fn confirm_removal(
+        &self,
+        kind: &str,
+        names: &[impl Display],
+        yes: bool,
+    ) -> Result<(), Failure> {
+        let names = Vec::from_iter(names.iter().map(ToString::to_string)).join(", ");
+        let prompt = format!("Remove {kind} {names}?");
+        self.require_confirmation(&prompt, yes)
     }
 
     /// Prints a value in the selected format: `name` for `-o name`, `text` for human-readable
@@ -263,9 +281,7 @@ impl Context {
         dry_run: bool,
     ) -> Result<(), Failure> {
         let response = response?;
-        for warning in &response.warnings {
-            self.print_status(&format!("warning: {warning}"));
-        }
+        self.warn_all(&response.warnings);
         for note in &response.notes {
             self.print_status(&format!("note: {note}"));
         }

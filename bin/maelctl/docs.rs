@@ -5,14 +5,14 @@ mod clap_markdown;
 #[path = "../../tests/support/reference.rs"]
 mod reference;
 
-use clap::{Arg, Command};
+use clap::{Arg, Command, CommandFactory as _};
 use maelstrom::model::aliases::{ALIASES, SHORTHANDS};
 use maelstrom::model::schema::{FieldSpec, FieldType, Heading};
 use maelstrom::model::units::{BYTES_FORM, DURATION_FORM, format_bytes, format_duration};
 use maelstrom::model::{Component, Source};
 use serde_json::{Value, json};
 
-use crate::cli::layout;
+use crate::cli::{Cli, layout};
 use crate::exit::Exit;
 use clap_markdown::{code_list, split_default};
 use reference::{check_page, table};
@@ -20,7 +20,14 @@ use reference::{check_page, table};
 const CLI: &str = "# maelctl CLI reference
 
 `maelctl` deploys and manages applications through the admin API of any node. To read this reference in a terminal,
-run `maelctl COMMAND --help`.
+run `maelctl COMMAND --help`. Most flags of `comp put`, `comp set` and `es put` are listed with their
+[component fields](component-fields.md) and [event source fields](event-source-fields.md) instead.
+
+In the directory of a Compose project, you can name a component by its service: `maelctl logs web` reads the logs of
+`shop-web`, unless a component or project is named `web`. `maelctl comp put` and `maelctl comp rm` take only full names.
+
+Commands that destroy something ask for confirmation, which `--yes` skips. Without a terminal, they fail unless you pass
+`--yes`. The exceptions are `comp rm` and `es rm`.
 
 ";
 
@@ -57,7 +64,7 @@ const FIELD_COLUMNS: [&str; 4] = ["Field and flag", "Type", "Description", "Defa
 const DERIVED_DEFAULTS: [&str; 2] = ["concurrency.target", "instances.per_node"];
 
 fn subcommand(path: &[&str]) -> Command {
-    let mut root = layout::command();
+    let mut root = Cli::command();
     root.build();
     let found = path
         .iter()
@@ -69,9 +76,29 @@ fn find_arg<'a>(command: &'a Command, id: &str) -> Option<&'a Arg> {
     command.get_arguments().find(|arg| arg.get_id() == id)
 }
 
+/// Hides the flags that the field references describe, in the command at `path` and below it.
+fn hide_field_flags(command: Command, path: &str) -> Command {
+    let fields = Component::fields();
+    let hide = |arg: Arg| {
+        let is_field = match path {
+            "maelctl comp put" | "maelctl comp set" => {
+                fields.iter().any(|field| arg.get_id() == field.path)
+            }
+            "maelctl es put" => arg.get_help_heading().is_some(),
+            _ => false,
+        };
+        if is_field { arg.hide(true) } else { arg }
+    };
+    command.mut_args(hide).mut_subcommands(|child| {
+        let path = format!("{path} {}", child.get_name());
+        hide_field_flags(child, &path)
+    })
+}
+
 #[test]
 fn cli_reference_is_up_to_date() {
-    let root = subcommand(&[]);
+    let mut root = hide_field_flags(Cli::command(), "maelctl");
+    root.build();
     let mut page = CLI.to_owned();
     page += &clap_markdown::options(root.get_arguments().filter(|arg| arg.is_global_set()));
     for (heading, names) in layout::GROUPS {

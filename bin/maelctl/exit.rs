@@ -44,7 +44,7 @@ impl Exit {
             Self::Usage,
             "The command line is invalid, and no request was sent",
         ),
-        (Self::Diff, "`maelctl diff` found changes"),
+        (Self::Diff, "`maelctl deploy --dry-run` found changes"),
         (Self::Auth, "Access was denied"),
         (Self::NotFound, "The resource was not found"),
         (
@@ -65,7 +65,7 @@ impl Exit {
         ),
         (
             Self::Unhealthy,
-            "`maelctl status` or `maelctl doctor` found problems, or a deployed revision is failing requests",
+            "`maelctl status` or `maelctl doctor` found problems, or a deployed release is failing requests",
         ),
         (
             Self::HealthUnknown,

@@ -6,7 +6,7 @@
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, FromArgMatches as _};
+use clap::CommandFactory as _;
 use maelstrom::base::man;
 
 mod cli;
@@ -47,10 +47,7 @@ fn main() -> ExitCode {
         written.unwrap_or_else(|error| clap::Error::from(error).exit());
         return ExitCode::SUCCESS;
     }
-    let cli = cli::layout::command()
-        .try_get_matches()
-        .and_then(|matches| Cli::from_arg_matches(&matches))
-        .unwrap_or_else(|error| cli::without_global_options(error).exit());
+    let cli = cli::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let format = cli.global.output;
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -75,7 +72,14 @@ fn main() -> ExitCode {
             cli.global.access()?
         };
         let context = Context::new(&cli.global, access)?;
-        commands::run(cli.command, &context).await
+        let done = commands::run(cli.command, &context).await;
+        if context.client.has_unreplicated_write() {
+            context.print_status(
+                "warning: the node cannot reach any of its peers, so the change is stored only on \
+                 that node until they reconnect; check `maelctl node ls`",
+            );
+        }
+        done
     });
     // Do not wait for a DNS lookup that still runs in the background.
     runtime.shutdown_background();

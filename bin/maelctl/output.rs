@@ -128,7 +128,7 @@ pub(crate) fn optional(value: Option<impl Display>) -> String {
 fn colorize_state(state: &str) -> String {
     let code = match state {
         "ready" | "alive" | "enabled" | "ok" => 32,
-        "failing" | "conflict" | "down" | "suspect" | "orphaned" | "failed" => 31,
+        "failing" | "unhealthy" | "conflict" | "down" | "suspect" | "orphaned" | "failed" => 31,
         "pulling" | "starting" | "draining" | "stopping" | "unknown" => 33,
         _ => return state.to_owned(),
     };

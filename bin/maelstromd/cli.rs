@@ -38,7 +38,7 @@ pub(crate) enum Command {
     Serve(Serve),
     /// Run a temporary local cluster with a sample application
     Demo(Demo),
-    /// Create a node from an off-site backup, or from a file made with `maelctl backup`
+    /// Create a node from an off-site backup, or from a file made with `maelctl backup run --file`
     ///
     /// Restore a backup only if all nodes are lost. Start the restored node, and then join the
     /// other machines to it with empty data directories. If any node survives, new nodes replicate
@@ -118,7 +118,7 @@ pub(crate) struct Restore {
     /// Backup file, or with --key-file the address of an off-site repository
     #[arg(value_name = "BACKUP")]
     pub(crate) file: PathBuf,
-    /// Recovery file from `maelctl offsite put`. Storage credentials are read from environment
+    /// Recovery file from `maelctl backup put`. Storage credentials are read from environment
     /// variables such as `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,

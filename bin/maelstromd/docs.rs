@@ -21,8 +21,8 @@ const DAEMON: &str = "# maelstromd reference
 
 const CONFIGURATION: &str = r#"# Node configuration (maelstrom.toml)
 
-To configure an installed node, edit `/etc/maelstrom/maelstrom.toml` and run `sudo systemctl reload maelstrom`.
-Every value in the file is a quoted string, and list items are separated by commas.
+To [set a key on all nodes](../operations/nodes.md#configure-nodes), run `maelctl cluster upgrade --set KEY=VALUE`. The
+keys are in `/etc/maelstrom/maelstrom.toml`, where every value is a quoted string, and commas separate list items.
 
 ```toml
 http = "[::]:80"

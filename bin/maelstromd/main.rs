@@ -172,7 +172,7 @@ Next steps:
   1. Start the node: `systemctl start maelstrom`, or `maelstromd serve --data-dir {}`
   2. Join any other hosts, each with an empty data directory: `maelstromd join`
   3. Restore the volumes: `maelctl volume restore --all`
-  4. Unless this is a test restore, resume backups: `maelctl offsite put URL --recovery-file FILE`, with the file that you passed to --key-file",
+  4. Unless this is a test restore, resume backups: `maelctl backup put URL --recovery-file FILE`, with the file that you passed to --key-file",
             restored.components,
             restored.sources,
             data_dir.display()

@@ -62,7 +62,7 @@ async def write_latency(cluster, is_done):
 
 async def state_size(cluster):
     backup = cluster.folder / 'backup'
-    await cluster.ctl('backup', backup)
+    await cluster.ctl('backup', 'run', '--file', backup)
     data = backup.read_bytes()
     # Keys of the row kind of queued events.
     keys = len(re.findall(rb'\x00\x2d\d+/\d', data))

@@ -12,7 +12,7 @@ tool="$1" shape="$2"
 project() { basename "$PWD"; }
 
 if [ "$tool" = compose ]; then
-    # Recreating matches `maelctl apply`, which also restarts services whose mounted files changed.
+    # Recreating matches `maelctl deploy`, which also restarts services whose mounted files changed.
     up() { docker-compose up --detach --build --force-recreate --timeout 1 >&2; }
     inside() { docker-compose exec -T "$1" sh -ec "$2"; }
     up_changed() { docker-compose up --detach --timeout 1 >&2; }
@@ -20,7 +20,7 @@ if [ "$tool" = compose ]; then
     control() { docker-compose "$1" >&2; }
     external_network() { docker network create "$1" >&2; }
 else
-    up() { "$MAELCTL" apply --yes "$@" >&2; }
+    up() { "$MAELCTL" deploy --yes "$@" >&2; }
     inside() { "$MAELCTL" exec "$(project)-$1" -- sh -ec "$2"; }
     up_changed() { up "$@"; }
     logs() { "$MAELCTL" logs "$(project)-$1"; }

@@ -248,7 +248,7 @@ fn deploy_token_cannot_exec_into_an_earlier_revision() {
 
     assert_has(
         &String::from_utf8_lossy(&refused.stderr),
-        &["earlier revision"],
+        &["earlier definition"],
     );
 }
 
@@ -317,7 +317,7 @@ fn ci_deploys_over_tls_with_one_variable_until_its_token_is_revoked() {
         .expect("it runs");
     std::io::Read::read_exact(follower.stdout.as_mut().expect("a pipe"), &mut [0])
         .expect("an event");
-    local("token revoke ci");
+    local("token rm --yes ci");
     assert_has(&run("comp ls").1, &["revoked"]);
     node.until("the open connection is cut", || {
         follower.try_wait().expect("our child").is_some()
@@ -349,7 +349,7 @@ fn token_revocation_cascades_to_tokens_it_created() {
     let [ann, bob] = ["ann", "bob"].map(|name| token(&node, name, "admin", &[]));
     let spare = create(&create(&ann, "monitoring"), "spare");
     assert_has(
-        &expect(0, &node, "token revoke ann"),
+        &expect(0, &node, "token rm --yes ann"),
         &["token monitoring revoked", "cluster rotate"],
     );
     assert_has(
@@ -372,7 +372,7 @@ fn registry_password_is_never_stored_in_plaintext_and_put_is_idempotent() {
     let document = json!({"image": "x:1", "pull": "never", "credentials": {"username": "u", "password": "Pa55word-XYZ"}});
     let versions = [(); 2].map(|()| {
         node.put("components", "private", &document.to_string());
-        node.get_json("/v1/components/private/revisions")["items"]
+        node.get_json("/v1/projects/private/releases")["items"]
             .as_array()
             .map(Vec::len)
     });
@@ -408,13 +408,13 @@ fn node_labels_and_name_set_by_cli_persist_and_affect_placement() {
         json!({"kind": "worker", "command": ["sleep", "1000"], "constraints": ["zone=b"]});
     node.put("components", "picky", &document.to_string());
     assert_has(
-        &expect(0, &node, "node label old zone=b disk-"),
+        &expect(0, &node, "node set old --label zone=b --unset-label disk"),
         &["node old has zone=b\n"],
     );
     node.until("the label places the instance", || {
         node.states() == ["ready"]
     });
-    expect(0, &node, "node rename old new");
+    expect(0, &node, "node set old --name new");
     let node = Daemon::start_in(
         node.stop(),
         "process",

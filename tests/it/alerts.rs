@@ -126,7 +126,7 @@ fn mail_and_heartbeats_are_sent_and_urls_stay_secret() {
         let has = |url: &str| memchr::memmem::find(&bytes, url.as_bytes()).is_some();
         assert!(!has("/hush") && !has("hush@example"), "{file:?} has a URL");
     }
-    alert(&node, "rm mail webhook", 0);
+    alert(&node, "rm --yes mail webhook", 0);
     assert_eq!(alert(&node, "ls -o name", 0), "heartbeat\n");
 }
 

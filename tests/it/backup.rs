@@ -53,7 +53,7 @@ fn cluster_restores_from_backup_without_repeating_at_most_once_runs() {
     // an existing file is overwritten.
     let path = file.to_string_lossy().into_owned();
     for _ in 0..2 {
-        let (code, text) = code_and_text(&cluster.nodes[1], &["backup", &path]);
+        let (code, text) = code_and_text(&cluster.nodes[1], &["backup", "run", "--file", &path]);
         assert_eq!(code, 0, "{text}");
     }
     let mode = std::fs::metadata(&file)

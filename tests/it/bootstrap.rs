@@ -18,7 +18,10 @@ use crate::support::workstation::outcome;
 fn has_tls_keys(node: &Daemon) -> bool {
     let temp = tempfile::tempdir().expect("a directory");
     let backup = temp.path().join("backup").display().to_string();
-    assert_eq!(code_and_text(node, &["backup", &backup]).0, 0);
+    assert_eq!(
+        code_and_text(node, &["backup", "run", "--file", &backup]).0,
+        0
+    );
     let restored = temp.path().join("restored");
     maelstrom::daemon::restore(Path::new(&backup), &restored).expect("restored");
     let (_, loaded) = Store::open(&restored, 0, Wall(0)).expect("a store");

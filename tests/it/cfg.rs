@@ -327,7 +327,7 @@ fn missing_setting_is_reported_with_a_hint_and_component_recovers() {
     node.until("it starts by itself", || node.states() == ["ready"]);
     assert_eq!(variable(&node, "GREETING"), "hello");
 
-    let (code, _, error) = maelctl(&node, &["cfg", "rm", "GREETING"], "");
+    let (code, _, error) = maelctl(&node, &["cfg", "rm", "--yes", "GREETING"], "");
     assert!(
         code == 6 && error.contains("component api") && error.contains("--force"),
         "{code} {error}"
@@ -339,20 +339,38 @@ fn missing_setting_is_reported_with_a_hint_and_component_recovers() {
     node.until("both are in use", || {
         (variable(&node, "GREETING"), variable(&node, "EXTRA")) == ("own".into(), "unnamed".into())
     });
-    assert_eq!(maelctl(&node, &["cfg", "rm", "GREETING"], "").0, 0);
+    assert_eq!(maelctl(&node, &["cfg", "rm", "--yes", "GREETING"], "").0, 0);
     assert_eq!(
-        maelctl(&node, &["cfg", "rm", "GREETING", "--component", "api"], "").0,
+        maelctl(
+            &node,
+            &["cfg", "rm", "--yes", "GREETING", "--component", "api"],
+            ""
+        )
+        .0,
         6
     );
     assert_eq!(
-        maelctl(&node, &["cfg", "rm", "EXTRA", "--component", "api"], "").0,
+        maelctl(
+            &node,
+            &["cfg", "rm", "--yes", "EXTRA", "--component", "api"],
+            ""
+        )
+        .0,
         0
     );
     node.until("it is taken away", || variable(&node, "EXTRA").is_empty());
     assert_eq!(
         maelctl(
             &node,
-            &["cfg", "rm", "GREETING", "--component", "api", "--force"],
+            &[
+                "cfg",
+                "rm",
+                "--yes",
+                "GREETING",
+                "--component",
+                "api",
+                "--force"
+            ],
             ""
         )
         .0,
@@ -448,7 +466,12 @@ fn settings_are_put_listed_shown_and_removed_on_the_command_line() {
             "version",
         ),
         (5, &["show", "LEVLE"], "", "did you mean LEVEL?"),
-        (5, &["rm", "TOKEN"], "", "setting TOKEN does not exist"),
+        (
+            5,
+            &["rm", "--yes", "TOKEN"],
+            "",
+            "setting TOKEN does not exist",
+        ),
     ] {
         let (found, _, error) = run(args, stdin);
         assert!(
@@ -461,9 +484,12 @@ fn settings_are_put_listed_shown_and_removed_on_the_command_line() {
         status == 413 && body.contains("65536 bytes") && body.contains("64512"),
         "{status} {body}"
     );
-    assert_eq!(run(&["rm", "LEVEL"], "").1, "setting LEVEL removed\n");
     assert_eq!(
-        run(&["rm", "TOKEN", "--component", "api"], "").1,
+        run(&["rm", "--yes", "LEVEL"], "").1,
+        "setting LEVEL removed\n"
+    );
+    assert_eq!(
+        run(&["rm", "--yes", "TOKEN", "--component", "api"], "").1,
         "setting TOKEN of component api removed\n"
     );
 }

@@ -324,7 +324,7 @@ fn a_new_node_knows_the_name_of_one_that_was_lost_before() {
     new.until("it has the name", || {
         states(&new).contains(&("n2".to_owned(), "down".to_owned()))
     });
-    expect(0, &new, "node rm n2");
+    expect(0, &new, "node rm n2 --yes");
     std::fs::remove_dir_all(lost).expect("removed");
 }
 
@@ -448,4 +448,20 @@ fn listings_name_the_nodes_that_did_not_respond() {
     cluster.until("a removed node is not missing", || {
         missing(node, "/v1/volumes").is_none()
     });
+}
+
+#[test]
+fn a_write_that_reaches_no_peer_says_so() {
+    let warning = "cannot reach any of its peers";
+    let mut cluster = Cluster::start("unreplicated", 2);
+    assert!(!expect(0, &cluster.nodes[0], "cfg put A=1").contains(warning));
+
+    cluster.kill_9(1);
+    let node = &cluster.nodes[0];
+    cluster.until("the peer is down", || count(node, "down") == 1);
+    assert_eq!(expect(0, node, "cfg put A=2").matches(warning).count(), 1);
+    assert!(!expect(0, node, "cfg ls").contains(warning));
+
+    assert!(!expect(0, node, "node rm n1 --yes").contains(warning));
+    assert!(!expect(0, node, "cfg put A=3").contains(warning));
 }

@@ -57,7 +57,7 @@ impl SampleProject<'_> {
 
     fn apply(&self, code: i32, more: &str) -> String {
         let Self { file, name, .. } = self;
-        let line = format!("apply -f {file} -p {name} --host {name}.localhost {more}");
+        let line = format!("deploy -f {file} -p {name} --host {name}.localhost {more}");
         self.run(code, line.trim())
     }
 
@@ -89,7 +89,7 @@ fn one_service(sample: &SampleProject<'_>) {
     sample.node().until("the volume is removed", || {
         sample
             .laptop
-            .run(sample.node(), "volume rm notes_data_notes")
+            .run(sample.node(), "volume rm notes_data_notes --yes")
             .0
             == 0
     });
@@ -127,7 +127,7 @@ fn web_and_db(sample: &SampleProject<'_>) {
         "    expose:",
         "    labels: [new=1]\n    expose:",
     );
-    let plan = sample.run(3, "diff -f 02-web-and-db.yaml -p shop");
+    let plan = sample.run(3, "deploy --dry-run -f 02-web-and-db.yaml -p shop");
     assert!(
         plan.contains("component shop-db") && !plan.contains("component shop-web"),
         "{plan}"
@@ -214,7 +214,7 @@ fn proxy_with_config(sample: &SampleProject<'_>) {
         &["files at /etc/proxy/routes.conf", "1 of 1 layers and files"],
     );
     assert_has(&sample.page("/api"), &["hello from live"]);
-    sample.run(0, "project undo front");
+    sample.run(0, "rollback front --yes");
     assert_has(&sample.page("/api"), &["hello from api"]);
 }
 
@@ -357,9 +357,9 @@ volumes:
 "#,
     );
     let allow = "--allow host-access,host-namespaces,network,volume-drivers";
-    assert_has(&laptop.expect(1, node, "apply"), &[allow]);
+    assert_has(&laptop.expect(1, node, "deploy"), &[allow]);
     // `host-paths` comes from MAEL_ALLOW.
-    laptop.expect(0, node, &format!("apply {allow}"));
+    laptop.expect(0, node, &format!("deploy {allow}"));
     let exec = |line: &str| laptop.expect(0, node, &format!("exec opt-{line}"));
     assert_has(
         &exec(
@@ -397,19 +397,19 @@ volumes:
     });
     laptop.edit("compose.yaml", "size=3m", "size=4m");
     assert_has(
-        &laptop.expect(3, node, "diff --allow all"),
+        &laptop.expect(3, node, "deploy --dry-run --allow all"),
         &["cannot change the driver or options of existing volume opt_ram"],
     );
     laptop.edit("compose.yaml", "size=4m", "size=3m");
 
     laptop.edit("compose.yaml", "network_mode: none", "gpus: all");
     assert_has(
-        &laptop.expect(1, node, "apply --allow devices"),
-        &["node label NODE engine/gpu=true"],
+        &laptop.expect(1, node, "deploy --allow devices"),
+        &["node set NODE --label engine/gpu=true"],
     );
-    laptop.expect(0, node, "node label n0 engine/gpu=true");
+    laptop.expect(0, node, "node set n0 --label engine/gpu=true");
     node.until("the labeled node is eligible", || {
-        let (code, plan) = laptop.run(node, "diff");
+        let (code, plan) = laptop.run(node, "deploy --dry-run");
         code == 3 && !plan.contains("no node")
     });
 }
@@ -441,7 +441,7 @@ services:
     laptop.expect(
         0,
         &cluster.nodes[0],
-        "apply --allow devices --host site.localhost",
+        "deploy --allow devices --host site.localhost",
     );
     let facts = laptop.expect(
         0,
@@ -514,7 +514,7 @@ fn build_arguments_reach_the_build_and_run_nothing_on_the_host() {
         &format!("name: args\nservices:\n  web: {web}\n"),
     );
 
-    let (code, text) = laptop.run(&node, "diff --build");
+    let (code, text) = laptop.run(&node, "deploy --dry-run --build");
 
     assert!(!laptop.path("ran").exists(), "{text}");
     assert_eq!(code, 3, "{text}");
@@ -545,7 +545,7 @@ fn inline_dockerfile_is_built_in_the_directory_of_its_included_file() {
     laptop.write("part/web.yaml", &part.to_string());
     laptop.write("compose.yaml", "{name: inline, include: [part/web.yaml]}");
 
-    let (code, text) = laptop.run(&node, "diff --build");
+    let (code, text) = laptop.run(&node, "deploy --dry-run --build");
 
     assert_eq!(code, 3, "{text}");
     let shown = image::json("GET", &format!("/images/{}/json", built.name), None);
@@ -562,7 +562,7 @@ fn only_volumes_of_spread_services_are_reported_as_separate_copies() {
                 "name: p\nservices: {{a: {{image: x, volumes: [/d], deploy: {{mode: {mode}}}}}}}"
             ),
         );
-        let plan = laptop.expect(3, node, "diff");
+        let plan = laptop.expect(3, node, "deploy --dry-run");
         assert_has(&plan, &["no node can run"]);
         assert_eq!(plan.contains("separate copy"), mode == "global", "{plan}");
     }

@@ -252,7 +252,7 @@ fn check(test: &str, count: usize) {
         cluster.until("both are new", || {
             let view = cluster.nodes[1].get_json(&format!("/v1/components/{COMPONENT}/rollout"));
             view["state"] == "done"
-                && view["revision"] == 2
+                && view["release"] == 2
                 && view["ready"] == 2
                 && view["old"] == 0
         });

@@ -234,10 +234,10 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
         "{response}"
     );
     cluster.until("all have it", || {
-        other.api("GET", "/v1/sources/hand/next?count=7", "").0 == 200
+        other.api("GET", "/v1/sources/hand", "").0 == 200
     });
-    let next = other.get_json("/v1/sources/hand/next?count=7");
-    assert_eq!(next["times"].as_array().map(Vec::len), Some(7), "{next}");
+    let hand = other.get_json("/v1/sources/hand");
+    assert_eq!(hand["next"].as_array().map(Vec::len), Some(5), "{hand}");
 
     // A manual run requested on one node is started by the partition owner and is visible on all
     // nodes.

@@ -80,7 +80,7 @@ fn nodes_with_a_slow_network_lose_no_request_during_an_update_and_a_drain() {
             view["state"] == "done"
                 && view["ready"] == 2
                 && view["old"] == 0
-                && view["revision"] == 2
+                && view["release"] == 2
         });
         let mut node_index = None;
         cluster.until("the first node knows where one runs", || {

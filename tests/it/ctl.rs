@@ -2,7 +2,8 @@
 //! exit codes, which scripts rely on.
 
 use crate::support::daemon::Daemon;
-use crate::support::maelctl::{maelctl, maelctl_at, maelctl_with_input};
+use crate::support::maelctl::{expect, maelctl, maelctl_at, maelctl_with_input};
+use crate::support::workstation::{Workstation, assert_has};
 
 fn put_hello(daemon: &Daemon) {
     let command = format!("{} hello", env!("CARGO_BIN_EXE_maelstromd"));
@@ -68,9 +69,9 @@ fn a_component_can_be_managed_from_put_to_rm() {
     });
     let (code, nodes, _) = maelctl(&daemon, &["node", "ls"]);
     assert!(code == 0 && nodes.contains("alive"), "{nodes}");
-    assert_eq!(maelctl(&daemon, &["es", "disable", "web"]).0, 0);
+    assert_eq!(maelctl(&daemon, &["es", "pause", "web"]).0, 0);
     assert_eq!(daemon.get("h.localhost"), 404);
-    assert_eq!(maelctl(&daemon, &["es", "enable", "web"]).0, 0);
+    assert_eq!(maelctl(&daemon, &["es", "resume", "web"]).0, 0);
     assert_eq!(daemon.get("h.localhost"), 200);
     assert_eq!(maelctl(&daemon, &["comp", "rm", "hello"]).0, 0);
     let (_, _, hint) = maelctl(&daemon, &["es", "ls"]);
@@ -101,7 +102,7 @@ fn lists_show_which_components_and_sources_fail() {
             "/",
         ];
         assert_eq!(maelctl(&daemon, &args).0, 0);
-        assert_eq!(maelctl(&daemon, &["cron", "run", name]).0, 0);
+        assert_eq!(maelctl(&daemon, &["es", "run", name]).0, 0);
     }
     let has = |args: &[&str], name: &str, parts: &[&str]| {
         let (_, table, _) = maelctl(&daemon, args);
@@ -111,12 +112,11 @@ fn lists_show_which_components_and_sources_fail() {
     };
     daemon.until("schedules and their last runs are listed", || {
         has(
-            &["cron", "ls"],
+            &["es", "ls"],
             "well",
             &["@yearly", "hello", "enabled", "ok", "in "],
-        ) && has(&["cron", "ls"], "ill", &["broken", "failing", "failed"])
+        ) && has(&["es", "ls"], "ill", &["broken", "failing", "failed"])
     });
-    assert!(has(&["es", "ls"], "ill", &["failing"]));
     assert!(
         has(
             &["comp", "ls", "-o", "wide"],
@@ -334,12 +334,56 @@ fn show_output_round_trips_through_put_and_keeps_redacted_password() {
 }
 
 #[test]
-fn rollback_of_a_component_names_the_right_command() {
+fn project_rm_of_a_component_names_the_right_command() {
     let daemon = Daemon::start("process");
     put_hello(&daemon);
-    let (code, _, error) = maelctl(&daemon, &["rollback", "hello"]);
-    assert!(
-        code == 5 && error.contains("comp rollout undo hello"),
-        "{error}"
+    let (code, _, error) = maelctl(&daemon, &["project", "rm", "hello", "--yes"]);
+    assert!(code == 5 && error.contains("comp rm hello"), "{error}");
+}
+
+#[test]
+fn service_names_are_implied_in_the_directory_of_a_project() {
+    let (daemon, laptop) = (Daemon::start("process"), Workstation::new());
+    let run = |code: i32, line: &str| laptop.expect(code, &daemon, line);
+    laptop.write(
+        "compose.yaml",
+        "name: shop\nservices: {web: {image: nginx}}",
     );
+    run(0, "comp put shop-web --command true");
+    assert_has(&run(0, "comp show web"), &["shop-web"]);
+    assert_has(&run(0, "scale web 0-3"), &["component shop-web"]);
+    assert_has(&run(0, "explain web"), &["shop-web"]);
+    run(0, "secret put KEY=1 --component web");
+    assert_has(&run(0, "secret ls"), &["shop-web"]);
+    // Creating and removing take full names, and an existing name means itself.
+    run(5, "comp rm web");
+    run(0, "comp put web --command true");
+    assert_has(&run(0, "scale web 0-2"), &["component web"]);
+}
+
+#[test]
+fn destructive_commands_need_yes_without_a_terminal() {
+    let daemon = Daemon::start("process");
+    for line in [
+        "volume rm data",
+        "volume move data n1",
+        "node rm n1",
+        "queue purge web.async",
+        "backup rm",
+        "cluster rotate",
+    ] {
+        assert_has(&expect(2, &daemon, line), &["add --yes"]);
+    }
+}
+
+#[test]
+fn resume_ends_both_a_pause_and_a_hold() {
+    let daemon = Daemon::start("process");
+    put_hello(&daemon);
+    expect(0, &daemon, "es pause --hold web");
+    assert_has(&expect(0, &daemon, "es ls"), &["held"]);
+    expect(0, &daemon, "es pause web");
+    assert_has(&expect(0, &daemon, "es ls"), &["paused"]);
+    expect(0, &daemon, "es resume web");
+    assert_eq!(daemon.get("h.localhost"), 200);
 }

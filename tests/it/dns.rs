@@ -107,7 +107,7 @@ fn services_resolve_exactly_the_names_on_their_networks() {
     let image = TestImage::get();
     let (mut cluster, laptop) = (Cluster::start_of("dns", 2, "docker"), workstation(&image));
     let node = &cluster.nodes[0];
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     let running = || ["dns-client", "dns-web", "dns-hidden"].map(|name| instances(node, name));
     let before = running();
     let (client, replicas, hidden) = (&before[0][0], &before[1], &before[2][0]);
@@ -118,7 +118,7 @@ fn services_resolve_exactly_the_names_on_their_networks() {
     // A new service restarts no other, so its name can only come from DNS.
     assert!(!resolves("later"));
     laptop.edit("compose.yaml", "  hidden:", &format!("{LATER}  hidden:"));
-    let plan = laptop.expect(0, node, "apply");
+    let plan = laptop.expect(0, node, "deploy");
     assert!(!plan.contains("runs once"), "{plan}");
     assert_eq!(running(), before);
     node.until("the new name resolves", || resolves("later"));
@@ -179,7 +179,7 @@ fn services_resolve_exactly_the_names_on_their_networks() {
         "hostname: late,",
         "hostname: late, networks: [back],",
     );
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     node.until("the name is gone", || !resolves("later"));
     assert_ne!(shell(client, &fetch(&later)).0, 0);
 }
@@ -198,7 +198,7 @@ fn projects_that_share_a_network_name_meet_in_the_mesh() {
         let networks = json!({"default": {"external": true, "name": "proxy"}});
         let file = json!({"name": project, "services": {name: service}, "networks": networks});
         laptop.write("compose.yaml", &file.to_string());
-        laptop.expect(0, node, "apply");
+        laptop.expect(0, node, "deploy");
         instances(node, project).remove(0)
     };
     let web = apply(

@@ -86,7 +86,7 @@ fn a_drained_node_loses_its_instances_gets_no_new_ones_and_stays_drained_after_a
     let asked = &cluster.nodes[(old + 1) % 3];
     let (code, text) = maelctl(asked, &["node", "drain", &name, "--wait"]);
     assert!(
-        code == 0 && text.contains("draining, with no instances"),
+        code == 0 && text.contains("is drained"),
         "{code} {text}\n{}",
         cluster.logs()
     );

@@ -80,7 +80,7 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
     assert!(maelctl(&node, "es ls").contains("allowlist,basic-auth,bearer-auth"));
     assert!(maelctl(&node, "cfg ls").contains("event source "));
     assert_eq!(node.api("DELETE", "/v1/cfg/USERS", "").0, 409);
-    maelctl(&node, "cfg rm USERS --force");
+    maelctl(&node, "cfg rm --yes USERS --force");
     assert_eq!(send_request(&node, "10.0.0.1", "/count", ann).0, 401);
 }
 
@@ -104,7 +104,7 @@ fn rate_limited_client_gets_429_and_is_reported_while_others_are_served() {
 fn the_requests_of_a_source_on_hold_wait_until_it_is_resumed() {
     let node = node_with_app();
     maelctl(&node, "es put app -c app --http-host app.test");
-    maelctl(&node, "es hold app");
+    maelctl(&node, "es pause --hold app");
     assert!(maelctl(&node, "es ls").contains("held"));
     let window = std::time::Duration::from_millis(500);
     std::thread::scope(|scope| {
@@ -115,7 +115,7 @@ fn the_requests_of_a_source_on_hold_wait_until_it_is_resumed() {
         maelctl(&node, "es resume app");
         assert_eq!(request.join().expect("a thread"), 200);
 
-        maelctl(&node, "es hold app");
+        maelctl(&node, "es pause --hold app");
         let request = scope.spawn(|| node.get("app.test"));
         consistently(window, "the request is held", || !request.is_finished());
         maelctl(

@@ -105,7 +105,7 @@ fn image_built_on_the_node_survives_the_next_build() {
 
     remote("comp set web --image rebuilt --wait");
     assert_serves(node, "web", "second");
-    remote("comp rollout undo web --wait");
+    remote("rollback web --yes");
     assert_serves(node, "web", "first");
 }
 

@@ -214,7 +214,7 @@ fn changes_by_operators_and_their_effects_are_shown_with_a_reason() {
     );
     cluster.until("the old one is replaced", || {
         let events = events(other, "component=api");
-        has(&events, "rollout", "n0", "updating instances to revision 2")
+        has(&events, "rollout", "n0", "updating instances to release 2")
             && has(&events, "stopped", &name, "replaced by the current")
     });
     assert_eq!(maelctl(other, &["node", "drain", &name, "--wait"]).0, 0);
@@ -313,6 +313,6 @@ fn logs_and_metrics_say_that_a_retired_node_is_not_included() {
     };
     reports(9, "node n1 is stopped");
     assert_eq!(node.get_json("/v1/history")["missing"][0], "n1");
-    assert_eq!(maelctl(node, &["node", "rm", "n1"]).0, 0);
+    assert_eq!(maelctl(node, &["node", "rm", "n1", "--yes"]).0, 0);
     reports(0, "a node was removed");
 }

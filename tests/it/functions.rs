@@ -192,7 +192,7 @@ fn a_chalice_application_works_unchanged() {
         "compose.yaml",
         &json!({"name": "todos", "services": {"api": service}}).to_string(),
     );
-    laptop.expect(0, &daemon, "apply");
+    laptop.expect(0, &daemon, "deploy");
     let headers = "Origin: https://ui\r\nAccess-Control-Request-Method: PUT\r\n";
     for (line, expected, cors_headers) in [
         ("GET /", r#"{"hello":"world"}"#, 0),

@@ -374,7 +374,7 @@ fn rotation_replaces_certificate_keys_known_to_old_copies() {
             .filter(|key| key.contains("PUBLIC KEY"))
     };
     let before = key(&testbed.cluster.nodes[0]).expect("a key");
-    testbed.maelctl("cluster rotate", 0);
+    testbed.maelctl("cluster rotate --yes", 0);
     for node in &testbed.cluster.nodes {
         testbed.cluster.until("it has a new key", || {
             key(node).expect("https goes on") != before
@@ -479,7 +479,7 @@ fn custom_certificate_is_served_and_sessions_resume_on_another_node() {
             connect(one, "-sess_out").contains("New, TLSv1.2")
                 && connect(other, "-sess_in").contains("Reused, TLSv1.2")
         });
-    testbed.maelctl("cert rm *.own.test", 0);
+    testbed.maelctl("cert rm --yes *.own.test", 0);
     testbed.cluster.until("it is gone", || {
         testbed
             .curl(other, "https://a.own.test:PORT/", "own.pem")
@@ -552,7 +552,7 @@ fn rotation_deactivates_the_acme_account_known_to_old_copies() {
         new.1.starts_with("x.") && new != old
     };
     let stolen = testbed.cluster.kill_9(2);
-    testbed.maelctl("cluster rotate --grace 5s", 0);
+    testbed.maelctl("cluster rotate --grace 5s --yes", 0);
     testbed.cluster.until("the cluster has a new account", || {
         testbed.cluster.nodes.iter().all(is_replaced)
     });
@@ -693,7 +693,7 @@ fn lego_recipe_renews_a_wildcard_with_a_token_for_only_that_name() {
     );
     fs::write(testbed.file("provider"), provider).expect("written");
     fs::set_permissions(testbed.file("provider"), fs::Permissions::from_mode(0o755)).expect("set");
-    let mut blocks = include_str!("../../docs/guides/https.md").split("```");
+    let mut blocks = include_str!("../../docs/guides/ingress.md").split("```");
     let flags = format!(
         "exec --dns.disable-cp --dns.resolvers 127.0.0.1:{dns} --server https://127.0.0.1:{acme}/dir"
     );
@@ -768,7 +768,7 @@ fn apply_waits_for_certificates_and_warns_about_missing_ones() {
     }}}});
     fs::write(testbed.file("compose.yaml"), file.to_string()).expect("written");
     let output = testbed.maelctl(
-        &format!("apply --yes -f {}", testbed.file("compose.yaml")),
+        &format!("deploy --yes -f {}", testbed.file("compose.yaml")),
         0,
     );
     let warns = |host| output.contains(&format!("{host} has no valid certificate"));

@@ -33,7 +33,7 @@ services:
         let text = std::fs::read_to_string(laptop.path("out/runs")).expect("a file");
         ["once", "pair"].map(|name| text.matches(name).count())
     };
-    let apply = "apply -f project/compose.yaml --allow all";
+    let apply = "deploy -f project/compose.yaml --allow all";
     let node = &cluster.nodes[0];
     assert_has(&laptop.expect(0, node, apply), &["completed"]);
     node.until("both replicas complete", || completed(node, "pair") == 2);
@@ -44,7 +44,7 @@ services:
     assert_eq!(runs(), [1, 2]);
     laptop.edit("project/compose.yaml", "echo once", "echo newer");
     laptop.expect(0, node, apply);
-    laptop.expect(0, node, "rollback p");
+    laptop.expect(0, node, "rollback p --yes");
     assert_eq!(runs(), [1, 2], "a rollback repeats nothing");
     laptop.edit("project/compose.yaml", "echo newer", "echo once");
     laptop.edit("project/compose.yaml", "TOKEN=one", "TOKEN=two");
@@ -97,7 +97,7 @@ services:
     laptop.expect(
         0,
         &cluster.nodes[0],
-        "apply -f project/compose.yaml --allow all",
+        "deploy -f project/compose.yaml --allow all",
     );
     let mut seen = Vec::new();
     let mut next_container = |node: &Daemon| {
@@ -151,14 +151,14 @@ services:
   web: {image: 'sample-web:1', command: httpd -f -p 8080 -h /etc, ports: ['3000:3000', '8081:8080'], init: true, x-maelstrom: {http: {port: 3000}}}
 ";
     laptop.write("compose.yaml", file);
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
 
     assert!(TcpStream::connect((machines.hosts.site(0).host, 8081)).is_ok());
     assert_eq!(node.ask("p.localhost", "/passwd").0, 502);
     laptop.edit("compose.yaml", "-p 8080", "-p 3000");
     laptop.edit("compose.yaml", "{http:", "{start_timeout: 2s, http:");
     assert_has(
-        &laptop.expect(1, node, "apply"),
+        &laptop.expect(1, node, "deploy"),
         &["nothing is listening on port 8080"],
     );
 }
@@ -176,7 +176,7 @@ services:
 ";
     laptop.write("compose.yaml", file);
     laptop.write(".env", "PASSWORD=hunter2hunter2");
-    laptop.expect(0, node, "apply --detach --host p.test");
+    laptop.expect(0, node, "deploy --detach --host p.test");
     node.until("both causes are shown", || {
         let (_, text) = laptop.run(node, "project show p");
         assert!(

@@ -152,12 +152,12 @@ fn logs_can_be_filtered_by_run() {
     node.put("sources", "nightly", &schedule.to_string());
     let mut runs = Vec::new();
     for _ in 0..2 {
-        let run = output(&node, &["cron", "run", "nightly", "-o", "name"])
+        let run = output(&node, &["es", "run", "nightly", "-o", "name"])
             .trim()
             .to_owned();
         node.until("the run has ended", || {
             let log = output(&node, &["logs", "backup"]);
-            let history = output(&node, &["cron", "history", "nightly"]);
+            let history = output(&node, &["es", "show", "nightly"]);
             log.contains(&format!("I am {run}\n"))
                 && log.contains(&format!("run {run} ended"))
                 && !history.contains("running")

@@ -50,7 +50,7 @@ fn rollout(node: &Daemon) -> Value {
 fn until_replaced(node: &Daemon, revision: u32) {
     node.until("the new revision serves", || {
         let rollout = rollout(node);
-        rollout["state"] == "done" && rollout["revision"] == revision && rollout["ready"] != 0
+        rollout["state"] == "done" && rollout["release"] == revision && rollout["ready"] != 0
     });
 }
 
@@ -78,8 +78,8 @@ fn release_returning_500_is_rolled_back_and_leaves_no_open_problem() {
         problems.contains("rollback/api@")
     });
     assert!(problems(&cluster.nodes[2])["rollback/api"].is_null());
-    let history = node.get_json("/v1/components/api/revisions");
-    assert_eq!(history["items"][1]["outcome"], "failed", "{history}");
+    let history = node.get_json("/v1/projects/api/releases");
+    assert_eq!(history["items"][1]["state"], "failed", "{history}");
 }
 
 #[test]
@@ -117,8 +117,7 @@ fn release_that_fails_only_the_posts_of_one_client_is_rolled_back() {
     until_replaced(node, 1);
     put(node, 500, json!({"max": 1}));
     std::thread::scope(|scope| {
-        let waiting =
-            scope.spawn(|| maelctl(node, &["comp", "rollout", "status", "api", "--wait"]));
+        let waiting = scope.spawn(|| maelctl(node, &["project", "show", "api", "--wait"]));
         while !waiting.is_finished() {
             send_request(node, "GET", "/status/200", 1);
             send_request(node, "POST", "/release", 1);
@@ -126,7 +125,7 @@ fn release_that_fails_only_the_posts_of_one_client_is_rolled_back() {
         }
         let (code, text) = waiting.join().expect("it ends");
         assert!(
-            code == 1 && text.contains("rolled back to revision 1"),
+            code == 1 && text.contains("release 2") && text.contains("was rolled back"),
             "{text}"
         );
     });
@@ -145,7 +144,7 @@ fn consecutive_bad_releases_roll_back_to_the_good_one() {
         node.until("it is rolled back", || {
             send_request(node, "GET", "/release", 1);
             let rollout = rollout(node);
-            rollout["state"] == "rolled-back" && rollout["revision"] == rollback
+            rollout["state"] == "rolled-back" && rollout["release"] == rollback
         });
         node.until("only the first definition serves", || {
             send_request(node, "GET", "/release", 1) == 200 && node.states() == ["ready"]
@@ -174,7 +173,7 @@ fn job_with_failing_runs_is_reported_but_not_rolled_back() {
         problems(&node)["failed-run/often"].is_object()
     });
     consistently(Duration::from_secs(8), "the revision stays", || {
-        rollout(&node)["revision"] == 2
+        rollout(&node)["release"] == 2
     });
 }
 

@@ -156,7 +156,7 @@ fn releases_daemon_upgrades_and_scale_to_zero_send_no_alert() {
             "compose.yaml",
             &format!("{:#}", json!({"name": "shop", "services": services})),
         );
-        workstation.expect(0, node, "apply");
+        workstation.expect(0, node, "deploy");
     };
     let scale_from_and_to_zero = || {
         all_served(cluster, &[node.ask("on-demand", "/probe")]);

@@ -342,7 +342,7 @@ fn explain_shows_the_desired_count_its_reason_and_the_result_for_each_node() {
         refused.map(|node| node["refused"].clone()),
         Some(json!("does not match the constraint place!=n1"))
     );
-    let (code, text, _) = maelctl(&cluster.nodes[2], &["explain", "comp", "api"]);
+    let (code, text, _) = maelctl(&cluster.nodes[2], &["explain", "api"]);
     assert!(
         code == 0 && text.contains("2: the configured minimum"),
         "{text}"

@@ -89,7 +89,7 @@ fn published_ports_keep_client_addresses_and_their_bind_address() {
             "compose.yaml",
             &json!({"services": {"mail": mail}}).to_string(),
         );
-        laptop.expect(code, node, "apply -p p")
+        laptop.expect(code, node, "deploy -p p")
     };
     let plan = apply(0, 25);
     assert_has(
@@ -154,7 +154,7 @@ fn plan_rejects_a_tcp_source_on_a_port_that_the_release_publishes() {
 ";
     laptop.write("compose.yaml", file);
     assert_has(
-        &laptop.expect(6, &node, "diff -p p"),
+        &laptop.expect(6, &node, "deploy --dry-run -p p"),
         &["p-a publishes port 2222"],
     );
 }
@@ -176,7 +176,7 @@ fn own_proxy_gets_ports_80_and_443_unless_the_node_listens_on_them() {
     ] {
         let cluster = machines.cluster_with(1, &["--metrics", listener]);
         assert_has(
-            &laptop.expect(code, &cluster.nodes[0], "diff -p p"),
+            &laptop.expect(code, &cluster.nodes[0], "deploy --dry-run -p p"),
             expected,
         );
     }

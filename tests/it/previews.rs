@@ -23,10 +23,14 @@ fn preview_runs_beside_production_and_expires_without_its_deploying_node() {
         &cluster.nodes[0],
         "deploy --preview pr-1 --env-file preview.env",
     );
-    laptop.expect(0, node, "apply --detach");
+    laptop.expect(0, node, "deploy --detach");
     assert_has(
         &laptop.expect(0, node, deploy),
-        &["http://pr-1.shop.example", "will be deleted at"],
+        &[
+            "http://pr-1.shop.example",
+            "will be deleted at",
+            "is disabled in a preview",
+        ],
     );
     assert_has(
         &node.ask("pr-1.shop.example", "/env").1,
@@ -45,7 +49,7 @@ fn preview_runs_beside_production_and_expires_without_its_deploying_node() {
         &["is isolated"],
     );
     assert_has(
-        &laptop.run(node, "apply -p shop--pr-1").1,
+        &laptop.run(node, "deploy -p shop--pr-1").1,
         &["is a preview"],
     );
     laptop.expect(0, node, "project show shop --wait");
@@ -54,10 +58,9 @@ fn preview_runs_beside_production_and_expires_without_its_deploying_node() {
     let first = expiry(node);
     cluster.routed_everywhere("shop-web");
     cluster.routed_everywhere("shop--pr-1-web");
-    assert_has(
-        &laptop.expect(0, node, &format!("{deploy} --ttl 5s")),
-        &["no changes"],
-    );
+    let renewal = laptop.expect(0, node, &format!("{deploy} --ttl 5s"));
+    assert_has(&renewal, &["no changes"]);
+    assert!(!renewal.contains("is disabled"), "{renewal}");
     cluster.until("the TTL has replicated", || {
         expiry(&cluster.nodes[1]) != first
     });
@@ -165,10 +168,13 @@ services:
     };
     assert_eq!(volumes(), 2);
 
-    run("project rm p--a");
+    run("project rm p--a --yes");
     // A plan is refused while a volume or snapshot of that name is recorded.
     node.until("the name is free", || {
-        laptop.run(node, "diff -f p/compose.yaml --preview a").0 == 3
+        laptop
+            .run(node, "deploy --dry-run -f p/compose.yaml --preview a")
+            .0
+            == 3
     });
     assert_eq!(volumes(), 0);
     assert_eq!(node.ask("p.example", "/log").1.lines().last(), Some("p"));

@@ -1,10 +1,10 @@
 //! Project releases with the process runtime: planning, undo and failure handling.
 
 use std::collections::VecDeque;
-use std::io::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::support::cluster::Cluster;
@@ -74,16 +74,16 @@ services:
     );
     laptop.write(".env", "IN_COMMAND=a\nWITH_DEFAULT=b\nPASSED=c\n");
     laptop.write("extra.env", "API_TOKEN=d\n");
-    let mut first = laptop.command("apply");
+    let mut first = laptop.command("deploy");
     first.env("MAEL_NODE", maelctl::address(node));
     let (code, text) = outcome(first.envs([("IN_URL", "hush"), ("ONE_OFF", "2")]));
     assert_eq!(code, 0, "{text}");
 
     laptop.write("extra.env", "API_TOKEN=\n");
-    assert_has(&laptop.expect(1, node, "apply"), &["--unset API_TOKEN"]);
+    assert_has(&laptop.expect(1, node, "deploy"), &["--unset API_TOKEN"]);
     laptop.write(".env", "WITH_DEFAULT=\n");
     std::fs::remove_file(laptop.path("extra.env")).expect("a file");
-    let refusal = laptop.expect(1, node, "apply --yes");
+    let refusal = laptop.expect(1, node, "deploy --yes");
     assert_has(
         &refusal,
         &[
@@ -99,11 +99,11 @@ services:
     laptop.expect(
         0,
         node,
-        "apply --unset IN_COMMAND,extra.env,IN_URL,WITH_DEFAULT,PASSED",
+        "deploy --unset IN_COMMAND,extra.env,IN_URL,WITH_DEFAULT,PASSED",
     );
-    assert_has(&laptop.expect(0, node, "apply"), &["no changes"]);
-    laptop.expect(0, node, "rollback shop");
-    assert_has(&laptop.expect(1, node, "apply"), &["--unset IN_URL"]);
+    assert_has(&laptop.expect(0, node, "deploy"), &["no changes"]);
+    laptop.expect(0, node, "rollback shop --yes");
+    assert_has(&laptop.expect(1, node, "deploy"), &["--unset IN_URL"]);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn everyday_commands_take_a_project_and_follow_its_dependencies() {
     // Make the dependency order differ from the alphabetical one.
     laptop.edit("compose.yaml", "api:", "zone:");
     laptop.edit("compose.yaml", "[api]", "[zone]");
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     let other = serde_json::json!({"command": [sample::testapp()]});
     node.put("components", "shop-other", &other.to_string());
     laptop.expect(0, node, "start shop-other --wait");
@@ -136,7 +136,7 @@ fn everyday_commands_take_a_project_and_follow_its_dependencies() {
         assert_eq!(node.get("shop.example"), 200);
     }
     assert_eq!(runs(&laptop), 1);
-    assert_has(&laptop.expect(0, node, "apply"), &["no changes"]);
+    assert_has(&laptop.expect(0, node, "deploy"), &["no changes"]);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn a_start_from_zero_wakes_dependencies_first_and_reruns_no_job() {
             &format!("[sh, -c, '{script}']\n    {next}"),
         );
     }
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     for name in ["shop-web", "shop-api"] {
         let patch = r#"{"instances": {"min": 0}, "idle": {"stop": "2s"}}"#;
         let (status, text) = node.api("PATCH", &format!("/v1/components/{name}"), patch);
@@ -186,27 +186,27 @@ fn release_is_planned_applied_once_and_undone_but_keeps_its_current_secrets() {
         &format!("expose: [8080]\n    {check}"),
     );
     assert_has(
-        &laptop.expect(3, node, "diff"),
+        &laptop.expect(3, node, "deploy --dry-run"),
         &["+ create component shop-web", "http://shop.example/"],
     );
     laptop.expect(5, node, "project show shop");
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     assert_eq!(node.get("shop.example"), 200);
-    assert_has(&laptop.expect(0, node, "apply"), &["no changes"]);
+    assert_has(&laptop.expect(0, node, "deploy"), &["no changes"]);
     assert_has(
-        &laptop.expect(5, node, "project undo shop"),
+        &laptop.expect(5, node, "rollback shop --yes"),
         &["no earlier release"],
     );
     assert_eq!(runs(&laptop), 1);
 
     laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
     laptop.write(".env", "TOKEN=second-secret\n");
-    let mut output = laptop.expect(0, node, "apply");
+    let mut output = laptop.expect(0, node, "deploy");
     assert_has(
         &output,
         &[
             "secret API_TOKEN",
-            "> run    component shop-migrate",
+            "> run    shop-migrate",
             "the new one starts first",
         ],
     );
@@ -216,7 +216,7 @@ fn release_is_planned_applied_once_and_undone_but_keeps_its_current_secrets() {
     node.until("its check gets the secret", || {
         std::fs::read_to_string(&arguments).is_ok_and(has_argument)
     });
-    output += &laptop.expect(0, node, "rollback shop");
+    output += &laptop.expect(0, node, "rollback shop --yes");
     assert_has(&output, &["keep their current values: API_TOKEN"]);
     assert_eq!((token(), runs(&laptop)), ("second-secret\n".to_owned(), 2));
     assert_eq!(
@@ -237,21 +237,84 @@ fn release_is_planned_applied_once_and_undone_but_keeps_its_current_secrets() {
         &laptop.expect(0, node, "cfg put --secret API_TOKEN=third"),
         &["project shop sets API_TOKEN itself, and ignores this value"],
     );
-    laptop.expect(0, node, "delete");
+    laptop.expect(0, node, "project rm --yes");
     assert_has(&laptop.expect(0, node, "comp ls"), &["no components"]);
+}
+
+#[test]
+fn a_release_prints_one_line_per_service_and_only_new_notes() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    let db =
+        "  db: {command: sleep 600, ports: ['5432:5432'], x-maelstrom: {kind: worker}}\n  web:";
+    laptop.edit("compose.yaml", "  web:", db);
+    let note = "port 5432 is not published";
+    assert_has(&laptop.expect(0, node, "deploy"), &[note]);
+
+    laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
+    assert_has(&laptop.expect(3, node, "deploy --dry-run"), &[note]);
+    let output = laptop.expect(0, node, "deploy");
+
+    assert!(!output.contains("note:"), "{output}");
+    assert!(!output.contains("shop-db"), "{output}");
+    for service in ["shop-api: ", "shop-migrate: ", "shop-web: "] {
+        let lines = output.lines().filter(|line| line.starts_with(service));
+        assert_eq!(lines.count(), 1, "{output}");
+    }
+    assert!(output.lines().count() <= 12, "{output}");
+    let last = output.lines().next_back().expect("a line");
+    assert_has(last, &["http://shop.example"]);
+
+    laptop.edit("compose.yaml", "5432:5432", "6379:6379");
+    assert_has(&laptop.expect(0, node, "deploy"), &["port 6379 is not"]);
+}
+
+#[test]
+fn a_warning_about_the_cluster_is_repeated_by_each_deployment() {
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let deploy = |service: &str, version: u32| {
+        let job = format!("{{command: echo {version}, x-maelstrom: {{kind: job}}}}");
+        laptop.write(
+            "compose.yaml",
+            &format!("name: p\nservices: {{{service}: {job}}}"),
+        );
+        laptop.expect(0, node, "deploy")
+    };
+    deploy("old", 1);
+    for version in [2, 3] {
+        assert_has(&deploy("new", version), &["p-old is no longer in"]);
+    }
+}
+
+#[test]
+fn a_slow_start_is_not_called_failing() {
+    let (node, laptop) = (&Daemon::start("process"), shop());
+    let check = format!(
+        "healthcheck: {{test: 'test -e {}'}}",
+        laptop.path("up").display()
+    );
+    laptop.edit("compose.yaml", "expose: [8080]", &check);
+    laptop.expect(0, node, "deploy --detach");
+    node.until("the reason is shown", || {
+        let view = node.get_json("/v1/projects/shop");
+        let state = view["components"]["shop-api"].to_string();
+        assert!(!state.contains("failing to start"), "{view}");
+        state.contains("not ready yet: ")
+    });
 }
 
 #[test]
 fn one_failing_component_rolls_back_all_and_prints_its_log_tail() {
     let (node, laptop) = (&Daemon::start("process"), shop());
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
-    let broken =
-        "  late:\n    command: [sh, -c, 'echo no database; exit 3']\n    depends_on: [web]\n  web:";
+    let broken = "  late:\n    command: [sh, -c, 'seq 50; echo no database; exit 3']\n    depends_on: [web]\n  web:";
     laptop.edit("compose.yaml", "  web:", broken);
+    let output = laptop.expect(1, node, "deploy");
+    assert!(output.lines().count() <= 24, "{output}");
     assert_has(
-        &laptop.expect(1, node, "apply"),
+        &output,
         &[
+            "maelctl logs shop-late",
             "| no database",
             "shop-late",
             "exited with code 3",
@@ -284,14 +347,14 @@ fn apply_runs_the_before_job_ahead_of_each_new_version() {
         "",
     );
     laptop.edit("compose.yaml", "{http:", "{before: shop-migrate, http:");
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     assert_eq!(runs(&laptop), 1);
 
     std::fs::remove_file(laptop.path("go")).expect("removed");
     laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
     assert_has(
-        &laptop.expect(0, node, "apply --detach"),
-        &["> run    component shop-migrate"],
+        &laptop.expect(0, node, "deploy --detach"),
+        &["> run    shop-migrate"],
     );
     node.until("the job runs", || runs(&laptop) == 2);
     assert_eq!(version(node, "shop-web"), "1");
@@ -300,28 +363,47 @@ fn apply_runs_the_before_job_ahead_of_each_new_version() {
 
     laptop.edit("compose.yaml", "VERSION: '2'", "VERSION: '3'");
     laptop.edit("compose.yaml", "before: shop-migrate", "before: external");
-    assert_has(&laptop.expect(1, node, "apply"), &["does not exist"]);
+    assert_has(&laptop.expect(1, node, "deploy"), &["does not exist"]);
     laptop.expect(0, node, "comp put external --kind job --command false");
     assert_has(
-        &laptop.expect(1, node, "apply"),
+        &laptop.expect(1, node, "deploy"),
         &["external: the job exited with code 1"],
     );
     assert_eq!(version(node, "shop-web"), "2");
 }
 
 #[test]
-fn a_revision_that_a_new_secret_supersedes_keeps_its_definition_and_time() {
+fn the_services_of_a_project_have_no_releases_of_their_own() {
     let (node, laptop) = (&Daemon::start("process"), shop());
-    laptop.expect(0, node, "apply");
-    let revisions = || node.get_json("/v1/components/shop-api/revisions")["items"].clone();
-    let first = revisions()[0].clone();
-    laptop.write(".env", "TOKEN=second-secret\n");
-    laptop.expect(0, node, "apply");
-    laptop.expect(0, node, "comp set shop-api --env VERSION=2");
-    let all = revisions();
-    assert_eq!(all[2]["definition"], first["definition"], "{all}");
-    assert_eq!(all[2]["at"], first["at"], "{all}");
-    assert_ne!(all[1]["at"], first["at"], "{all}");
+    laptop.expect(0, node, "deploy");
+    let note = "the next `maelctl deploy` of project shop overwrites this change";
+    assert_has(
+        &laptop.expect(0, node, "comp set shop-api --env VERSION=3"),
+        &[note],
+    );
+    assert!(!laptop.expect(0, node, "restart shop-api").contains(note));
+    for command in ["rollback", "project show", "project rm"] {
+        let refusal = laptop.expect(5, node, &format!("{command} shop-api"));
+        assert_has(&refusal, &["is a service of project shop"]);
+        assert!(!refusal.contains("rollback"), "{refusal}");
+    }
+
+    // This is the component's fourth definition.
+    laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
+    laptop.expect(0, node, "deploy");
+    let events = laptop.expect(0, node, "events --component shop-api");
+    assert_has(&events, &["updating instances to release 2"]);
+    assert!(
+        !events.contains("release 4") && !events.contains("revision"),
+        "{events}"
+    );
+
+    // The project is implied by the directory.
+    laptop.expect(0, node, "rollback --yes");
+    assert_has(
+        &laptop.expect(0, node, "project show"),
+        &["http://shop.example", "shop-web", "(rollback to 1)"],
+    );
 }
 
 #[test]
@@ -342,15 +424,11 @@ fn the_history_lists_releases_and_each_undo_goes_further_back() {
         (" --to 9", 5, "1"),
         (" --to 3", 0, "3"),
     ] {
-        laptop.expect(code, node, &format!("project undo p{flags}"));
+        laptop.expect(code, node, &format!("rollback p --yes{flags}"));
         assert_eq!(version(node, "p-a"), expected);
-        if expected == "1" {
-            // The component's own history must not offer an undone revision either.
-            laptop.expect(5, node, "comp rollout undo p-a");
-        }
     }
     assert_has(
-        &laptop.expect(0, node, "project history p"),
+        &laptop.expect(0, node, "project show p"),
         &["current, done (rollback to 3)", "c0ffee1"],
     );
     let newest = &node.get_json("/v1/projects/p/releases")["items"][0];
@@ -364,15 +442,24 @@ fn a_waiting_release_names_its_job_and_an_unchanged_service_without_a_node() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     let db = "  db:\n    command: sleep 600\n    x-maelstrom: {kind: worker, instances: {min: 0}, constraints: [disk=ssd]}\n  web:";
     laptop.edit("compose.yaml", "  web:", db);
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     std::fs::remove_file(laptop.path("go")).expect("removed");
     laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
-    laptop.expect(0, node, "apply --detach");
-    node.until("both reasons are printed", || {
-        let output = laptop.expect(7, node, "project show shop --wait --timeout 5s");
-        output.contains("waiting: shop-migrate: the job is running")
-            && output.contains("waiting: shop-db: no node can run the component")
-    });
+    laptop.expect(0, node, "deploy --detach");
+    let mut command = laptop.command("project show shop --wait --timeout 2m");
+    command.env("MAEL_NODE", maelctl::address(node));
+    let mut child = command.stderr(Stdio::piped()).spawn().expect("it runs");
+    let mut lines = BufReader::new(child.stderr.take().expect("a pipe")).lines();
+    let mut missing = vec![
+        "waiting: shop-migrate: the job is running",
+        "waiting: shop-db: no node can run the component",
+    ];
+    while !missing.is_empty() {
+        let line = lines.next().expect("both reasons").expect("text");
+        missing.retain(|reason| !line.starts_with(reason));
+    }
+    child.kill().expect("killed");
+    child.wait().expect("it ends");
     laptop.write("go", "");
 }
 
@@ -401,7 +488,7 @@ fn errors_after_a_release_is_done_roll_nothing_back_and_the_problem_names_the_re
     let (node, laptop) = (&Daemon::start("process"), Workstation::new());
     for status in [200, 500] {
         write_site(&laptop, status, &[]);
-        laptop.expect(0, node, "apply");
+        laptop.expect(0, node, "deploy");
     }
 
     node.until("the errors are a problem", || {
@@ -421,10 +508,10 @@ fn errors_after_a_release_is_done_roll_nothing_back_and_the_problem_names_the_re
 fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
     let (node, laptop) = (&Daemon::start("process"), Workstation::new());
     write_site(&laptop, 200, &["worker", "pruned"]);
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     write_site(&laptop, 500, &["worker", "added"]);
     std::thread::scope(|scope| {
-        let apply = scope.spawn(|| laptop.expect(1, node, "apply --prune"));
+        let apply = scope.spawn(|| laptop.expect(1, node, "deploy --prune"));
         while !apply.is_finished() {
             node.ask("api.localhost", "/release");
             std::thread::sleep(maelstrom::deploy::release::MIN_READY_TIME / 30);
@@ -440,11 +527,11 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
 fn apply_fails_if_the_release_hangs_and_clients_give_up() {
     let (node, laptop) = (&Daemon::start("process"), Workstation::new());
     write_site(&laptop, 200, &[]);
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     assert_eq!(node.ask("api.localhost", "/release").0, 200);
     write_site(&laptop, 0, &[]);
     std::thread::scope(|scope| {
-        let apply = scope.spawn(|| laptop.expect(1, node, "apply"));
+        let apply = scope.spawn(|| laptop.expect(1, node, "deploy"));
         let mut clients = VecDeque::new();
         while !apply.is_finished() {
             let mut client = TcpStream::connect(node.http).expect("a connection");
@@ -468,7 +555,7 @@ fn a_project_release_and_a_component_change_with_a_migration_exclude_each_other(
         node.api("PATCH", "/v1/components/shop-api", patch)
     };
     std::fs::remove_file(laptop.path("go")).expect("removed");
-    laptop.expect(0, node, "apply --detach");
+    laptop.expect(0, node, "deploy --detach");
     node.until("the job runs", || runs(&laptop) == 1);
     assert_has(
         &change().1,
@@ -493,7 +580,7 @@ fn a_project_release_and_a_component_change_with_a_migration_exclude_each_other(
         let change = scope.spawn(change);
         node.until("the job runs again", || runs(&laptop) == 2);
         assert_has(
-            &laptop.expect(6, node, "apply"),
+            &laptop.expect(6, node, "deploy"),
             &["component shop-api is locked by another deploy"],
         );
         laptop.write("go", "");
@@ -506,7 +593,7 @@ fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
     let (node, laptop) = (&Daemon::start("process"), shop());
     laptop.expect(0, node, "comp put shop-api --command by-hand");
     assert_has(
-        &laptop.expect(6, node, "apply"),
+        &laptop.expect(6, node, "deploy"),
         &["shop-api already exists"],
     );
     laptop.expect(0, node, "comp rm shop-api");
@@ -516,28 +603,28 @@ fn a_project_touches_only_what_it_has_put_and_prunes_only_if_asked() {
         "  web:",
         "  old-x:\n    command: sleep 600\n  web:",
     );
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     laptop.write(
         "other.yaml",
         "name: shop-old\nservices: {x: {command: sleep 600}}",
     );
     assert_has(
-        &laptop.expect(6, node, "apply -f other.yaml"),
+        &laptop.expect(6, node, "deploy -f other.yaml"),
         &["shop-old-x belongs to project shop"],
     );
     assert_has(
-        &laptop.expect(6, node, "apply -p second"),
+        &laptop.expect(6, node, "deploy -p second"),
         &["http://shop.example/ is already used"],
     );
 
     laptop.edit("compose.yaml", "  old-x:\n    command: sleep 600\n", "");
     assert_has(
-        &laptop.expect(0, node, "apply"),
+        &laptop.expect(0, node, "deploy"),
         &["remove it with `--prune`", "no changes"],
     );
     assert_has(
-        &laptop.expect(0, node, "apply --prune"),
-        &["- remove component shop-old-x"],
+        &laptop.expect(0, node, "deploy --prune"),
+        &["- remove shop-old-x"],
     );
     let names = laptop.expect(0, node, "comp ls -o name");
     assert_eq!(names, "shop-api\nshop-migrate\nshop-other\nshop-web\n");
@@ -572,10 +659,10 @@ fn release_survives_loss_of_client_and_node_and_excludes_a_second_client() {
         "    depends_on: [api]",
         "    depends_on: [api]\n    x-maelstrom: {constraints: [node=n2]}",
     );
-    laptop.expect(0, &cluster.nodes[0], "apply --detach");
+    laptop.expect(0, &cluster.nodes[0], "deploy --detach");
     cluster.nodes[0].until("the job runs", || runs(&laptop) == 1);
     assert_has(
-        &laptop.expect(6, &cluster.nodes[1], "apply"),
+        &laptop.expect(6, &cluster.nodes[1], "deploy"),
         &["release 1 of project shop has been in progress"],
     );
     let _data = cluster.nodes.remove(0).kill_9();
@@ -592,10 +679,10 @@ fn release_survives_loss_of_client_and_node_and_excludes_a_second_client() {
 
     std::fs::remove_file(laptop.path("go")).expect("removed");
     laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
-    laptop.expect(0, &cluster.nodes[0], "apply --detach");
+    laptop.expect(0, &cluster.nodes[0], "deploy --detach");
     cluster.nodes[0].until("the job runs again", || runs(&laptop) == 2);
     assert_has(
-        &laptop.expect(0, &cluster.nodes[1], "project undo shop"),
+        &laptop.expect(0, &cluster.nodes[1], "rollback shop --yes"),
         &["release 2 was rolled back"],
     );
     assert_eq!(version(&cluster.nodes[1], "shop-api"), "1");
@@ -609,7 +696,7 @@ fn a_release_fails_over_when_the_disk_of_its_node_is_full() {
     let (full, healthy) = (&cluster.nodes[0], &cluster.nodes[1]);
     laptop.expect(0, full, "node cordon n0");
     std::fs::remove_file(laptop.path("go")).expect("removed");
-    laptop.expect(0, full, "apply --detach");
+    laptop.expect(0, full, "deploy --detach");
     cluster.until("the job runs", || runs(&laptop) == 1);
 
     disks.fill(&cluster, 0);
@@ -621,8 +708,8 @@ fn a_release_fails_over_when_the_disk_of_its_node_is_full() {
     laptop.expect(0, healthy, "project show shop --wait");
     assert_eq!((healthy.get("shop.example"), runs(&laptop)), (200, 1));
     laptop.edit("compose.yaml", "VERSION: '1'", "VERSION: '2'");
-    laptop.expect(0, healthy, "apply");
-    laptop.expect(0, healthy, "project undo shop");
+    laptop.expect(0, healthy, "deploy");
+    laptop.expect(0, healthy, "rollback shop --yes");
     assert_eq!(version(healthy, "shop-web"), "1");
 }
 
@@ -637,7 +724,7 @@ fn instances_leave_a_node_with_a_full_disk_so_that_releases_finish() {
         Vec::from_iter(instances.map(|instance| instance["node"].clone()))
     };
     write_site(&laptop, 200, &["worker"]);
-    laptop.expect(0, &cluster.nodes[0], "apply");
+    laptop.expect(0, &cluster.nodes[0], "deploy");
     let host = hosts(&cluster.nodes[0]).remove(0);
     let full = ["n0", "n1", "n2"]
         .iter()
@@ -652,7 +739,7 @@ fn instances_leave_a_node_with_a_full_disk_so_that_releases_finish() {
         healthy.get_json(&format!("/v1/nodes/n{full}"))["disk_pressure"] == true
     });
     write_site(&laptop, 204, &["worker"]);
-    laptop.expect(0, healthy, "apply");
+    laptop.expect(0, healthy, "deploy");
     for node in &cluster.nodes {
         assert_eq!(node.ask("api.localhost", "/release").0, 204);
     }
@@ -667,7 +754,7 @@ services:
 ";
     laptop.write("compose.yaml", file);
     let first = &cluster.nodes[0];
-    laptop.expect(0, first, "apply");
+    laptop.expect(0, first, "deploy");
     let agents = || {
         let all = first.instances().into_iter();
         let all = all.filter(|one| one["component"] == "each-agent" && one["state"] == "ready");
@@ -755,7 +842,7 @@ fn context_uses_first_reachable_node_with_one_ssh_session_per_release() {
     laptop.write("ssh/path", "/nowhere");
     let (code, text) = run(&format!("context add prod {url}"));
     assert!(
-        code == 8 && text.contains("maelctl is not installed on the remote host"),
+        code == 8 && text.contains("`maelctl` is not installed on the remote host"),
         "{code} {text}"
     );
     let programs = std::path::Path::new(env!("CARGO_BIN_EXE_maelctl")).with_file_name("");
@@ -771,7 +858,7 @@ fn context_uses_first_reachable_node_with_one_ssh_session_per_release() {
     );
     assert_eq!(run("context use prod").0, 0);
     laptop.write("ssh/calls", "");
-    assert_has(&run("apply").1, &["release 1 is done"]);
+    assert_has(&run("deploy").1, &["release 1 is done"]);
     let calls = std::fs::read_to_string(laptop.path("ssh/calls")).expect("a file");
     assert_eq!(calls.matches("n1.example").count(), 1, "{calls}");
     assert_eq!(
@@ -786,6 +873,6 @@ fn context_uses_first_reachable_node_with_one_ssh_session_per_release() {
         .1,
         "shop\n"
     );
-    assert_eq!(run("context rm prod").0, 0);
+    assert_eq!(run("context rm --yes prod").0, 0);
     assert_eq!(run("context ls -o name").1, "default\n");
 }

@@ -43,21 +43,10 @@ fn state(node: &Daemon) -> String {
         .to_owned()
 }
 
-/// Number, reason and outcome of each revision, newest first.
-fn history(node: &Daemon) -> Vec<(u64, String, String)> {
-    let list = node.get_json("/v1/components/api/revisions");
-    let text = |item: &Value, key: &str| item[key].as_str().unwrap_or_default().to_owned();
-    let items = list["items"].as_array().cloned().unwrap_or_default();
-    items
-        .iter()
-        .map(|item| {
-            (
-                item["revision"].as_u64().unwrap_or(0),
-                text(item, "reason"),
-                text(item, "outcome"),
-            )
-        })
-        .collect()
+/// The releases of the component, newest first.
+fn history(node: &Daemon) -> Vec<Value> {
+    let list = node.get_json("/v1/projects/api/releases");
+    list["items"].as_array().cloned().unwrap_or_default()
 }
 
 fn start(test: &str) -> Cluster {
@@ -81,22 +70,18 @@ fn a_failing_definition_is_rolled_back_while_the_previous_one_serves_every_reque
             cluster.nodes.iter().all(|node| {
                 let view = rollout(node);
                 view["state"] == "rolled-back"
-                    && view["revision"] == number
+                    && view["release"] == number
                     && view["ready"] == 1
                     && view["old"] == 0
             })
         });
         let history = history(&cluster.nodes[1]);
-        assert_eq!(
-            (history[0].0, history[0].1.contains(reason)),
-            (number, true),
-            "{history:?}"
-        );
-        assert_eq!(
-            (history[1].0, history[1].2.as_str()),
-            (number - 1, "failed"),
-            "{history:?}"
-        );
+        assert_eq!(history[0]["number"], number, "{history:?}");
+        assert_eq!(history[0]["undo_to"], number - 2, "{history:?}");
+        assert_eq!(history[1]["number"], number - 1, "{history:?}");
+        assert_eq!(history[1]["state"], "failed", "{history:?}");
+        let problem = history[1]["problem"].to_string();
+        assert!(problem.contains(reason), "{problem}");
         let env = cluster.nodes[2].ask("api.localhost", "/env").1;
         assert!(env.contains("MARK=1"), "{env}");
     };
@@ -105,13 +90,13 @@ fn a_failing_definition_is_rolled_back_while_the_previous_one_serves_every_reque
             &cluster.nodes[0],
             json!({"env": {"MARK": "2", "EXIT_AT_ONCE": "7"}}),
         );
-        rolled_back(3, "rollback of revision 2 to revision 1: ");
+        rolled_back(3, "api: ");
         // Deploy a revision that runs but never passes its health check.
         put(
             &cluster.nodes[1],
             json!({"env": {"MARK": "3"}, "health": "/status/500", "start_timeout": "300ms"}),
         );
-        rolled_back(5, "rollback of revision 4 to revision 3: ");
+        rolled_back(5, "api: ");
         // Deploy a revision that is still starting when the rollout deadline expires.
         put(
             &cluster.nodes[2],
@@ -121,7 +106,7 @@ fn a_failing_definition_is_rolled_back_while_the_previous_one_serves_every_reque
         // Deploy a revision that opens its port and then fails to load.
         let broken = json!({"env": {"MARK": "5", "FAILS_TO_LOAD": "400"}});
         put(&cluster.nodes[0], broken);
-        rolled_back(9, "rollback of revision 8 to revision 7: ");
+        rolled_back(9, "api: ");
     });
     all_served(&cluster, &responses);
 }
@@ -197,19 +182,16 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
     let numbers = |node: &Daemon| {
         history(node)
             .into_iter()
-            .map(|(number, ..)| number)
+            .map(|release| release["number"].as_u64().unwrap_or(0))
             .collect::<Vec<_>>()
     };
     cluster
         .nodes
         .iter()
         .for_each(|node| assert_eq!(numbers(node), [3, 2, 1]));
-    let (code, text) = maelctl(
-        &cluster.nodes[0],
-        &["comp", "rollout", "undo", "api", "--wait"],
-    );
+    let (code, text) = maelctl(&cluster.nodes[0], &["rollback", "api", "--yes"]);
     assert!(
-        code == 0 && text.contains("rollback to revision 2"),
+        code == 0 && text.contains("rolls back to release 2") && text.contains("release 4"),
         "{code} {text}\n{}",
         cluster.logs()
     );
@@ -222,7 +204,7 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
     all_have(&cluster, 4);
     let (code, text) = maelctl(
         &cluster.nodes[1],
-        &["comp", "rollout", "undo", "api", "--to", "1", "--wait"],
+        &["rollback", "api", "--yes", "--to", "1"],
     );
     assert_eq!(code, 0, "{text}");
     assert!(
@@ -232,30 +214,26 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
             .contains("MARK=1")
     );
     all_have(&cluster, 5);
-    let (code, text) = maelctl(
-        &cluster.nodes[1],
-        &["comp", "rollout", "history", "api", "-o", "json"],
-    );
-    let list = first_json(&text);
-    let newest = &list["items"][0];
+    let (code, text) = maelctl(&cluster.nodes[1], &["project", "show", "api", "-o", "json"]);
+    let newest = &first_json(&text)["releases"][0];
     assert_eq!(
-        (code, &newest["revision"], &newest["in_force"]),
+        (code, &newest["number"], &newest["current"]),
         (0, &json!(5), &json!(true)),
         "{text}"
     );
-    assert_eq!(newest["definition"]["env"], json!({"MARK": "1"}), "{text}");
+    assert_eq!(newest["undo_to"], 1, "{text}");
     let (code, text) = maelctl(
         &cluster.nodes[2],
-        &["comp", "rollout", "undo", "api", "--to", "9"],
+        &["rollback", "api", "--yes", "--to", "9"],
     );
     assert!(
-        code == 5 && text.contains("has no revision 9; available revisions: 1, 2, 3, 4, 5"),
+        code == 5 && text.contains("has no release 9; available releases: 1, 2, 3, 4, 5"),
         "{code} {text}"
     );
     assert_eq!(maelctl(&cluster.nodes[2], &["comp", "rm", "api"]).0, 0);
-    let (code, text) = maelctl(&cluster.nodes[2], &["comp", "rollout", "status", "api"]);
+    let (code, text) = maelctl(&cluster.nodes[2], &["project", "show", "api"]);
     assert!(
-        code == 5 && text.contains("component api does not exist"),
+        code == 5 && text.contains("project api does not exist"),
         "{code} {text}"
     );
     put(&cluster.nodes[2], json!({}));
@@ -264,9 +242,9 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
         [1],
         "a new component begins anew"
     );
-    let (code, text) = maelctl(&cluster.nodes[2], &["comp", "rollout", "undo", "api"]);
+    let (code, text) = maelctl(&cluster.nodes[2], &["rollback", "api", "--yes"]);
     assert!(
-        code == 5 && text.contains("that differs from revision 1"),
+        code == 5 && text.contains("that differs from release 1"),
         "{code} {text}"
     );
 }
@@ -293,7 +271,7 @@ fn put_with_wait_ends_with_the_exit_code_that_scripts_expect() {
     let (code, text) = put(&["-o", "json"]);
     let view = first_json(&text);
     assert_eq!(
-        (code, &view["state"], &view["revision"]),
+        (code, &view["state"], &view["release"]),
         (0, &json!("done"), &json!(1)),
         "{text}"
     );
@@ -304,16 +282,21 @@ fn put_with_wait_ends_with_the_exit_code_that_scripts_expect() {
     );
     let (code, text) = put(&["--env", "EXIT_AT_ONCE=3", "--rollback", "false"]);
     assert!(
-        code == 1 && text.contains("revision 3 failed") && text.contains("3 start attempts failed"),
+        code == 1 && text.contains("release 3 failed") && text.contains("3 start attempts failed"),
         "{code} {text}"
     );
     let (code, text) = put(&["--env", "EXIT_AT_ONCE=4"]);
     assert!(
-        code == 1 && text.contains("revision 4 failed and was rolled back to revision 1"),
+        code == 1 && text.contains("release 4 failed and was rolled back to release 1"),
         "{code} {text}"
     );
-    let (code, text) = maelctl(&daemon, &["comp", "rollout", "status", "api"]);
-    assert!(code == 1 && text.contains("rolled-back"), "{code} {text}");
+    let (code, text) = maelctl(&daemon, &["project", "show", "api", "--wait"]);
+    assert!(code == 1 && text.contains("release 4"), "{code} {text}");
+    let (code, text) = maelctl(&daemon, &["comp", "show", "api"]);
+    assert!(
+        code == 0 && text.contains("release 4 failed"),
+        "{code} {text}"
+    );
     assert_eq!(
         maelctl(
             &daemon,
@@ -354,9 +337,7 @@ fn a_definition_that_fails_at_its_first_event_is_rolled_back_even_if_no_old_inst
     daemon.put("sources", "api", &source.to_string());
     assert_eq!(daemon.get("api.localhost"), 200);
     daemon.until("it has served for a while", || {
-        history(&daemon)
-            .first()
-            .is_some_and(|first| first.2 == "healthy")
+        rollout(&daemon)["healthy"] == true
     });
     put(
         &daemon,
@@ -368,10 +349,7 @@ fn a_definition_that_fails_at_its_first_event_is_rolled_back_even_if_no_old_inst
         json!({"min": 0, "env": {"MARK": "2", "EXIT_AT_ONCE": "1"}}),
     );
     assert_eq!(
-        (
-            state(&daemon).as_str(),
-            rollout(&daemon)["revision"].clone()
-        ),
+        (state(&daemon).as_str(), rollout(&daemon)["release"].clone()),
         ("rolling", json!(2))
     );
     daemon.until("it is answered again", || {
@@ -379,17 +357,10 @@ fn a_definition_that_fails_at_its_first_event_is_rolled_back_even_if_no_old_inst
     });
     assert!(daemon.ask("api.localhost", "/env").1.contains("MARK=1"));
     let history = history(&daemon);
-    assert!(
-        history[0]
-            .1
-            .starts_with("rollback of revision 2 to revision 1: 3 start attempts failed"),
-        "{history:?}"
-    );
-    assert_eq!(
-        (history[1].2.as_str(), history[2].2.as_str()),
-        ("failed", "healthy"),
-        "{history:?}"
-    );
+    assert_eq!(history[0]["undo_to"], 1, "{history:?}");
+    let problem = history[1]["problem"].to_string();
+    assert!(problem.contains("3 start attempts failed"), "{problem}");
+    assert_eq!(history[2]["state"], "done", "{history:?}");
 }
 
 #[test]
@@ -423,7 +394,7 @@ fn undo_reverts_the_definition_and_not_settings() {
     put(&daemon, json!({"env": {"MARK": "2"}}));
     let set = ["cfg", "put", "LEVEL=debug", "--component", "api"];
     assert_eq!(maelctl(&daemon, &set).0, 0);
-    let (code, text) = maelctl(&daemon, &["comp", "rollout", "undo", "api"]);
+    let (code, text) = maelctl(&daemon, &["rollback", "api", "--yes"]);
     assert_eq!(code, 0, "{text}");
     let component = daemon.get_json("/v1/components/api");
     assert_eq!(component["definition"]["env"]["MARK"], "1", "{text}");
@@ -436,8 +407,8 @@ fn undo_after_an_automatic_rollback_says_that_nothing_is_left_to_undo() {
     daemon.until("it serves", || state(&daemon) == "done");
     put(&daemon, json!({"env": {"EXIT_AT_ONCE": "7"}}));
     daemon.until("it is rolled back", || state(&daemon) == "rolled-back");
-    let (code, text) = maelctl(&daemon, &["comp", "rollout", "undo", "api"]);
-    let expected = "was already rolled back to revision 1 because revision 2 failed";
+    let (code, text) = maelctl(&daemon, &["rollback", "api", "--yes"]);
+    let expected = "was already rolled back to release 1 because release 2 failed";
     assert!(code != 0 && text.contains(expected), "{code}: {text}");
 }
 
@@ -458,7 +429,7 @@ fn a_setting_with_which_instances_fail_is_not_reported_as_rolled_back() {
         events().contains("check for changed settings")
     });
     assert!(
-        !events().contains("was rolled back to revision"),
+        !events().contains("was rolled back to release"),
         "{}",
         events()
     );

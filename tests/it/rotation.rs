@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::{Cluster, count, dir};
 use crate::support::daemon::{Daemon, Ports, TEST_TIMEOUT, binary};
-use crate::support::maelctl::expect;
+use crate::support::maelctl::{code_and_text, expect};
 use crate::support::sample;
 use crate::support::successor::SuccessorProcess;
 use crate::support::workstation::{assert_has, outcome};
@@ -92,16 +92,20 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
     let ingresses = [cluster.nodes[0].http, cluster.nodes[1].http];
     let responses = under_load(&ingresses, "/", || {
         assert_has(
-            &expect(0, &cluster.nodes[0], "cluster rotate --force"),
-            &["still valid", "n2, n3"],
+            &expect(0, &cluster.nodes[0], "cluster rotate --force --yes"),
+            &["still valid", "n2, n3", "PASSWORD"],
         );
+        cluster.until("status shows the rotation", || {
+            let (_, status) = code_and_text(&cluster.nodes[0], &["status"]);
+            status.contains("receive the new key: n2, n3")
+        });
         cluster.start_again(2, in_time);
         cluster.until("the third node has the new secret", || {
             cluster.nodes[0].get_json("/v1/rotation")["waiting_for"] == json!(["n3"])
         });
         // Rotate again with a short grace period, so that the test does not depend on how long the
         // first rotation takes.
-        expect(0, &cluster.nodes[2], "cluster rotate --grace 5s");
+        expect(0, &cluster.nodes[2], "cluster rotate --grace 5s --yes");
         until_complete(&cluster, 2);
         expect(0, &cluster.nodes[1], "cfg put LATER=after --secret");
         let mut refused = Daemon::spawn(late.0, "process", late.1.clone(), &[]);
@@ -126,10 +130,8 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
         cluster.all_alive();
     });
     all_served(&cluster, &responses);
-    assert_has(
-        &expect(0, &cluster.nodes[0], "cluster rotation"),
-        &["PASSWORD"],
-    );
+    let rotation = cluster.nodes[0].get_json("/v1/rotation");
+    assert_has(&rotation["exposed"].to_string(), &["PASSWORD"]);
 
     let reader = json!({"kind": "job", "command": ["env"], "cfg": ["PASSWORD", "LATER"], "constraints": ["node=n3"]});
     cluster.everywhere("/v1/cfg/LATER", 200);
@@ -157,7 +159,7 @@ fn rotated_apart(test: &str, rotating: &[usize]) -> Cluster {
         expect(
             0,
             &cluster.nodes[*index],
-            "cluster rotate --grace 5s --force",
+            "cluster rotate --grace 5s --force --yes",
         );
     }
     cluster.until("the old secret has ended", || {
@@ -227,9 +229,11 @@ fn rotation_locks_out_cloned_data_directories_and_old_tokens() {
         first.api("DELETE", "/v1/nodes/n2", "").0 == 200
     });
     let old_token = token(first, &[]);
-    expect(0, first, "cluster rotate");
+    assert_has(&expect(2, first, "cluster rotate"), &["--yes"]);
+    expect(0, first, "cluster rotate --yes");
     until_complete(&cluster, 1);
-    assert_has(&expect(0, first, "cluster rotation"), &["PASSWORD"]);
+    let rotation = first.get_json("/v1/rotation");
+    assert_has(&rotation["exposed"].to_string(), &["PASSWORD"]);
     expect(0, first, "cfg put PASSWORD=after --secret");
     assert_eq!(first.get_json("/v1/rotation")["exposed"], json!([]));
 
@@ -295,7 +299,7 @@ fn only_the_majority_side_of_a_partition_can_rotate() {
     let cluster = partitioned("rotation-quorum");
     let (status, body) = cluster.nodes[2].api("POST", "/v1/rotation", "{}");
     assert!(status == 409 && body.contains("no quorum"), "{body}");
-    expect(0, &cluster.nodes[0], "cluster rotate");
+    expect(0, &cluster.nodes[0], "cluster rotate --yes");
     cluster.weather.heal();
     until_complete(&cluster, 1);
 }

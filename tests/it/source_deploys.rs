@@ -112,6 +112,55 @@ fn a_command_runs_in_its_uploaded_directory_without_secrets_or_ignored_files() {
     });
 }
 
+#[test]
+fn an_empty_directory_gets_an_example_that_is_also_found_from_elsewhere() {
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let refusal = laptop.expect(2, node, "deploy");
+    let example = refusal.split("\n\n").nth(1).expect(&refusal);
+    // The registry is not needed for a plan.
+    let example = example.replace("nginx:alpine", "localhost:1/web");
+    laptop.write("shop/compose.yaml", &example);
+    laptop.write("shop/src/main.c", "");
+    laptop.write("other/.env", "COMPOSE_FILE=shop.yaml");
+    laptop.write("other/shop.yaml", &example);
+    for dir in ["shop", "shop/src", "other"] {
+        let mut command = laptop.command("deploy --dry-run -p shop");
+        command.env("MAEL_NODE", maelctl::address(node));
+        let (code, plan) = outcome(command.current_dir(laptop.path(dir)));
+        assert_eq!(code, 3, "{dir}: {plan}");
+        assert_has(&plan, &["http://shop.localhost/"]);
+    }
+}
+
+#[test]
+fn other_commands_imply_the_project_that_deploy_selects() {
+    let (node, laptop) = (&Daemon::start("process"), Workstation::new());
+    let file = "services: {app: {command: echo, x-maelstrom: {kind: job}}}";
+    laptop.write("shop/compose.yaml", file);
+    laptop.write("shop/src/main.c", "");
+    laptop.write("shop/web/Dockerfile", "FROM scratch");
+    laptop.write("orders/app.py", "");
+    for project in ["shop", "web", "orders"] {
+        laptop.expect(0, node, &format!("deploy shop -p {project}"));
+    }
+    let run = |dir: &str, line: &str| {
+        let mut command = laptop.command(line);
+        command.env("MAEL_NODE", maelctl::address(node));
+        outcome(command.current_dir(laptop.path(dir))).1
+    };
+    for (dir, project) in [
+        ("shop", "shop"),
+        ("shop/src", "shop"),
+        ("shop/web", "web"),
+        ("orders", "orders"),
+    ] {
+        assert_eq!(run(dir, "project show -o name").trim(), project);
+        let component = run(dir, "comp show app -o name");
+        assert_eq!(component.trim(), format!("{project}-app"));
+    }
+    assert_has(&run("", "comp show app"), &["component app does not exist"]);
+}
+
 /// Starts a proxy that cuts each connection after the client has sent 64 KiB.
 fn lossy_proxy(upstream: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -162,7 +211,7 @@ fn bad_code_is_refused_and_the_running_version_stays() {
     std::os::unix::fs::symlink("../image/.env", laptop.path("linked/compose.yaml"))
         .expect("a link");
     for (code, arguments, message) in [
-        (2, "site", "pack build"),
+        (2, "site", "no Compose file or Dockerfile"),
         (2, "huge --handler main.handler", "contains no main.py"),
         (2, "huge --handler app.py", "FILE.FUNCTION"),
         (1, "huge --handler app.handler", "at file \"video\""),
@@ -171,6 +220,7 @@ fn bad_code_is_refused_and_the_running_version_stays() {
         (1, "link.zip --command x", "not a directory"),
         (1, "text.zip --command x", "invalid Zip archive"),
         (1, "linked --print", "outside the project directory"),
+        (2, "--print -f a.yaml -f b.yaml", "cannot merge"),
     ] {
         assert_has(
             &laptop.expect(code, &node, &format!("deploy -p site {arguments}")),
@@ -344,7 +394,7 @@ fn the_examples_a_nodejs_handler_and_a_dockerfile_deploy() {
         cluster, laptop, ..
     } = &setup;
     setup.deploy_example("cron-job");
-    assert_has(&setup.run(0, "cron ls"), &["cron-job-report"]);
+    assert_has(&setup.run(0, "es ls"), &["cron-job-report"]);
     assert_has(&setup.run(0, "run cron-job-report"), &["Report for"]);
 
     assert_has(

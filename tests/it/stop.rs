@@ -14,6 +14,13 @@ fn lines(file: &Path) -> usize {
     text.lines().count()
 }
 
+/// The table of runs with which `es show` ends. The lines above it can name the same states.
+fn run_history(daemon: &Daemon, schedule: &str) -> String {
+    let (_, text) = maelctl(daemon, &["es", "show", schedule]);
+    let (_, runs) = text.split_once("\n\nRUN ").unwrap_or_default();
+    runs.to_owned()
+}
+
 #[test]
 fn stopped_component_stays_stopped_across_deploy_and_restart() {
     let daemon = Daemon::start("process");
@@ -47,7 +54,7 @@ fn stopped_component_stays_stopped_across_deploy_and_restart() {
         code == 0 && text.contains("remains stopped"),
         "{code} {text}"
     );
-    let (code, text) = maelctl(&daemon, &["comp", "rollout", "status", "web"]);
+    let (code, text) = maelctl(&daemon, &["project", "show", "web"]);
     assert!(code == 0 && text.contains("stopped"), "{code} {text}");
     let (code, text) = maelctl(&daemon, &["run", "tick"]);
     assert!(code != 0 && text.contains("is stopped"), "{code} {text}");
@@ -85,21 +92,20 @@ fn stopped_job_is_not_retried_and_old_revision_job_ends_with_its_component() {
     let cron = json!({"schedule": "0 2 1 1 *", "retries": 3});
     let source = json!({"component": "nightly", "cron": cron});
     daemon.put("sources", "nightly", &source.to_string());
-    assert_eq!(maelctl(&daemon, &["cron", "run", "nightly"]).0, 0);
+    assert_eq!(maelctl(&daemon, &["es", "run", "nightly"]).0, 0);
     daemon.until("it runs", || lines(&start_log) == 1);
     let (_, id) = maelctl(&daemon, &["ps", "-o", "name"]);
     let (code, text) = maelctl(&daemon, &["stop", id.trim()]);
     assert_eq!((code, lines(&ended)), (0, 1), "{text}");
     daemon.until("the history says so", || {
-        let (_, text) = maelctl(&daemon, &["cron", "history", "nightly"]);
-        text.contains("stopped")
+        run_history(&daemon, "nightly").contains("stopped")
     });
     // Watch for two seconds, because an unwanted retry would start after one second.
     consistently(Duration::from_secs(2), "no retry", || {
         lines(&start_log) == 1
     });
 
-    assert_eq!(maelctl(&daemon, &["cron", "run", "nightly"]).0, 0);
+    assert_eq!(maelctl(&daemon, &["es", "run", "nightly"]).0, 0);
     daemon.until("it runs again", || lines(&start_log) == 2);
     job("2");
     assert_eq!(maelctl(&daemon, &["comp", "rm", "nightly"]).0, 0);
@@ -115,7 +121,7 @@ fn job_stopped_after_daemon_restart_is_not_retried() {
     daemon.put("components", "nightly", &job.to_string());
     let source = json!({"component": "nightly", "cron": {"schedule": "0 2 1 1 *", "retries": 3}});
     daemon.put("sources", "nightly", &source.to_string());
-    assert_eq!(maelctl(&daemon, &["cron", "run", "nightly"]).0, 0);
+    assert_eq!(maelctl(&daemon, &["es", "run", "nightly"]).0, 0);
     daemon.until("it runs", || lines(&start_log) == 1);
 
     let daemon = Daemon::start_in(daemon.kill_9(), "process", &[]);
@@ -126,8 +132,7 @@ fn job_stopped_after_daemon_restart_is_not_retried() {
     let (code, text) = maelctl(&daemon, &["stop", id.trim()]);
     assert_eq!(code, 0, "{text}");
     daemon.until("the history says so", || {
-        let (_, text) = maelctl(&daemon, &["cron", "history", "nightly"]);
-        text.contains("stopped")
+        run_history(&daemon, "nightly").contains("stopped")
     });
     // Watch for two seconds, because an unwanted retry would start after one second.
     consistently(Duration::from_secs(2), "no retry", || {
@@ -144,7 +149,7 @@ fn the_scheduled_run_of_a_service_ends_with_its_instance_and_is_not_repeated() {
     let cron = json!({"schedule": "0 0 1 1 *", "path": "/sleep?ms=600000", "timeout": "10m"});
     let source = json!({"component": "web", "cron": cron});
     daemon.put("sources", "report", &source.to_string());
-    let (code, text) = maelctl(&daemon, &["cron", "run", "report"]);
+    let (code, text) = maelctl(&daemon, &["es", "run", "report"]);
     assert_eq!(code, 0, "{text}");
     let busy = || {
         daemon
@@ -156,7 +161,7 @@ fn the_scheduled_run_of_a_service_ends_with_its_instance_and_is_not_repeated() {
     let instance = busy().expect("an instance");
     let (code, text) = maelctl(&daemon, &["stop", instance["id"].as_str().expect("an ID")]);
     assert_eq!(code, 0, "{text}");
-    let history = || maelctl(&daemon, &["cron", "history", "report"]).1;
+    let history = || run_history(&daemon, "report");
     daemon.until("the run has ended", || !history().contains("running"));
     assert!(history().contains("stopped"), "{}", history());
 }

@@ -11,7 +11,7 @@ use crate::support::workstation::{Workstation, assert_has, outcome};
 
 /// The first shell block under a heading of the migration guide.
 fn documented(heading: &str) -> &'static str {
-    let guide = include_str!("../../docs/guides/migrate-from-compose.md");
+    let guide = include_str!("../../docs/guides/compose.md");
     let (_, section) = guide.split_once(heading).expect(heading);
     section
         .split("```")
@@ -75,26 +75,26 @@ fn compose_project_is_taken_over_with_its_data_and_handed_back() {
     in_each("docker exec shop-db-1", "echo compose >rows; chown 70 rows");
 
     assert_has(
-        &shell(6, "maelctl apply"),
+        &shell(6, "maelctl deploy"),
         &["shop-db-1 on node n2", "docker compose stop"],
     );
     shell(0, "docker compose stop");
     assert_has(
-        &laptop.expect(6, node, "apply"),
-        &["run `maelctl apply` from directory"],
+        &laptop.expect(6, node, "deploy"),
+        &["run `maelctl deploy` from directory"],
     );
-    shell(6, "maelctl apply");
+    shell(6, "maelctl deploy");
     shell(5, "maelctl project show shop");
-    let plan = shell(3, "maelctl diff");
+    let plan = shell(3, "maelctl deploy --dry-run");
     for remedy in plan.split('`').filter(|part| part.starts_with("docker cp")) {
         shell(0, remedy);
     }
     shell(
         0,
-        &documented("## Take over").replace("diff", "diff || test $? = 3"),
+        &documented("## Take over").replace("deploy --dry-run", "deploy --dry-run || test $? = 3"),
     );
     // A checkout that lacks ./data must not empty the volume.
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     assert_has(&shell(0, "maelctl ps shop"), &[" n2 "]);
     assert_eq!(
         in_each(

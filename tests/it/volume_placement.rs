@@ -58,7 +58,7 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
     project["services"]["web"]["deploy"] = json!({"replicas": 2});
     laptop.write("compose.yaml", &project.to_string());
     assert_has(
-        &laptop.expect(1, node, "diff"),
+        &laptop.expect(1, node, "deploy --dry-run"),
         &["external volume old was not found"],
     );
 
@@ -68,10 +68,10 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
         "volume shop_media will be on node n2",
     ];
     node.until("the plan follows the existing volume", || {
-        let (_, plan) = laptop.run(node, "diff");
+        let (_, plan) = laptop.run(node, "deploy --dry-run");
         expected.iter().all(|line| plan.contains(line))
     });
-    assert_has(&laptop.expect(0, node, "apply"), &expected);
+    assert_has(&laptop.expect(0, node, "deploy"), &expected);
     await_instances(&cluster, 3, "n2");
 
     // Image volumes are discovered on whichever node tries the first start.
@@ -82,9 +82,12 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
     }
     laptop.write("compose.yaml", &project.to_string());
     node.until("n2 has reported the image", || {
-        laptop.run(node, "diff").1.contains("direct, on node n2")
+        laptop
+            .run(node, "deploy --dry-run")
+            .1
+            .contains("direct, on node n2")
     });
-    laptop.expect(0, node, "apply");
+    laptop.expect(0, node, "deploy");
     await_instances(&cluster, 4, "n2");
     assert_eq!(volume_counts(), [0, 0, 4]);
 
@@ -107,11 +110,9 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
     assert_eq!(volume_counts()[2], 4);
     let drain = format!("node drain {owner} --move-volumes");
     node.until("n2 is proposed", || laptop.run(node, &drain).0 == 0);
-    assert!(
-        laptop
-            .expect(0, node, "volume snapshots")
-            .contains(" restore ")
-    );
+    let snapshots = node.get_json("/v1/snapshots");
+    let mut items = snapshots["items"].as_array().into_iter().flatten();
+    assert!(items.any(|one| one["trigger"] == "restore"), "{snapshots}");
     await_instances(&cluster, 4, "n2");
 
     // --yes consents to the move.
@@ -137,12 +138,12 @@ fn a_writable_host_path_pins_its_writers_and_readers() {
     // A direct service would move together with the volume.
     project["services"]["proxy"]["deploy"] = json!({"update_config": {"order": "start-first"}});
     laptop.write("compose.yaml", &project.to_string());
-    let plan = laptop.expect(0, node, "apply");
+    let plan = laptop.expect(0, node, "deploy");
     let is_first = plan.contains(&format!("host path {path} will be on node n0"));
     let (owner, other) = if is_first { ("n0", "n1") } else { ("n1", "n0") };
     await_instances(&cluster, 2, owner);
 
-    let refusal = laptop.expect(6, node, &format!("volume move shop_data {other}"));
+    let refusal = laptop.expect(6, node, &format!("volume move shop_data {other} --yes"));
     assert_has(&refusal, &["shop-proxy shares a host path"]);
     let drain = laptop.expect(9, node, &format!("node drain {owner} --wait"));
     assert_has(

@@ -113,7 +113,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
         volume_dir(&machines, to, "files"),
     );
     fill(&old);
-    let move_it = ["volume", "move", "data", &target];
+    let move_it = ["volume", "move", "data", &target, "--yes"];
 
     // The move must fail twice: first because the target node has a volume of the same name, then
     // because it lacks disk space.
@@ -160,22 +160,22 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
 
     // The old copy is never used.
     let (node, there) = (&cluster.nodes[from], format!("node={source}"));
-    let back = ["volume", "move", "files", &source];
+    let back = ["volume", "move", "files", &source, "--yes"];
     let bind = ["comp", "set", "db", "--constraint", &there];
     check(node, &bind, 1, "volume move data");
     check(
         node,
-        &["volume", "rm", "data", "--on", &target],
+        &["volume", "rm", "data", "--on", &target, "--yes"],
         6,
         "is in use by component",
     );
     check(
         node,
-        &["volume", "rm", "data", "files", "--on", &source],
+        &["volume", "rm", "data", "files", "--on", &source, "--yes"],
         0,
         "removed",
     );
-    let again = ["volume", "rm", "data", "--on", &source];
+    let again = ["volume", "rm", "data", "--on", &source, "--yes"];
     check(node, &again, 5, "does not exist on node");
     check(node, &back, 0, "moved to");
     assert_eq!(together(&cluster, 3), from);
@@ -194,7 +194,7 @@ fn the_removal_of_a_volume_waits_for_the_last_instance_that_had_it() {
     together(&cluster, 1);
     check(node, &["comp", "rm", "db"], 0, "removed");
 
-    check(node, &["volume", "rm", "data"], 0, "removed");
+    check(node, &["volume", "rm", "data", "--yes"], 0, "removed");
 
     assert_eq!(node.instances(), [Value::Null; 0]);
     assert!(!volume_dir(&machines, 0, "data").exists());
@@ -212,7 +212,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     put(&cluster.nodes[0], "db", &json!({"volumes": ["data:/data"]}));
     let bound_node = together(&cluster, 1);
     let other = 1 - bound_node;
-    let move_away = ["volume", "move", "data", &format!("n{other}")];
+    let move_away = ["volume", "move", "data", &format!("n{other}"), "--yes"];
 
     let killed = cluster.kill_9(bound_node);
     machines.engines[bound_node].clear();
@@ -231,7 +231,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     });
     assert!(!volume_dir(&machines, bound_node, "data").exists());
 
-    check(node, &["volume", "rm", "data"], 0, "removed");
+    check(node, &["volume", "rm", "data", "--yes"], 0, "removed");
     check(node, &["restart", "db"], 0, "");
     assert_eq!(together(&cluster, 1), bound_node);
 
@@ -244,7 +244,14 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     wait_for_event(node, &format!("volume data is missing on node n{other}"));
     assert!(!volume_dir(&machines, other, "data").exists());
 
-    let remove_old_copy = ["volume", "rm", "data", "--on", &format!("n{bound_node}")];
+    let remove_old_copy = [
+        "volume",
+        "rm",
+        "data",
+        "--on",
+        &format!("n{bound_node}"),
+        "--yes",
+    ];
     check(node, &remove_old_copy, 6, "the only one left");
     cluster.kill_9(other);
     check(
@@ -279,16 +286,18 @@ fn a_foreign_writer_blocks_a_takeover_but_a_sidecar_does_not_block_a_restart() {
     let cluster = machines.cluster();
     let node = &cluster.nodes[0];
 
-    // `apply` refuses before it changes anything, whichever node has the container.
+    // `deploy` refuses before it changes anything, whichever node has the container.
     let laptop = Workstation::new();
     let service = json!({"image": IMAGE, "pull_policy": "never", "volumes": ["data:/data"]});
     let project = json!({"name": "shop", "services": {"db": service}, "volumes": {"data": {}}});
     laptop.write("compose.yaml", &project.to_string());
     node.until("the plan warns", || {
-        laptop.expect(3, node, "diff").contains("shop-backup-1")
+        laptop
+            .expect(3, node, "deploy --dry-run")
+            .contains("shop-backup-1")
     });
     assert_has(
-        &laptop.expect(6, node, "apply --yes"),
+        &laptop.expect(6, node, "deploy --yes"),
         &["nothing was changed", "shop-backup-1", "shop_data"],
     );
 
@@ -377,7 +386,12 @@ fn a_recreated_volume_blocks_its_component_until_the_operator_accepts_it() {
         let node = &cluster.nodes[0];
         std::fs::write(data.join("rows"), "restored").expect("a file");
         check(node, &["volume", "ls"], 0, "no (recreated)");
-        check(node, &["volume", "rm", "data"], 6, "volume accept data");
+        check(
+            node,
+            &["volume", "rm", "data", "--yes"],
+            6,
+            "volume accept data",
+        );
         follow_remedy(node, "removed and recreated");
         together(&cluster, 1);
         let files = data.read_dir().expect("a directory").flatten();
@@ -444,7 +458,12 @@ fn claims_follow_a_host_that_gets_a_new_node_id() {
     for is_lost in [false, true] {
         let backups = tempfile::tempdir().expect("a directory");
         let backup = backups.path().join("backup").display().to_string();
-        check(&cluster.nodes[0], &["backup", &backup], 0, "");
+        check(
+            &cluster.nodes[0],
+            &["backup", "run", "--file", &backup],
+            0,
+            "",
+        );
         let old = cluster.nodes[0].get_json("/v1/components/db")["home"]["id"].clone();
         let (dir, site) = cluster.kill_9(0);
         engine.clear();
@@ -461,7 +480,12 @@ fn claims_follow_a_host_that_gets_a_new_node_id() {
         cluster.start_again(0, (dir, site));
 
         let node = &cluster.nodes[0];
-        check(node, &["node", "rm", old.as_str().expect("an ID")], 0, "");
+        check(
+            node,
+            &["node", "rm", old.as_str().expect("an ID"), "--yes"],
+            0,
+            "",
+        );
         if is_lost {
             follow_remedy(node, "removed and recreated");
         }

@@ -251,7 +251,10 @@ fn deploy(cluster: &Cluster, database: &Database) {
 /// Test-restores a backup on a standalone node next to the live cluster.
 fn restore_test(cluster: &Cluster) {
     let (file, data) = (dir("week-backup"), dir("week-restored"));
-    ctl(&cluster.nodes[0], &["backup", &file.to_string_lossy()]);
+    ctl(
+        &cluster.nodes[0],
+        &["backup", "run", "--file", &file.to_string_lossy()],
+    );
     let restored = Command::new(binary())
         .args([
             "restore".as_ref(),
@@ -347,7 +350,7 @@ fn maintenance_loses_no_order_and_duplicates_no_work() {
         customers.are_served(&cluster);
         ctl(&cluster.nodes[0], &["node", "uncordon", "database"]);
 
-        ctl(&cluster.nodes[0], &["cron", "run", "nightly"]);
+        ctl(&cluster.nodes[0], &["es", "run", "nightly"]);
         let runs = |what: &str| {
             let query = format!("select count(*) from runs where what = '{what}'");
             database.ask(&query)[0].parse::<u32>().expect("a number")

@@ -73,7 +73,7 @@ impl S3Server {
         panic!("the S3 server did not start: run `./scripts/tools minio moto`");
     }
 
-    /// The restic URL of a bucket, which `maelctl offsite put` creates.
+    /// The restic URL of a bucket, which `maelctl backup put` creates.
     pub fn url(&self, bucket: &str) -> String {
         format!("s3:http://{}/{bucket}", self.address)
     }

@@ -11,6 +11,7 @@ use maelstrom::base::id::AlertName;
 use maelstrom::model::alert::{self, AlertFormat, ProblemKind};
 use strum::VariantArray;
 
+use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::output::{age, optional};
@@ -44,17 +45,16 @@ pub(crate) enum AlertCommand {
     /// email address
     Put(PutArgs),
     /// List alerts, with the most recent notification and delivery error of each
-    #[command(
-        alias = "list",
-        before_help = "Examples:\n  maelctl alert ls\n  maelctl alert ls -o wide\n"
-    )]
+    #[command(before_help = "Examples:\n  maelctl alert ls\n  maelctl alert ls -o wide\n")]
     Ls,
     /// Remove alerts
-    #[command(
-        aliases = ["delete", "remove"],
-        before_help = "Examples:\n  maelctl alert rm slack\n"
-    )]
-    Rm(AlertNames),
+    #[command(before_help = "Examples:\n  maelctl alert rm slack\n")]
+    Rm {
+        #[command(flatten)]
+        alerts: AlertNames,
+        #[command(flatten)]
+        confirm: Confirmation,
+    },
     /// Send a test notification and report whether it was delivered
     #[command(before_help = "Examples:\n  maelctl alert test slack\n")]
     Test(AlertNames),
@@ -95,12 +95,13 @@ pub(crate) async fn run(command: AlertCommand, context: &Context) -> Result<(), 
     match command {
         AlertCommand::Put(args) => put(args, context).await,
         AlertCommand::Ls => ls(context).await,
-        AlertCommand::Rm(AlertNames { names }) => {
+        AlertCommand::Rm { alerts, confirm } => {
+            context.confirm_removal("alert", &alerts.names, confirm.yes)?;
             let remove = async |name: &AlertName| {
                 let removed = context.client.delete_alert(name.as_str()).await?;
                 context.show(&removed, name, format!("alert {name} removed"))
             };
-            context.each(&names, remove).await
+            context.each(&alerts.names, remove).await
         }
         AlertCommand::Test(AlertNames { names }) => {
             let test = async |name: &AlertName| {

@@ -3,6 +3,7 @@
 use clap::Subcommand;
 use maelstrom::admin::api::{CertificateSpec, CertificateView};
 
+use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::output::optional;
@@ -30,18 +31,12 @@ pub(crate) enum CertCommand {
     /// Upload your own TLS certificate for a hostname
     Put(PutArgs),
     /// List certificates with their expiration date, next renewal attempt and last error
-    #[command(
-        alias = "list",
-        before_help = "Examples:\n  maelctl cert ls\n  maelctl cert ls -o wide\n"
-    )]
+    #[command(before_help = "Examples:\n  maelctl cert ls\n  maelctl cert ls -o wide\n")]
     Ls,
     /// Remove certificates. If a route still uses the hostname, the cluster requests a new
     /// certificate
-    #[command(
-        aliases = ["delete", "remove"],
-        before_help = "Examples:\n  maelctl cert rm shop.example.com\n"
-    )]
-    Rm(CertNames),
+    #[command(before_help = "Examples:\n  maelctl cert rm shop.example.com\n")]
+    Rm(RmArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -59,10 +54,12 @@ pub(crate) struct PutArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct CertNames {
+pub(crate) struct RmArgs {
     /// Names of the certificates
     #[arg(required = true, value_name = "NAME", add = names::certificates())]
     names: Vec<String>,
+    #[command(flatten)]
+    confirm: Confirmation,
 }
 
 pub(crate) async fn run(command: CertCommand, context: &Context) -> Result<(), Failure> {
@@ -81,7 +78,8 @@ pub(crate) async fn run(command: CertCommand, context: &Context) -> Result<(), F
             context.put("certificate", response, false)
         }
         CertCommand::Ls => ls(context).await,
-        CertCommand::Rm(CertNames { names }) => {
+        CertCommand::Rm(RmArgs { names, confirm }) => {
+            context.confirm_removal("certificate", &names, confirm.yes)?;
             let remove = async |name: &String| {
                 let removed = context.client.delete_certificate(name).await?;
                 context.show(&removed, name, format!("certificate {name} removed"))

@@ -4,6 +4,7 @@ use clap::Subcommand;
 use maelstrom::base::id::ComponentName;
 use maelstrom::model::cfg::{CfgKey, CfgName};
 
+use super::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -14,7 +15,7 @@ mod rm;
 mod show;
 
 const AFTER_HELP: &str = "\
-    To pass a cluster-wide configuration value to a component, run \
+    To pass a cluster-wide configuration value to a component outside a project, run \
     `maelctl comp set COMPONENT --cfg NAME`. A configuration value that you create with \
     --component is passed to that component automatically. A component receives each configuration \
     value as an environment variable or as a file. Changing a configuration value triggers a \
@@ -28,25 +29,21 @@ const AFTER_HELP: &str = "\
 )]
 pub(crate) enum SettingCommand {
     /// Create or replace a setting (a named configuration value)
-    #[command(alias = "set")]
     Put(put::Args),
     /// List settings
-    #[command(alias = "list")]
     Ls(ls::Args),
     /// Show a configuration value (secret values are never displayed)
-    #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Remove settings
-    #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
 }
 
 pub(crate) async fn run(command: SettingCommand, context: &Context) -> Result<(), Failure> {
     match command {
         SettingCommand::Put(args) => put::run(args, context).await,
-        SettingCommand::Ls(args) => ls::run(&args, context).await,
+        SettingCommand::Ls(args) => ls::run(args, context).await,
         SettingCommand::Show(args) => show::run(args, context).await,
-        SettingCommand::Rm(args) => rm::run(&args, context).await,
+        SettingCommand::Rm(args) => rm::run(args, context).await,
     }
 }
 
@@ -62,19 +59,15 @@ pub(crate) async fn run(command: SettingCommand, context: &Context) -> Result<()
 pub(crate) enum SecretCommand {
     /// Create or replace a secret
     #[command(
-        alias = "set",
         mut_arg("secret", |arg| arg.hide(true)),
         before_help = "Examples:\n  maelctl secret put API_KEY --file api.key\n  maelctl secret put --env-file .env --component api\n"
     )]
     Put(put::Args),
     /// List secrets without their values
-    #[command(alias = "list", before_help = "Examples:\n  maelctl secret ls\n")]
+    #[command(before_help = "Examples:\n  maelctl secret ls\n")]
     Ls(ls::Args),
-    /// Show the metadata of a secret (same as `maelctl cfg show`)
-    #[command(aliases = ["get", "inspect", "describe"], before_help = "Examples:\n  maelctl secret show API_KEY\n")]
-    Show(show::Args),
     /// Remove secrets (same as `maelctl cfg rm`)
-    #[command(aliases = ["delete", "remove"], before_help = "Examples:\n  maelctl secret rm API_KEY\n")]
+    #[command(before_help = "Examples:\n  maelctl secret rm API_KEY\n")]
     Rm(rm::Args),
 }
 
@@ -86,10 +79,9 @@ pub(crate) async fn run_secret(command: SecretCommand, context: &Context) -> Res
         }
         SecretCommand::Ls(mut args) => {
             args.secrets_only = true;
-            ls::run(&args, context).await
+            ls::run(args, context).await
         }
-        SecretCommand::Show(args) => show::run(args, context).await,
-        SecretCommand::Rm(args) => rm::run(&args, context).await,
+        SecretCommand::Rm(args) => rm::run(args, context).await,
     }
 }
 
@@ -103,6 +95,10 @@ pub(crate) struct ScopeArgs {
 }
 
 impl ScopeArgs {
+    async fn expand(&mut self, context: &Context) -> Result<(), Failure> {
+        targets::expand(&mut self.component, context).await
+    }
+
     fn key(&self, name: &CfgName) -> CfgKey {
         CfgKey {
             component: self.component.clone(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use maelstrom::admin::api::{RotationSpec, RotationView};
 
-use crate::cli;
+use crate::cli::{self, Confirmation};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::provision::{init, upgrade};
@@ -19,7 +19,7 @@ const ROTATE_AFTER_HELP: &str = "\
     tokens and old copies of data directories can no longer be used to join the cluster. Automatic \
     TLS certificates are reissued, and API tokens remain valid. If a machine was lost or \
     compromised, remove it with `maelctl node rm` first, because anyone who holds the old key can \
-    obtain the new key until the old key expires.";
+    obtain the new key until the old key expires. `maelctl status` shows a rotation in progress.";
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -29,7 +29,7 @@ const ROTATE_AFTER_HELP: &str = "\
 pub(crate) enum ClusterCommand {
     /// Create a cluster by installing its first node over SSH
     Init(Box<init::Args>),
-    /// Upgrade all nodes over SSH, one at a time
+    /// Upgrade or reconfigure all nodes over SSH, one at a time
     Upgrade(upgrade::Args),
     /// Rotate the cluster key (the shared key that nodes use to authenticate each other) without
     /// downtime
@@ -44,45 +44,47 @@ pub(crate) enum ClusterCommand {
         /// running can become a separate cluster
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        confirm: Confirmation,
     },
-    /// Show the progress of the latest key rotation, and list the secrets that have not been
-    /// changed since the rotation
-    #[command(before_help = "Examples:\n  maelctl cluster rotation\n")]
-    Rotation,
 }
 
 pub(crate) async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failure> {
-    let view = match command {
-        ClusterCommand::Init(args) => return init::run(&args, context).await,
-        ClusterCommand::Upgrade(args) => return upgrade::run(&args, context).await,
-        ClusterCommand::Rotation => context.client.rotation().await?,
-        ClusterCommand::Rotate { grace, force } => {
+    match command {
+        ClusterCommand::Init(args) => init::run(&args, context).await,
+        ClusterCommand::Upgrade(args) => upgrade::run(&args, context).await,
+        ClusterCommand::Rotate {
+            grace,
+            force,
+            confirm,
+        } => {
+            let prompt = "Rotate the cluster key? Existing join tokens stop working.";
+            context.require_confirmation(prompt, confirm.yes)?;
             let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
-            let mut view = context
-                .client
-                .rotate(&RotationSpec { grace_ms, force })
-                .await?;
-            for _ in 0..POLLS_MAX {
-                if view.deadline.is_some() {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                    view = context.client.rotation().await?;
-                }
-            }
-            context.print_status(
-                "note: existing backups still use the old cluster key; take a new backup. Anyone \
-                with the old key can impersonate the cluster to clients that use existing API \
-                tokens; revoke and recreate the tokens (see `maelctl token ls`)",
-            );
-            view
+            rotate(&RotationSpec { grace_ms, force }, context).await
         }
-    };
-    context.show(&view, view.number, describe(&view, context))
+    }
 }
 
-fn describe(view: &RotationView, context: &Context) -> String {
+async fn rotate(spec: &RotationSpec, context: &Context) -> Result<(), Failure> {
+    let mut view = context.client.rotate(spec).await?;
+    for _ in 0..POLLS_MAX {
+        if view.deadline.is_some() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            view = context.client.rotation().await?;
+        }
+    }
+    context.print_status(
+        "note: existing backups still use the old cluster key; take a new backup. Anyone with the \
+         old key can impersonate the cluster to clients that use existing API tokens; revoke and \
+         recreate the tokens (see `maelctl token ls`)",
+    );
+    context.show(&view, view.number, describe_rotation(&view, context))
+}
+
+pub(super) fn describe_rotation(view: &RotationView, context: &Context) -> String {
     let (number, pending_nodes) = (view.number, view.waiting_for.join(", "));
     let mut text = match &view.deadline {
-        None if number == 0 => "the cluster key has never been rotated".to_owned(),
         None if pending_nodes.is_empty() => {
             format!("cluster key version {number} is active, and all previous keys have expired")
         }

@@ -7,6 +7,7 @@ use crate::exit::Failure;
 
 pub(super) use put::change;
 pub(super) use rollout::wait;
+pub(super) use show::repin_advice;
 
 mod flags;
 mod ls;
@@ -35,19 +36,13 @@ pub(crate) enum ComponentCommand {
     Set(Box<put::Args>),
     /// List components
     #[command(
-        alias = "list",
         before_help = "Examples:\n  maelctl comp ls\n  maelctl comp ls -o name | xargs -n1 maelctl comp show\n"
     )]
     Ls,
     /// Show the details of a component
-    #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Remove components and their event sources
-    #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
-    /// Monitor rollouts, list revisions and roll back
-    #[command(subcommand)]
-    Rollout(rollout::RolloutCommand),
 }
 
 pub(crate) async fn run(command: ComponentCommand, context: &Context) -> Result<(), Failure> {
@@ -55,8 +50,7 @@ pub(crate) async fn run(command: ComponentCommand, context: &Context) -> Result<
         ComponentCommand::Put(args) => put::run(*args, context).await,
         ComponentCommand::Set(args) => put::set(*args, context).await,
         ComponentCommand::Ls => ls::run(context).await,
-        ComponentCommand::Show(args) => show::run(&args, context).await,
+        ComponentCommand::Show(args) => show::run(args, context).await,
         ComponentCommand::Rm(args) => rm::run(&args, context).await,
-        ComponentCommand::Rollout(command) => rollout::run(command, context).await,
     }
 }

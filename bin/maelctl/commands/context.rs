@@ -4,7 +4,7 @@ use clap::Subcommand;
 use maelstrom::admin::client::{Client, Target};
 use serde::Serialize;
 
-use crate::cli;
+use crate::cli::{self, Confirmation};
 use crate::config::{ClientConfig, Contexts, DEFAULT, local_nodes};
 use crate::context::Context;
 use crate::exit::Failure;
@@ -20,7 +20,6 @@ use crate::exit::Failure;
 pub(crate) enum Command {
     /// Save a cluster connection as a context and test the connection
     #[command(
-        alias = "create",
         before_help = "Examples:\n  maelctl context add prod ssh://admin@n1.example.com\n  MAEL_TOKEN=... maelctl context add prod\n"
     )]
     Add {
@@ -41,16 +40,15 @@ pub(crate) enum Command {
         name: String,
     },
     /// List contexts
-    #[command(alias = "list", before_help = "Examples:\n  maelctl context ls\n")]
+    #[command(before_help = "Examples:\n  maelctl context ls\n")]
     Ls,
     /// Remove a context without affecting its cluster
-    #[command(
-        aliases = ["delete", "remove"],
-        before_help = "Examples:\n  maelctl context rm staging\n"
-    )]
+    #[command(before_help = "Examples:\n  maelctl context rm staging\n")]
     Rm {
         /// Name of the context
         name: String,
+        #[command(flatten)]
+        confirm: Confirmation,
     },
 }
 
@@ -88,7 +86,7 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
                 .column("NODES", |row| row.nodes.join(","));
             return context.show_table(&serde_json::json!({"items": rows}), &table, "");
         }
-        Command::Add { name, .. } | Command::Rm { name } if name == DEFAULT => {
+        Command::Add { name, .. } | Command::Rm { name, .. } if name == DEFAULT => {
             return Err(Failure::usage(
                 "the context name `default` is reserved for the local node",
             ));
@@ -120,7 +118,8 @@ pub(crate) async fn run(command: Command, context: &Context) -> Result<(), Failu
             }
             (name, "is now the current context".to_owned())
         }
-        Command::Rm { name } => {
+        Command::Rm { name, confirm } => {
+            context.confirm_removal("context", &[&name], confirm.yes)?;
             all.contexts
                 .remove(&name)
                 .map_or_else(|| all.nodes(Some(&name)).map(drop), |_| Ok(()))?;

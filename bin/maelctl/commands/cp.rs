@@ -8,6 +8,7 @@ use tokio::task::spawn_blocking;
 
 use super::exec::session;
 use super::stop::name_or_instance;
+use super::targets;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
@@ -70,7 +71,11 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     };
     let failed = |error: io::Error| Failure::new(Exit::Failure, format!("copy failed: {error}"));
     let (reader, writer) = io::pipe().map_err(failed)?;
-    let (code, local) = match (remote(&source), remote(&destination)) {
+    let (mut from, mut to) = (remote(&source), remote(&destination));
+    for (name, _) in from.iter_mut().chain(&mut to) {
+        targets::expand([name], context).await?;
+    }
+    let (code, local) = match (from, to) {
         (Some((instance, path)), None) => {
             let name = root_name(&path).to_owned();
             let (exec, input) = (

@@ -5,11 +5,12 @@ use clap::Subcommand;
 use crate::context::Context;
 use crate::exit::Failure;
 
-pub(super) mod ls;
+mod ls;
 mod put;
 mod rm;
+mod run;
 mod show;
-pub(super) mod switch;
+mod switch;
 
 #[derive(Debug, Subcommand)]
 #[command(
@@ -21,31 +22,20 @@ pub(crate) enum EventSourceCommand {
     Put(Box<put::Args>),
     /// List event sources
     #[command(
-        alias = "list",
         before_help = "Examples:\n  maelctl es ls\n  maelctl es ls -o json | jq '.items[].name'\n"
     )]
     Ls,
-    /// Show the details of an event source
-    #[command(aliases = ["get", "inspect", "describe"])]
+    /// Show the details of an event source, and the runs of a schedule
     Show(show::Args),
     /// Remove event sources
-    #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
-    /// Enable event sources
-    #[command(before_help = "Examples:\n  maelctl es enable nightly\n")]
-    Enable(switch::Args),
-    /// Disable event sources without removing them
-    #[command(before_help = "Examples:\n  maelctl es disable nightly\n")]
-    Disable(switch::Args),
-    /// Pause HTTP routes and queue their incoming requests, for example during maintenance
-    #[command(
-        alias = "pause",
-        before_help = "Examples:\n  maelctl es hold shop && ./migrate; maelctl es resume shop\n"
-    )]
-    Hold(switch::Args),
-    /// Resume paused HTTP routes and deliver their queued requests
-    #[command(before_help = "Examples:\n  maelctl es resume shop\n")]
-    Resume(switch::Args),
+    /// Pause event sources without removing them
+    Pause(switch::PauseArgs),
+    /// Resume paused event sources, and deliver the requests that a route has held
+    #[command(before_help = "Examples:\n  maelctl es resume nightly\n")]
+    Resume(switch::SourceNames),
+    /// Trigger a run of a schedule immediately
+    Run(run::Args),
 }
 
 pub(crate) async fn run(command: EventSourceCommand, context: &Context) -> Result<(), Failure> {
@@ -54,9 +44,8 @@ pub(crate) async fn run(command: EventSourceCommand, context: &Context) -> Resul
         EventSourceCommand::Ls => ls::run(context).await,
         EventSourceCommand::Show(args) => show::run(&args, context).await,
         EventSourceCommand::Rm(args) => rm::run(&args, context).await,
-        EventSourceCommand::Enable(args) => switch::run(&args, true, context).await,
-        EventSourceCommand::Disable(args) => switch::run(&args, false, context).await,
-        EventSourceCommand::Hold(args) => switch::hold(&args, true, context).await,
-        EventSourceCommand::Resume(args) => switch::hold(&args, false, context).await,
+        EventSourceCommand::Pause(args) => switch::pause(&args, context).await,
+        EventSourceCommand::Resume(args) => switch::resume(&args, context).await,
+        EventSourceCommand::Run(args) => run::run(&args, context).await,
     }
 }

@@ -5,6 +5,7 @@ use maelstrom::base::id::{ComponentName, NodeName};
 use maelstrom::model::terminal::sanitized;
 
 use crate::cli::Format;
+use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -50,7 +51,8 @@ pub(crate) struct Args {
 /// Default number of entries, sized for a large terminal.
 const DEFAULT_TAIL: u32 = 100;
 
-pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand(&mut args.component, context).await?;
     let Args {
         follow,
         component,

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::run::CLIENT_FAILURE_EXIT_CODE;
 use super::stop::name_or_instance;
+use super::targets;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::names;
@@ -81,7 +82,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// Runs the exec session and returns the command's exit code.
-async fn exec(args: Args, context: &Context) -> Result<u8, Failure> {
+async fn exec(mut args: Args, context: &Context) -> Result<u8, Failure> {
+    targets::expand([&mut args.name], context).await?;
     let is_shell = args.command.is_empty();
     let has_input = args.interactive || is_shell;
     let mut has_terminal = args.tty || (is_shell && context.is_interactive());

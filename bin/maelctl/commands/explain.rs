@@ -1,9 +1,9 @@
 //! `maelctl explain`: why a request failed, and why a component runs where it does.
 
-use clap::Subcommand;
 use maelstrom::admin::api::{LogQuery, NodePlacementView, error_line};
 use maelstrom::model::terminal::sanitized;
 
+use super::targets;
 use crate::cli;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -11,48 +11,20 @@ use crate::names;
 use crate::output::{DetailView, optional};
 
 #[derive(Debug, clap::Args)]
-#[command(
-    before_help = "Examples:\n  maelctl explain 5c1e09a7d3b8f246\n  maelctl explain comp hello\n",
-    disable_help_subcommand = true,
-    args_conflicts_with_subcommands = true,
-    arg_required_else_help = true
-)]
-pub(crate) struct ExplainArgs {
-    /// Error ID from the response to a failed request
-    #[arg(value_parser = error_id)]
-    id: Option<String>,
-    #[command(subcommand)]
-    subject: Option<ExplainCommand>,
-}
-
-#[derive(Debug, Subcommand)]
-enum ExplainCommand {
-    /// Explain the scaling and placement decisions for a component
-    #[command(alias = "component")]
-    Comp(Args),
-}
-
-fn error_id(text: &str) -> Result<String, &'static str> {
-    let is_id = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let problem = "expected an error ID of 16 hexadecimal digits; to explain a component, run `maelctl explain comp NAME`";
-    is_id.then(|| text.to_ascii_lowercase()).ok_or(problem)
-}
-
-#[derive(Debug, clap::Args)]
-#[command(
-    before_help = "Examples:\n  maelctl explain comp hello\n  maelctl explain comp hello -o json\n"
-)]
+#[command(before_help = "Examples:\n  maelctl explain 5c1e09a7d3b8f246\n  maelctl explain hello\n")]
 pub(crate) struct Args {
-    /// Name of the component
-    #[arg(value_parser = cli::name, value_name = "NAME", add = names::components())]
-    name: String,
+    /// Error ID from the response to a failed request, or the name of a component to explain its
+    /// scaling and placement
+    #[arg(value_name = "ID|NAME", value_parser = cli::name, add = names::components())]
+    subject: String,
 }
 
-pub(crate) async fn run(command: ExplainArgs, context: &Context) -> Result<(), Failure> {
-    match command.subject {
-        Some(ExplainCommand::Comp(args)) => component(&args, context).await,
-        None => error(&command.id.unwrap_or_default(), context).await,
+pub(crate) async fn run(Args { mut subject }: Args, context: &Context) -> Result<(), Failure> {
+    if subject.len() == 16 && subject.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return error(&subject, context).await;
     }
+    targets::expand([&mut subject], context).await?;
+    component(&subject, context).await
 }
 
 /// Looks up an error ID. The node that responded to the client logged the reason in the component's
@@ -86,8 +58,8 @@ async fn error(id: &str, context: &Context) -> Result<(), Failure> {
     ))
 }
 
-async fn component(args: &Args, context: &Context) -> Result<(), Failure> {
-    let plan = context.client.explain(&args.name).await?;
+async fn component(name: &str, context: &Context) -> Result<(), Failure> {
+    let plan = context.client.explain(name).await?;
     let mut details = DetailView::default();
     details
         .field("component", &plan.component)

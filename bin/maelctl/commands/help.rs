@@ -2,7 +2,7 @@
 
 mod runbook;
 
-use crate::cli::layout;
+use crate::cli;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
@@ -29,8 +29,10 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     {
         return runbook::run(&name.join("-"), context);
     }
-    // clap prints the help, or an error for an unknown topic, and exits the process.
+    // clap reports both the help and an unknown topic as an error.
     let topic = args.topic.iter().map(String::as_str);
-    layout::command().get_matches_from(["maelctl"].into_iter().chain(topic).chain(["--help"]));
-    Ok(())
+    match cli::parse(["maelctl"].into_iter().chain(topic).chain(["--help"])) {
+        Ok(_) => Ok(()),
+        Err(error) => error.exit(),
+    }
 }

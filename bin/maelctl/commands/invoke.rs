@@ -9,6 +9,7 @@ use maelstrom::admin::client::InvokeResponse;
 use maelstrom::base::time::Wall;
 
 use crate::cli;
+use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::input;
@@ -72,7 +73,8 @@ pub(crate) struct Args {
     after: Option<std::time::Duration>,
 }
 
-pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand([&mut args.name], context).await?;
     if !args.path.starts_with('/') {
         return Err(Failure::usage(format!(
             "invalid --path {:?}: expected /PATH[?QUERY]",

@@ -44,10 +44,10 @@ pub(crate) struct Args {
     /// trace, the whole stack trace is shown
     #[arg(long, value_name = "REGEX", allow_hyphen_values = true)]
     grep: Option<String>,
-    /// Show the logs of one scheduled run, using an ID from `maelctl cron history NAME -o name`
+    /// Show the logs of one scheduled run, using an ID from `maelctl es show NAME`
     #[arg(long, value_name = "ID")]
     run: Option<String>,
-    /// Show the HTTP access log, which you enable with `maelctl comp set NAME --access-log FORMAT`
+    /// Show the HTTP access log, which the component's `access_log` field enables
     #[arg(long, conflicts_with_all = ["stream", "instance", "run"])]
     access: bool,
     /// Number of most recent lines to show [default: 100, or 100000 with --since or --run]
@@ -125,7 +125,8 @@ fn no_lines_message(names: &[String], access: bool) -> String {
     };
     if access {
         format!(
-            "no log lines{of}; if the access log is off, enable it with `maelctl comp set NAME --access-log combined`"
+            "no log lines{of}; if the access log is off, add `x-maelstrom: {{access_log: combined}}` to \
+             the service, or outside a project, run `maelctl comp set NAME --access-log combined`"
         )
     } else {
         format!("no log lines{of}")

@@ -7,10 +7,10 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::provision::add;
 
-mod label;
 mod ls;
 mod mode;
 mod rm;
+mod set;
 mod show;
 mod unfence;
 
@@ -21,22 +21,15 @@ mod unfence;
 )]
 pub(crate) enum NodeCommand {
     /// List nodes
-    #[command(
-        alias = "list",
-        before_help = "Examples:\n  maelctl node ls\n  maelctl node ls -o wide\n"
-    )]
+    #[command(before_help = "Examples:\n  maelctl node ls\n  maelctl node ls -o wide\n")]
     Ls,
     /// Show the details of a node
-    #[command(aliases = ["get", "inspect", "describe"])]
     Show(show::Args),
     /// Install Maelstrom on hosts over SSH, and join them to the cluster
     Add(add::Args),
-    /// Set or remove node labels
-    Label(label::LabelArgs),
-    /// Rename a node
-    Rename(label::RenameArgs),
+    /// Change the labels or the name of a node
+    Set(set::Args),
     /// Permanently remove nodes from the cluster
-    #[command(aliases = ["delete", "remove"])]
     Rm(rm::Args),
     /// Mark nodes as unschedulable and move their instances to other nodes
     Drain(mode::DrainArgs),
@@ -55,8 +48,7 @@ pub(crate) async fn run(command: NodeCommand, context: &Context) -> Result<(), F
         NodeCommand::Ls => ls::run(context).await,
         NodeCommand::Show(args) => show::run(&args, context).await,
         NodeCommand::Add(args) => add::run(&args, context).await,
-        NodeCommand::Label(args) => label::run(args, context).await,
-        NodeCommand::Rename(args) => label::rename(args, context).await,
+        NodeCommand::Set(args) => set::run(args, context).await,
         NodeCommand::Rm(args) => rm::run(&args, context).await,
         NodeCommand::Drain(args) => mode::drain(&args, context).await,
         NodeCommand::Cordon(args) => mode::run(&args, NodeMode::Cordoned, context).await,

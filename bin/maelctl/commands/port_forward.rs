@@ -9,6 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::cli;
+use crate::commands::targets;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::names;
@@ -47,7 +48,8 @@ fn ports(text: &str) -> anyhow::Result<(u16, NonZeroU16)> {
     ports.context("must be PORT, LOCAL:PORT or :PORT, with ports from 1 to 65535")
 }
 
-pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand([&mut args.name], context).await?;
     let (name, (local, port)) = (args.name, args.ports);
     // Fail early on an unknown component.
     context.client.component(&name).await?;

@@ -1,6 +1,7 @@
 //! `maelctl ps`: lists instances.
 
 use maelstrom::base::id::ComponentName;
+use maelstrom::model::instance::InstanceState;
 
 use crate::context::Context;
 use crate::exit::Failure;
@@ -19,8 +20,9 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let names = Vec::from_iter(args.component.iter().map(ToString::to_string));
     let targets = super::targets::resolve(&names, context).await?;
     let is_project = targets.iter().any(|target| target.spec.is_some());
-    let component = args.component.as_ref().filter(|_| !is_project);
-    let mut list = context.client.instances(component).await?;
+    let component = targets.first().filter(|_| !is_project);
+    let component: Option<ComponentName> = component.and_then(|target| target.name.parse().ok());
+    let mut list = context.client.instances(component.as_ref()).await?;
     if is_project {
         list.items
             .retain(|one| targets.iter().any(|target| target.name == one.component));
@@ -29,7 +31,13 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .table(&list.items, |instance| &instance.id)
         .column("INSTANCE", |instance| &instance.id)
         .wide("COMPONENT", |instance| &instance.component)
-        .column("STATE", |instance| instance.state)
+        .column("STATE", |instance| {
+            if instance.unhealthy && instance.state == InstanceState::Ready {
+                "unhealthy".to_owned()
+            } else {
+                instance.state.to_string()
+            }
+        })
         .column("NODE", |instance| &instance.node)
         .column("IN-FLIGHT", |instance| instance.in_flight)
         .column("CONNECTED", |instance| instance.connections)

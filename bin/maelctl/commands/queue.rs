@@ -22,10 +22,7 @@ const AFTER_HELP: &str = "\
 )]
 pub(crate) enum QueueCommand {
     /// List queues and their message counts
-    #[command(
-        alias = "list",
-        before_help = "Examples:\n  maelctl queue ls\n  maelctl queue ls -o wide\n"
-    )]
+    #[command(before_help = "Examples:\n  maelctl queue ls\n  maelctl queue ls -o wide\n")]
     Ls,
     /// Show messages without removing them
     Peek(peek::Args),

@@ -11,7 +11,7 @@ use maelstrom::admin::api::{InvokeRequest, MULTIPLEXED_STREAM};
 use maelstrom::admin::client::ClientError;
 
 use crate::cli;
-use crate::commands::invoke;
+use crate::commands::{invoke, targets};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::interrupt;
@@ -59,7 +59,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// Returns the exit code of the job.
-async fn job(args: Args, context: &Context) -> Result<u8, Failure> {
+async fn job(mut args: Args, context: &Context) -> Result<u8, Failure> {
+    targets::expand([&mut args.name], context).await?;
     let body = args.data.as_deref().map(invoke::data).transpose()?;
     let mut headers = HeaderMap::new();
     headers.insert(header::ACCEPT, HeaderValue::from_static(MULTIPLEXED_STREAM));

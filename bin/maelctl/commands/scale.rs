@@ -4,7 +4,7 @@ use maelstrom::admin::api::{PutQuery, VersionPrecondition};
 use serde_json::{Value, json};
 
 use crate::cli;
-use crate::commands::comp;
+use crate::commands::{comp, targets};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -40,7 +40,8 @@ fn scale_to_zero_patch() -> Value {
     json!({"instances": {"min": 0}, "min": null})
 }
 
-pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand([&mut args.name], context).await?;
     let (name, changes) = (&args.name, &args.changes);
     let query = PutQuery {
         end_instances: *changes == scale_to_zero_patch(),

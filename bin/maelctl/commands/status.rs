@@ -1,8 +1,9 @@
 //! `maelctl status`: the cluster's health verdict, with an exit code for scripts.
 
-use maelstrom::admin::api::{HealthView, ProblemView, Verdict};
+use maelstrom::admin::api::{HealthView, ProblemView, RotationView, Verdict};
 use serde::Serialize;
 
+use super::cluster::describe_rotation;
 use crate::cli::Format;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -30,6 +31,9 @@ struct Status<'a> {
     #[serde(flatten)]
     health: &'a HealthView,
     problems: &'a [&'a ProblemView],
+    /// The key rotation in progress.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rotation: Option<RotationView>,
 }
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
@@ -46,7 +50,22 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
             .iter()
             .try_for_each(|problem| context.print(&problem.key))?;
     } else {
-        context.show(&Status { health, problems }, "", screen.status().join("\n"))?;
+        let mut lines = screen.status();
+        // Only admins may read the progress of a rotation.
+        let rotation = if overview.rotating {
+            context.client.rotation().await.ok()
+        } else {
+            None
+        };
+        if let Some(rotation) = &rotation {
+            lines.extend([String::new(), describe_rotation(rotation, context)]);
+        }
+        let status = Status {
+            health,
+            problems,
+            rotation,
+        };
+        context.show(&status, "", lines.join("\n"))?;
     }
     let mut at_risk = overview.volumes.clone();
     at_risk.retain(|_, is_backed_up| !*is_backed_up);

@@ -1,8 +1,12 @@
-//! Resolves project names for the commands that operate on components.
+//! Resolves the names of projects and Compose services for the commands that operate on components.
+
+use std::fmt::Display;
+use std::str::FromStr;
 
 use maelstrom::admin::api::ComponentSpec;
 use maelstrom::admin::client::ClientError;
 
+use super::deploy::local_project;
 use crate::context::Context;
 use crate::exit::Failure;
 
@@ -28,6 +32,36 @@ impl Target {
     }
 }
 
+/// Replaces the name of a service of the local project with that of its component: `web` with
+/// `shop-web`. An existing component keeps its name, so that a full name means the same in every
+/// directory.
+pub(super) async fn expand<'a, N: Display + FromStr + 'a>(
+    names: impl IntoIterator<Item = &'a mut N>,
+    context: &Context,
+) -> Result<(), Failure> {
+    for name in names {
+        let service = name.to_string();
+        let Some(files) = local_project() else { break };
+        // Any directory could be deployed with a generated file, so its component must exist.
+        if let Some(component) = files.component(&service)
+            && !exists(&service, context).await?
+            && (!files.is_generated || exists(&component, context).await?)
+            && let Ok(component) = component.parse()
+        {
+            *name = component;
+        }
+    }
+    Ok(())
+}
+
+async fn exists(component: &str, context: &Context) -> Result<bool, Failure> {
+    match context.client.component(component).await {
+        Ok(_) => Ok(true),
+        Err(ClientError::Api(_)) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Replaces each project with its components, dependencies first. A component takes precedence over
 /// a project of the same name.
 pub(super) async fn resolve(names: &[String], context: &Context) -> Result<Vec<Target>, Failure> {
@@ -37,9 +71,7 @@ pub(super) async fn resolve(names: &[String], context: &Context) -> Result<Vec<T
     }
     let projects = client.projects().await?.items;
     for name in names {
-        if projects.iter().any(|project| project.name == *name)
-            && matches!(client.component(name).await, Err(ClientError::Api(_)))
-        {
+        if projects.iter().any(|project| project.name == *name) && !exists(name, context).await? {
             let components = client.project_spec(name).await?.components;
             if !components.is_empty() {
                 targets.extend(components.into_iter().map(|(name, spec)| Target {
@@ -49,10 +81,9 @@ pub(super) async fn resolve(names: &[String], context: &Context) -> Result<Vec<T
                 continue;
             }
         }
-        targets.push(Target {
-            name: name.clone(),
-            spec: None,
-        });
+        let mut name = name.clone();
+        expand([&mut name], context).await?;
+        targets.push(Target { name, spec: None });
     }
     Ok(sorted(targets, Target::depends_on))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use maelstrom::admin::api::{ApiToken, Role, TokenSpec};
 
-use crate::cli;
+use crate::cli::{self, Confirmation};
 use crate::context::Context;
 use crate::exit::Failure;
 
@@ -22,7 +22,7 @@ const CREATE_AFTER_HELP: &str = "\
 
 #[derive(Debug, Subcommand)]
 #[command(
-    before_help = "Examples:\n  maelctl token create ci --role deploy --only shop\n  maelctl token revoke ci\n",
+    before_help = "Examples:\n  maelctl token create ci --role deploy --only shop\n  maelctl token rm ci\n",
     disable_help_subcommand = true
 )]
 pub(crate) enum Token {
@@ -54,15 +54,17 @@ pub(crate) enum Token {
         addresses: Vec<String>,
     },
     /// List API tokens
-    #[command(alias = "list", before_help = "Examples:\n  maelctl token ls\n")]
+    #[command(before_help = "Examples:\n  maelctl token ls\n")]
     Ls,
     /// Revoke API tokens and disconnect their clients. If a revoked token was used to create other
     /// API tokens, those tokens are revoked too
-    #[command(aliases = ["rm", "delete", "remove"], before_help = "Examples:\n  maelctl token revoke ann\n")]
-    Revoke {
+    #[command(before_help = "Examples:\n  maelctl token rm ann\n")]
+    Rm {
         /// Names of the tokens
         #[arg(required = true, value_name = "NAME", value_parser = cli::name)]
         names: Vec<String>,
+        #[command(flatten)]
+        confirm: Confirmation,
     },
 }
 
@@ -134,7 +136,8 @@ pub(crate) async fn run(command: Token, context: &Context) -> Result<(), Failure
                 .column("CREATED BY", |entry| &entry.created_by);
             context.list(&list, &table, "no tokens")
         }
-        Token::Revoke { names } => {
+        Token::Rm { names, confirm } => {
+            context.confirm_removal("token", &names, confirm.yes)?;
             let revoke = async |name: &String| {
                 let view = context.client.revoke_token(name).await?;
                 let others = view.also_revoked.iter().map(|other| {

@@ -229,7 +229,8 @@ fn is_dashboard_path(target: &str) -> bool {
             "overview" | "live" | "history" | "logs" | "events" | "volumes",
         ] => true,
         ["", "page", file] => file.split('.').all(is_name),
-        ["", "v1", "components", name, "revisions" | "paths"]
+        ["", "v1", "components", name, "paths"]
+        | ["", "v1", "projects", name, "releases"]
         | ["", "v1", "sources", name, "runs"] => is_name(name),
         _ => false,
     }

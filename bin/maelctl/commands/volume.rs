@@ -7,6 +7,7 @@ use clap::Subcommand;
 use maelstrom::admin::api::{NodeOutage, SnapshotView, VolumeView};
 use maelstrom::model::snapshot::FREEZE_WARNING;
 
+use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -15,6 +16,7 @@ use crate::output::{bytes, optional};
 pub(super) mod move_to;
 pub(crate) mod operation;
 mod restore;
+mod show;
 mod snapshot;
 
 #[derive(Debug, Subcommand)]
@@ -25,7 +27,6 @@ mod snapshot;
 pub(crate) enum Volume {
     /// List volumes on all nodes, with their latest snapshots
     #[command(
-        alias = "list",
         before_help = "Examples:\n  maelctl volume ls\n",
         after_help = "SIZE is measured at each snapshot. SNAPSHOT is the time since the volume last \
                       matched its latest snapshot, so a restore loses at most the writes of that \
@@ -33,16 +34,15 @@ pub(crate) enum Volume {
                       another node or off-site: losing the volume's node loses that much."
     )]
     Ls,
+    /// Show the details of a volume, and its snapshots
+    Show(show::Args),
     /// Take a snapshot of volumes now
     Snapshot(snapshot::TakeArgs),
-    /// List snapshots
-    Snapshots(snapshot::ListArgs),
     /// Restore or clone volumes from snapshots
     Restore(restore::Args),
     /// Change the snapshot schedule or retention of a volume
     Set(snapshot::SetArgs),
     /// Move a volume and the components that mount it to another node
-    #[command(alias = "mv")]
     Move(move_to::Args),
     /// Confirm that components may start even though their volume was deleted or recreated outside
     /// Maelstrom
@@ -58,14 +58,18 @@ pub(crate) enum Volume {
     Accept(VolumeSelector),
     /// Remove volumes and delete their data
     #[command(
-        aliases = ["delete", "remove"],
         before_help = "Examples:\n  maelctl volume rm pgdata\n  maelctl volume rm pgdata --on node2\n",
         after_help = "You cannot remove a volume that a component uses, but you can remove the stale copy \
             left by `maelctl volume move`. If a volume no longer exists on its node, `maelctl volume rm` \
             deletes the cluster's record of the volume. The snapshots of a removed volume are kept for 7 \
             days."
     )]
-    Rm(VolumeSelector),
+    Rm {
+        #[command(flatten)]
+        which: VolumeSelector,
+        #[command(flatten)]
+        confirm: Confirmation,
+    },
 }
 
 #[derive(Debug, clap::Args)]
@@ -81,39 +85,24 @@ pub(crate) struct VolumeSelector {
 pub(crate) async fn run(command: Volume, context: &Context) -> Result<(), Failure> {
     match command {
         Volume::Ls => list(context).await,
+        Volume::Show(args) => show::run(&args, context).await,
         Volume::Snapshot(args) => snapshot::take(&args, context).await,
-        Volume::Snapshots(args) => snapshot::list(&args, context).await,
         Volume::Restore(args) => restore::run(&args, context).await,
         Volume::Set(args) => snapshot::set(args, context).await,
         Volume::Move(args) => move_to::run(&args, context).await,
         Volume::Accept(args) => accept(&args, context).await,
-        Volume::Rm(args) => remove(&args, context).await,
+        Volume::Rm { which, confirm } => remove(&which, confirm.yes, context).await,
     }
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {
     let list = context.client.volumes().await?;
-    let components = |volume: &VolumeView| match volume.components.as_slice() {
-        [] => "-".to_owned(),
-        components => components.join(","),
-    };
     let table = context
         .table(&list.items, |volume| &volume.name)
         .column("NAME", |volume| &volume.name)
-        .column("NODE", |volume| match volume.node_outage {
-            Some(outage) => format!("{} ({outage})", volume.node),
-            None => volume.node.clone(),
-        })
-        .column("COMPONENT", components)
-        .column("IN USE", |volume| match (volume.moving, volume.stale) {
-            _ if volume.node_outage.is_some() => "unknown",
-            _ if volume.recreated => "no (recreated)",
-            _ if volume.missing => "no (missing)",
-            (true, _) => "moving",
-            (false, true) => "no (stale copy)",
-            (false, false) if volume.in_use => "yes",
-            (false, false) => "no",
-        })
+        .column("NODE", node)
+        .column("COMPONENT", |volume| volume.components.join(","))
+        .column("IN USE", usage)
         .column("SIZE", |volume| optional(volume.bytes.map(bytes)))
         .column("SNAPSHOT", |volume| {
             optional(latest(volume).map(|one| format!("{} ago", context.ago(&one.verified))))
@@ -121,17 +110,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("STORED ON", |volume| {
             optional(latest(volume).map(snapshot::locations))
         })
-        .column("BACKUP", |volume| {
-            optional(
-                volume
-                    .protection
-                    .as_ref()
-                    .map(|one| match &one.backed_up_at {
-                        Some(at) => format!("{} ago", context.ago(at)),
-                        None => "none".to_owned(),
-                    }),
-            )
-        })
+        .column("BACKUP", |volume| backup_age(volume, context))
         .wide("POLICY", |volume| {
             optional(
                 volume
@@ -145,6 +124,33 @@ async fn list(context: &Context) -> Result<(), Failure> {
         explain_protection(&list.items, context);
     }
     Ok(())
+}
+
+fn node(volume: &VolumeView) -> String {
+    match volume.node_outage {
+        Some(outage) => format!("{} ({outage})", volume.node),
+        None => volume.node.clone(),
+    }
+}
+
+fn usage(volume: &VolumeView) -> &'static str {
+    match (volume.moving, volume.stale) {
+        _ if volume.node_outage.is_some() => "unknown",
+        _ if volume.recreated => "no (recreated)",
+        _ if volume.missing => "no (missing)",
+        (true, _) => "moving",
+        (false, true) => "no (stale copy)",
+        (false, false) if volume.in_use => "yes",
+        (false, false) => "no",
+    }
+}
+
+fn backup_age(volume: &VolumeView, context: &Context) -> String {
+    let protection = volume.protection.as_ref();
+    optional(protection.map(|one| match &one.backed_up_at {
+        Some(at) => format!("{} ago", context.ago(at)),
+        None => "none".to_owned(),
+    }))
 }
 
 fn latest(volume: &VolumeView) -> Option<&SnapshotView> {
@@ -172,7 +178,7 @@ fn explain_protection(volumes: &[VolumeView], context: &Context) {
         } else if let Some(error) = &protection.error {
             warn(error.clone());
         } else if protection.snapshot.is_some() && protection.backed_up_at.is_none() {
-            warn("no snapshot is reachable outside the volume's node; a backup needs another node with restic, or `maelctl offsite put`".to_owned());
+            warn("no snapshot is reachable outside the volume's node; a backup needs another node with restic, or `maelctl backup put`".to_owned());
         } else if freeze > FREEZE_WARNING {
             warn(format!(
                 "the last snapshot paused containers for {freeze:.1?}"
@@ -209,7 +215,10 @@ async fn accept(args: &VolumeSelector, context: &Context) -> Result<(), Failure>
         .await
 }
 
-async fn remove(args: &VolumeSelector, context: &Context) -> Result<(), Failure> {
+async fn remove(args: &VolumeSelector, yes: bool, context: &Context) -> Result<(), Failure> {
+    let on = optional(args.on.as_ref().map(|node| format!(" on node {node}")));
+    let prompt = format!("Delete the data of volume {}{on}?", args.names.join(", "));
+    context.require_confirmation(&prompt, yes)?;
     context
         .each(&args.names, async |name| {
             let volume = context

@@ -112,6 +112,16 @@ pub(super) fn option(text: &str) -> anyhow::Result<(String, String)> {
     Ok((key, value))
 }
 
+/// Parses the value of `--set` for all nodes at once.
+pub(super) fn cluster_option(text: &str) -> anyhow::Result<(String, String)> {
+    let (key, value) = option(text)?;
+    ensure!(
+        !PER_HOST.contains(&key.as_str()),
+        "`{key}` describes one host; set it with `maelctl node add ssh://USER@HOST --set KEY=VALUE`"
+    );
+    Ok((key, value))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -128,6 +138,12 @@ mod tests {
         let mut new = config(&["log=debug"]);
         new.inherit(&member).unwrap();
         assert_eq!(new, config(&["https=[::]:443", "log=debug"]));
+    }
+
+    #[test]
+    fn host_specific_options_cannot_be_set_on_all_nodes() {
+        assert!(cluster_option("log=debug").is_ok());
+        assert!(cluster_option("name=n1").is_err() && cluster_option("token=secret").is_err());
     }
 
     #[test]

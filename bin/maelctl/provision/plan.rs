@@ -7,7 +7,7 @@ use maelstrom::admin::api::{NodeState, NodeView};
 use super::config::NodeConfig;
 use super::host::Host;
 use super::package::Package;
-use crate::cli;
+use crate::cli::{self, Confirmation};
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
@@ -19,9 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct PlanOptions {
-    /// Do not ask for confirmation
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    confirm: Confirmation,
     /// Check the hosts and show the plan without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -44,7 +43,7 @@ impl PlanOptions {
             }
         }
         if has_changes && !self.dry_run {
-            context.require_confirmation("Apply these changes?", self.yes)?;
+            context.require_confirmation("Apply these changes?", self.confirm.yes)?;
         }
         Ok(!self.dry_run)
     }

@@ -1,10 +1,11 @@
-//! `maelctl cluster upgrade`: a rolling upgrade with a health check around each node.
+//! `maelctl cluster upgrade`: a rolling change of the package or the configuration, with a health
+//! check around each node.
 
 use std::collections::BTreeMap;
 
 use maelstrom::admin::api::{NodeView, Overview, Verdict};
 
-use super::config::NodeConfig;
+use super::config::{self, NodeConfig};
 use super::host::Host;
 use super::package::Package;
 use super::plan::{Plan, PlanOptions, SETTLE_MS, check_nodes, is_up};
@@ -13,15 +14,18 @@ use crate::exit::{Exit, Failure};
 
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:\n  maelctl cluster upgrade --package maelstrom.deb\n",
+    before_help = "Examples:\n  maelctl cluster upgrade --package maelstrom.deb\n  maelctl cluster upgrade --set 'api=[::]:8374'\n",
     after_help = "Instances keep running while each daemon reloads. The command checks the cluster's health \
                   before and after each node, and stops at the first failure. Repeat the command to resume. \
                   The context must contain an SSH address for every node."
 )]
 pub(crate) struct Args {
     /// Path or HTTPS URL of the Maelstrom .deb package (repeatable, one per CPU architecture)
-    #[arg(long, value_name = "FILE|URL", required = true)]
+    #[arg(long, value_name = "FILE|URL", required_unless_present = "set")]
     package: Vec<String>,
+    /// Set a key of the node configuration on every node (repeatable)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = config::cluster_option)]
+    set: Vec<(String, String)>,
     /// Ignore existing problems, allow a downgrade, and skip unreachable nodes (exit code 9). New
     /// problems still stop the upgrade
     #[arg(long)]
@@ -52,6 +56,11 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let packages = Package::load(&args.package, &member).await?;
     let mut plans = Vec::new();
     for host in &hosts {
+        let config = NodeConfig::new(&args.set);
+        if packages.is_empty() {
+            plans.push(Plan::new(host, None, config));
+            continue;
+        }
         let package = Package::select(&packages, host)?;
         let call = ["is_downgrade", package.version.as_str()];
         if !args.force && !host.run("compare versions", &call, &[]).await?.is_empty() {
@@ -61,7 +70,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             );
             return Err(Failure::new(Exit::Conflict, message).hint("add --force to downgrade"));
         }
-        plans.push(Plan::new(host, Some(package), NodeConfig::default()));
+        plans.push(Plan::new(host, Some(package), config));
     }
     if !args.options.confirm(&plans, context)? {
         return Ok(());

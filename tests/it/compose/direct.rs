@@ -65,7 +65,7 @@ fn a_name_keeps_its_address_until_its_service_is_scaled() {
     let node = &cluster.nodes[0];
     laptop.write("compose.yaml", SHOP);
     assert_has(
-        &laptop.expect(0, node, "apply"),
+        &laptop.expect(0, node, "deploy"),
         &["direct, on node n0 and the project's networks: shop-api, shop-web"],
     );
     let api = || lookup(&laptop, node, "shop-web", "api");
@@ -78,7 +78,7 @@ fn a_name_keeps_its_address_until_its_service_is_scaled() {
 
     laptop.edit("compose.yaml", "VERSION=1", "VERSION=2");
     assert_has(
-        &laptop.expect(0, node, "apply"),
+        &laptop.expect(0, node, "deploy"),
         &["api will be unavailable"],
     );
     let fetch = format!("-- timeout 3 wget -qO- http://{address}:8080/hostname");
@@ -92,7 +92,7 @@ fn a_name_keeps_its_address_until_its_service_is_scaled() {
 services: {spy: {image: 'sample-web:1', expose: [8080]}}
 networks: {default: {name: shop_default, external: true}}";
     laptop.write("other.yaml", other);
-    laptop.expect(0, node, "apply -f other.yaml");
+    laptop.expect(0, node, "deploy -f other.yaml");
     assert_ne!(laptop.run(node, &format!("exec other-spy {fetch}")).0, 0);
     assert!(lookup(&laptop, node, "other-spy", "api").starts_with("127."));
     let intruder = r#"{"image": "sample-web:1", "max": 1, "min": 1, "project": "shop"}"#;
@@ -122,7 +122,7 @@ networks: {default: {name: shop_default, external: true}}";
     });
 
     for project in ["shop", "other"] {
-        laptop.expect(0, node, &format!("project rm {project}"));
+        laptop.expect(0, node, &format!("project rm {project} --yes"));
     }
     node.until("the networks are removed", || {
         !docker(&machines, 0, "network ls").contains("shop_default")
@@ -139,12 +139,12 @@ fn a_project_without_data_leaves_a_drained_or_dead_node_as_a_whole() {
         &SHOP.replace("restart: always", "mem_reservation: 600m"),
     );
     assert_has(
-        &laptop.expect(1, &cluster.nodes[0], "apply"),
+        &laptop.expect(1, &cluster.nodes[0], "deploy"),
         &["project shop fits no node", "spread the project"],
     );
     laptop.write("compose.yaml", SHOP);
     laptop.write("compose.override.yaml", SLOW_API);
-    laptop.expect(0, &cluster.nodes[0], "apply");
+    laptop.expect(0, &cluster.nodes[0], "deploy");
     let [(first, 2)] = hosts_of(&machines, &[0, 1, 2], "shop")[..] else {
         panic!("the services run apart");
     };
@@ -199,7 +199,7 @@ services:
 ";
     laptop.write("compose.yaml", file);
     let node = &cluster.nodes[0];
-    laptop.expect(0, node, "apply --host p.test");
+    laptop.expect(0, node, "deploy --host p.test");
     let web = || docker(&machines, 0, "ps --quiet --filter name=p-web");
     let before = web();
     laptop.expect(0, node, "exec p-web -- touch /tmp/fail");
@@ -224,5 +224,8 @@ services:
     node.until("it is healthy again", || !has(node, "unhealthy/p-web"));
 
     laptop.edit("compose.yaml", "until test", "exit 4; until test");
-    assert_has(&laptop.expect(1, node, "apply"), &["code 4", "rolled back"]);
+    assert_has(
+        &laptop.expect(1, node, "deploy"),
+        &["code 4", "rolled back"],
+    );
 }

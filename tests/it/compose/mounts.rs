@@ -67,7 +67,10 @@ fn local_edits_and_writes_of_containers_are_both_kept() {
 
     // The merge base moves with the volume.
     let is_on_first = machines.engines[0].volumes().join("m_data").exists();
-    m.run(0, &format!("volume move m_data n{}", u8::from(is_on_first)));
+    m.run(
+        0,
+        &format!("volume move m_data n{} --yes", u8::from(is_on_first)),
+    );
     m.write("code=2 both=2");
     fs::remove_dir_all(laptop.path("m/old")).expect("removed");
     let refusal = m.apply(6, "--yes");
@@ -110,6 +113,6 @@ fn local_edits_and_writes_of_containers_are_both_kept() {
     m.node().until("the files are reverted", || {
         m.sh("web", "cat /conf/main; ls /conf/more") == "3"
     });
-    m.run(0, "project undo m");
+    m.run(0, "rollback m --yes");
     assert_eq!(m.sh("app", "cd /site; cat code both data/upload"), "2ww");
 }

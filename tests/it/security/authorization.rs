@@ -48,7 +48,7 @@ fn admin_adds_no_privileges_while_an_ordinary_token_covers_the_project() {
     }
     denied(panel, "token ci can change project panel");
 
-    expect(0, &node, "token revoke ci");
+    expect(0, &node, "token rm --yes ci");
     expect(0, &node, panel);
     expect(0, &node, &format!("{root} {mount}"));
     let late = token(&node, "late --only shop");
@@ -170,20 +170,20 @@ fn only_a_privileged_token_releases_a_project_with_a_privileged_member() {
     let root = token(&node, "root --only shop --privileged");
     write("1");
     assert_has(
-        &laptop.expect(1, &node, &format!("{root} apply")),
+        &laptop.expect(1, &node, &format!("{root} deploy")),
         &["`--allow privileged`"],
     );
-    laptop.expect(0, &node, &format!("{root} apply --allow privileged"));
+    laptop.expect(0, &node, &format!("{root} deploy --allow privileged"));
 
     let ci = token(&node, "ci --only shop");
     write("2");
-    for line in ["apply", "rollback shop --yes", "project rm shop"] {
+    for line in ["deploy", "rollback shop --yes", "project rm shop --yes"] {
         assert_has(
             &laptop.expect(DENIED, &node, &format!("{ci} {line}")),
             &["may not change project shop, because shop-backup has privileged"],
         );
     }
-    laptop.expect(0, &node, &format!("{root} apply"));
+    laptop.expect(0, &node, &format!("{root} deploy"));
 }
 
 #[test]
@@ -264,7 +264,11 @@ fn project_token_deploys_and_rolls_back_a_production_file_while_a_node_is_down()
     machines.engines[1].call("POST", "/volumes/create", Some(&foreign));
     laptop.write("reader.yaml", READER);
     assert_has(
-        &run(DENIED, &cluster.nodes[0], "diff -f reader.yaml -p shop"),
+        &run(
+            DENIED,
+            &cluster.nodes[0],
+            "deploy --dry-run -f reader.yaml -p shop",
+        ),
         &["volume shop_host on node n1, which Maelstrom did not create"],
     );
 
@@ -275,19 +279,27 @@ fn project_token_deploys_and_rolls_back_a_production_file_while_a_node_is_down()
     laptop.write("shop/Dockerfile", "FROM sample-web:1\nENV APP_NAME=first\n");
     laptop.write("shop/password.txt", "hush");
     laptop.write("shop/static/style.css", "uploaded");
-    let apply = "apply -f shop/compose.yaml --host shop.test";
-    let page = || node.ask("shop.test", "/").1;
+    let apply = "deploy -f shop/compose.yaml --host shop.test";
+    // The count of visits is in the database, which every release must keep.
+    let mut visits = 0;
+    let mut assert_serves = |version: &str| {
+        let page = node.ask("shop.test", "/").1;
+        assert_has(&page, &[&format!("hello from {version}")]);
+        let mut words = page.split_whitespace().skip_while(|word| *word != "visits");
+        let count: u32 = words.nth(1).expect(&page).parse().expect("a count");
+        assert!(count > std::mem::replace(&mut visits, count), "{page}");
+    };
 
     run(0, node, apply);
-    assert_has(&page(), &["hello from first", "visits 1"]);
+    assert_serves("first");
     assert_has(
         &run(0, node, "exec shop-web -- cat /static/style.css"),
         &["uploaded"],
     );
     laptop.edit("shop/Dockerfile", "first", "second");
     run(0, node, apply);
-    assert_has(&page(), &["hello from second", "visits 2"]);
+    assert_serves("second");
     run(0, node, "rollback shop --yes");
-    assert_has(&page(), &["hello from first", "visits 3"]);
+    assert_serves("first");
     outcome(Command::new("docker").args(["rmi", "sample-ci"]));
 }

@@ -127,7 +127,6 @@ fn view_role_reads_no_values_of_variables_settings_or_scheduled_requests() {
         "cfg",
         "cfg/bank",
         "components/bank",
-        "components/bank/revisions",
         "projects/bank/spec",
         "sources",
     ] {

@@ -33,7 +33,7 @@ fn consent_comes_from_the_caller_and_is_remembered_per_service_and_value() {
     write(laptop, &json!({"a": job("../one")}));
     let refused = |kinds: &str| {
         assert_has(
-            &run(1, laptop, node, "apply --yes"),
+            &run(1, laptop, node, "deploy --yes"),
             &[&format!("`--allow {kinds}`")],
         )
     };
@@ -43,15 +43,15 @@ fn consent_comes_from_the_caller_and_is_remembered_per_service_and_value() {
         1,
         laptop,
         node,
-        "apply --allow host-process,local-paths=/elsewhere",
+        "deploy --allow host-process,local-paths=/elsewhere",
     );
-    run(0, laptop, node, "apply --allow host-process,local-paths");
+    run(0, laptop, node, "deploy --allow host-process,local-paths");
     assert_eq!(
         node.get_json("/v1/components/p-a")["definition"]["env"]["FROM_OUTSIDE"],
         "1"
     );
-    run(0, laptop, node, "apply");
-    run(0, laptop, node, "diff");
+    run(0, laptop, node, "deploy");
+    run(0, laptop, node, "deploy --dry-run");
 
     write(laptop, &json!({"a": job("../two")}));
     refused("local-paths");
@@ -76,11 +76,11 @@ fn include_and_extends_read_outside_files_only_with_consent() {
         laptop.write(".env", "A=1");
         laptop.write("p/compose.yaml", &file.to_string());
         assert_has(
-            &run(1, laptop, node, "diff"),
+            &run(1, laptop, node, "deploy --dry-run"),
             &["compose.yaml:1", "`--allow local-paths`"],
         );
-        run(0, laptop, node, "apply --allow host-process,local-paths");
-        run(0, laptop, node, "diff");
+        run(0, laptop, node, "deploy --allow host-process,local-paths");
+        run(0, laptop, node, "deploy --dry-run");
     }
 }
 
@@ -96,7 +96,7 @@ fn diff_lists_permissions_and_builds_nothing() {
         &json!({"a": {"build": ".", "env_file": "link", "x-maelstrom": extension}}),
     );
     assert_has(
-        &run(3, laptop, node, "diff"),
+        &run(3, laptop, node, "deploy --dry-run"),
         &[
             "p-a requires privileged",
             "host-paths=/srv/x",
@@ -120,6 +120,9 @@ fn project_files_cannot_be_redirected_outside_the_project() {
         if name == "listed.yaml" {
             laptop.write("p/.env", "COMPOSE_FILE=../private");
         }
-        assert_has(&run(1, laptop, node, "diff"), &["outside the project"]);
+        assert_has(
+            &run(1, laptop, node, "deploy --dry-run"),
+            &["outside the project"],
+        );
     }
 }

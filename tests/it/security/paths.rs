@@ -48,7 +48,7 @@ fn disabled_protected_route_does_not_fall_through() {
     let statuses = || ["/", "/count", "//x/count"].map(|path| get(node, "app", path, "").0);
     assert_eq!(statuses(), [200, 401, 401]);
     assert_eq!(get(node, "app", "/count", LOGIN).0, 200);
-    expect(0, node, "es disable app-private");
+    expect(0, node, "es pause app-private");
     assert_eq!(statuses(), [200, 404, 401]);
     expect(
         0,
@@ -119,7 +119,7 @@ fn forward_auth_covers_ambiguous_paths_and_fails_closed() {
             "{seen}"
         );
     }
-    expect(0, first, "es disable count");
+    expect(0, first, "es pause count");
     assert_eq!(get(first, "app", "/count", "").0, 404);
     assert_eq!(first.api("DELETE", "/v1/components/auth", "").0, 200);
     assert_eq!(get(first, "whole", "/", login).0, 404);
@@ -172,7 +172,7 @@ let service = |route: &serde_json::Value| json!({"command": [sample::testapp()],
 let services = json!({"a": service(&routes[0]), "b": service(&routes[1])});
 let file = json!({"name": "shop", "services": services});
                 laptop.write("compose.yaml", &file.to_string());
-                laptop.expect(0, node, "apply");
+                laptop.expect(0, node, "deploy");
             }
         });
         while !releases.is_finished() {

@@ -123,10 +123,10 @@ fn a_full_repository_gives_up_old_snapshots() {
     fleet.mount_disk(fleet.data_dir(0).join("snapshots"), "64m");
     fleet.boot_all();
     fleet.deploy("db", "data");
-    let mut random = File::open("/dev/urandom").expect("a device");
+    let random = File::open("/dev/urandom").expect("a device");
     for round in 0..6 {
         let mut table = File::create(fleet.volume_dir(0, "data").join("table")).expect("a file");
-        io::copy(&mut random.by_ref().take(10 << 20), &mut table).expect("written");
+        io::copy(&mut (&random).take(10 << 20), &mut table).expect("written");
         fleet.write(0, "data", &round.to_string());
         fleet.until("there is room", || {
             assert!(round == 0 || !fleet.snapshots(0, "data").is_empty());

@@ -136,7 +136,7 @@ fn a_move_survives_a_kill_at_each_step() {
             },
         ][round % 3];
         let victim = if round < 3 { source } else { target };
-        let line = format!("volume move data n{target}");
+        let line = format!("volume move data n{target} --yes");
         fleet.write(source, "data", &round.to_string());
         crash(&mut fleet, &line, step, victim);
         repeat(&fleet, &line);
@@ -150,16 +150,16 @@ fn a_move_survives_a_kill_at_each_step() {
 fn an_upgrade_waits_for_a_move() {
     let fleet = start("move-upgrade");
     fleet.write(0, "data", "left");
-    fleet.ok(2, "volume move data n1");
+    fleet.ok(2, "volume move data n1 --yes");
     fleet.await_ready("db");
     fleet.write(1, "data", "moved");
-    let client = fleet.hold(2, "volume move data n0", 0, "backup");
+    let client = fleet.hold(2, "volume move data n0 --yes", 0, "backup");
     fleet.node(1).signal("USR2");
     fleet.until("the upgrade waits", || {
         fleet.node(1).log().contains("until a volume move")
     });
     assert_eq!(fleet.read(2, "db"), "moved");
-    fleet.fails(2, "volume rm data --on n0", "being moved");
+    fleet.fails(2, "volume rm data --on n0 --yes", "being moved");
     fleet.release(0, "backup");
     let output = client.wait_with_output().expect("a status");
     let _successor = SuccessorProcess::of(fleet.node(1));

@@ -201,7 +201,7 @@ impl<'a> Bank<'a> {
         } = self;
         fleet.ok(host, "es rm api");
         fleet.ok(host, "comp rm api");
-        fleet.ok(host, &format!("volume rm {database}"));
+        fleet.ok(host, &format!("volume rm {database} --yes"));
         fleet.until("no instance is left", || {
             fleet.running().all(|node| node.instances().is_empty())
         });

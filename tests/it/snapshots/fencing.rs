@@ -119,11 +119,11 @@ fn restore_in_a_pair_needs_force_and_fences_on_contact() {
         status.contains("2 of 3 nodes up") && status.contains("now uses the name n0")
     });
     let id = &status.split_once("maelctl node rm ").expect(&status).1[..16];
-    fleet.ok(1, &format!("node rm {id}"));
+    fleet.ok(1, &format!("node rm {id} --yes"));
     fleet.until("the copy is listed as stale", || {
         fleet.run(1, "volume ls").1.contains("stale copy")
     });
-    fleet.ok(1, "volume rm data --on n0");
+    fleet.ok(1, "volume rm data --on n0 --yes");
     assert!(fleet.snapshots(1, "data")[0]["expires"].is_null());
     fleet.ok(1, "volume snapshot data");
     assert_eq!(fleet.read(1, "db"), "saved");
@@ -136,7 +136,7 @@ fn snapshots_stay_with_a_volume_whose_host_gets_a_new_node_id() {
     let saved = fleet.snapshots(0, "data").remove(0);
     fleet.power_off(0);
     fleet.await_membership();
-    fleet.ok(1, "node rm n0");
+    fleet.ok(1, "node rm n0 --yes");
     std::fs::remove_dir_all(fleet.data_dir(0)).expect("a data directory");
     fleet.boot(0);
     fleet.await_ready("db");
@@ -168,7 +168,7 @@ fn restore_saves_and_replaces_the_stale_copy_of_a_rolling_reboot() {
     for _ in 0..2 {
         fleet.write(owner, "data", &format!("left on n{owner}"));
         owner = (owner + 1) % 3;
-        fleet.ok(owner, &format!("volume move data n{owner}"));
+        fleet.ok(owner, &format!("volume move data n{owner} --yes"));
         assert_eq!(fleet.await_ready("db"), owner);
     }
     fleet.write(owner, "data", "saved");
@@ -198,7 +198,7 @@ fn the_copy_that_a_new_pin_leaves_behind_can_be_removed() {
     fleet.until("the copy is listed as stale", || {
         fleet.run(1, "volume ls").1.contains("stale copy")
     });
-    fleet.fails(1, "volume rm data --on n1", "in use by component db");
-    fleet.ok(1, "volume rm data --on n0");
+    fleet.fails(1, "volume rm data --on n1 --yes", "in use by component db");
+    fleet.ok(1, "volume rm data --on n0 --yes");
     assert!(!fleet.volume_dir(0, "data").exists());
 }

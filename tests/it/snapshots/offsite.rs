@@ -70,7 +70,7 @@ impl Bucket {
 }
 
 fn put(url: &str, key: &str) -> String {
-    format!("offsite put {url} --cfg AWS_ACCESS_KEY_ID,AWS_SECRET_ACCESS_KEY --recovery-file {key}")
+    format!("backup put {url} --cfg AWS_ACCESS_KEY_ID,AWS_SECRET_ACCESS_KEY --recovery-file {key}")
 }
 
 fn await_task(node: &Daemon, task: &str) {
@@ -102,18 +102,18 @@ async fn a_drill_recovers_an_uploaded_image_and_a_volume_while_production_runs()
     let project = json!({"name": "p", "services": {"db": service}, "volumes": {"data": {}}});
     laptop.write("compose.yaml", &project.to_string());
     let engine = fleet.machines.engines[0].host();
-    let mut apply = laptop.command("apply --yes");
-    apply.env("MAEL_NODE", maelctl::address(fleet.node(0)));
-    let (code, text) = outcome(apply.env("DOCKER_HOST", engine));
+    let mut deploy = laptop.command("deploy --yes");
+    deploy.env("MAEL_NODE", maelctl::address(fleet.node(0)));
+    let (code, text) = outcome(deploy.env("DOCKER_HOST", engine));
     assert_eq!(code, 0, "{text}");
     let component = fleet.node(0).get_json("/v1/components/p-db");
     assert_eq!(component["definition"]["pull"], "cluster");
-    fleet.ok(0, "cluster rotate");
+    fleet.ok(0, "cluster rotate --yes");
     fleet.ok(0, "secret put AWS_SECRET_ACCESS_KEY=changed-after-put");
     fleet.write(0, "p_data", "first");
-    fleet.ok(0, "offsite run");
+    fleet.ok(0, "backup run");
 
-    // A new snapshot becomes recoverable without `offsite run`.
+    // A new snapshot becomes recoverable without `backup run`.
     fleet.write(0, "p_data", "second");
     fleet.ok(0, "volume snapshot p_data");
     let uploads = bucket.snapshots("volume=p_data");
@@ -134,7 +134,7 @@ async fn a_drill_recovers_an_uploaded_image_and_a_volume_while_production_runs()
     assert!(code == 0 && text.contains("volume restore --all"), "{text}");
     fleet.boot(1);
     await_problem(fleet.node(1), "Backups are paused");
-    fleet.fails(1, "offsite run", "backup repository is read-only");
+    fleet.fails(1, "backup run", "backup repository is read-only");
     assert!(!fleet.volume_dir(1, "p_data").exists());
     fleet.ok(1, "volume restore --all --yes");
     fleet.await_ready("p-db");
@@ -148,9 +148,14 @@ async fn a_drill_recovers_an_uploaded_image_and_a_volume_while_production_runs()
         &format!("secret put AWS_SECRET_ACCESS_KEY={}", CREDENTIALS[1].1),
     );
     fleet.ok(1, "volume set p_data --every off");
-    assert_has(&fleet.ok(1, "volume snapshots p_data"), &["off-site"]);
+    let is_off_site = || {
+        let text = fleet.ok(1, "volume show p_data");
+        let (_, snapshots) = text.split_once("STORED ON").unwrap_or_default();
+        snapshots.contains("off-site")
+    };
+    assert!(is_off_site());
     fleet.ok(1, &put(&bucket.server.url("other"), &key.to_string_lossy()));
-    assert!(!fleet.ok(1, "volume snapshots p_data").contains("off-site"));
+    assert!(!is_off_site());
     assert_eq!(production.get_json("/v1/offsite")["problem"], Value::Null);
 }
 
@@ -179,7 +184,7 @@ async fn bad_input_changes_nothing_and_an_outage_is_a_problem() {
         assert!(code != 0 && text.contains(error), "{line}: {text}");
         assert!(!laptop.path("new").exists());
     }
-    assert_has(&laptop.expect(0, &node, "offsite run"), &[url]);
+    assert_has(&laptop.expect(0, &node, "backup run"), &[url]);
 
     let dir = laptop.path("restored");
     let assert_fails = |command: &mut Command, error: &str| {
@@ -196,9 +201,9 @@ async fn bad_input_changes_nothing_and_an_outage_is_a_problem() {
     }
 
     drop(bucket.server);
-    assert_has(&laptop.expect(1, &node, "offsite run"), &["incomplete"]);
+    assert_has(&laptop.expect(1, &node, "backup run"), &["incomplete"]);
     await_problem(&node, "The backup of the cluster state failed");
-    laptop.expect(0, &node, "offsite rm");
+    laptop.expect(0, &node, "backup rm --yes");
     node.until("the problem is resolved", || {
         laptop.run(&node, "status").0 == 0
     });

@@ -103,7 +103,7 @@ async fn postgres_recovers_its_archived_commits_after_its_node_is_lost() {
     let services = json!({"services": {"db": service, "backup": service, "dump": service}});
     laptop.write("compose.override.yaml", &services.to_string());
 
-    laptop.expect(0, fleet.node(0), "apply --yes");
+    laptop.expect(0, fleet.node(0), "deploy --yes");
     let owner = fleet.await_ready("pg-db");
     let via = (owner + 1) % 3;
     let sql = |fleet: &Fleet, query: &str| {

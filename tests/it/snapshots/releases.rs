@@ -11,7 +11,8 @@ fn restore_command(output: &str) -> String {
     let mut quoted = output
         .split('`')
         .filter_map(|part| part.strip_prefix("maelctl "));
-    let command = quoted.find(|line| line.starts_with("volume restore shop_data --at "));
+    let command =
+        quoted.find(|line| line.starts_with("volume restore ") && line.contains(" --at "));
     format!("{} --yes", command.expect(output))
 }
 
@@ -32,7 +33,7 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
     let path = fleet.dir.path().join("compose.yaml");
     let apply = |file: &Value| {
         std::fs::write(&path, file.to_string()).expect("a file");
-        format!("apply -f {}", path.display())
+        format!("deploy -f {}", path.display())
     };
     let mut file = json!({
         "name": "shop",
@@ -69,10 +70,10 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
     assert_eq!(fleet.read(0, "shop"), "orders");
 
     // A rollback points to the snapshot of the reverted change.
-    let output = fleet.ok(0, "comp set shop-db --image next:2");
-    fleet.ok(0, "comp rollout status shop-db --wait");
-    fleet.write(0, "shop_data", "upgraded");
-    let undone = fleet.ok(0, "comp rollout undo shop-db --wait");
+    let host = fleet.deploy("solo", "solo_data");
+    let output = fleet.ok(host, "comp set solo --image next:2 --wait");
+    fleet.write(host, "solo_data", "upgraded");
+    let undone = fleet.ok(host, "rollback solo --yes");
     assert!(
         restore_command(&undone).contains(snapshot_id(&output)),
         "{undone}"
@@ -81,7 +82,7 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
     let unchanged = file.clone();
     file["services"]["db"]["image"] = "next:2".into();
     let output = fleet.ok(0, &apply(&file));
-    let undone = fleet.ok(0, "project undo shop --no-snapshot");
+    let undone = fleet.ok(0, "rollback shop --yes --no-snapshot");
     assert!(
         restore_command(&undone).contains(snapshot_id(&output)),
         "{undone}"
@@ -108,7 +109,7 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
             .ok(0, "volume ls -o yaml")
             .contains("keep_ms: 2592000000")
     );
-    fleet.fails(0, "project undo shop", "add --no-snapshot");
+    fleet.fails(0, "rollback shop --yes", "add --no-snapshot");
 
     fleet.power_off(0);
     fleet.await_membership();

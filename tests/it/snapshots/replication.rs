@@ -180,7 +180,7 @@ fn a_moved_volume_is_snapshotted_and_a_replica_on_a_down_node_is_marked() {
     let source = fleet.deploy("db", "data");
     let (target, other) = ((source + 1) % 3, (source + 2) % 3);
     fleet.write(source, "data", "first");
-    fleet.ok(source, &format!("volume move data n{target}"));
+    fleet.ok(source, &format!("volume move data n{target} --yes"));
     let snapshot = await_snapshot(&fleet, target, |_| true);
     assert_eq!(stored_on(&snapshot), [source, other].into());
 

@@ -185,7 +185,7 @@ fn missing_or_deleted_volume_is_restored(fleet: &Fleet, owner: usize) {
     assert_eq!(fleet.read(owner, "staging"), "second");
 
     fleet.node(owner).api("DELETE", "/v1/components/db", "");
-    fleet.ok(owner, "volume rm data");
+    fleet.ok(owner, "volume rm data --yes");
     fleet.ok(owner, "volume restore data --yes");
     assert_eq!(fleet.read(fleet.deploy("db", "data"), "db"), "first");
 }
@@ -226,7 +226,7 @@ fn concurrent_or_interrupted_restores_keep_the_last_good_copy() {
         &json!({"volumes": ["cache:/data"], "constraints": ["node=n0"]}),
     );
     fleet.ok(0, "volume set cache --every off");
-    let moving = fleet.spawn(1, "volume move data n1");
+    let moving = fleet.spawn(1, "volume move data n1 --yes");
     fleet.await_stopping(0);
     fleet.fails(0, "volume restore data --yes", "is being moved");
     fleet.power_off(0);

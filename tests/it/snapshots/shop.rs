@@ -92,7 +92,7 @@ async fn a_shop_survives_reboots_a_dead_disk_and_the_loss_of_all_hosts() {
         let from = format!("{}/tests/it/snapshots/{from}", env!("CARGO_MANIFEST_DIR"));
         std::fs::copy(from, laptop.path(to)).expect("a file");
     }
-    laptop.expect(0, fleet.node(0), "apply --yes");
+    laptop.expect(0, fleet.node(0), "deploy --yes");
     let owner = data_host(&fleet);
     let (survivor, other) = ((owner + 1) % 3, (owner + 2) % 3);
     let mut orders = reboot_under_load(&mut fleet, survivor);
@@ -112,7 +112,7 @@ async fn a_shop_survives_reboots_a_dead_disk_and_the_loss_of_all_hosts() {
     let s3 = S3Server::start(SWITCH).await;
     let (url, recovery_file) = (s3.url("shop"), laptop.path("recovery"));
     let mut put = format!(
-        "offsite put {url} --recovery-file {}",
+        "backup put {url} --recovery-file {}",
         recovery_file.display()
     );
     for (name, value) in CREDENTIALS {
@@ -120,7 +120,7 @@ async fn a_shop_survives_reboots_a_dead_disk_and_the_loss_of_all_hosts() {
         put += &format!(" --cfg {name}");
     }
     fleet.ok(survivor, &put);
-    fleet.ok(survivor, "offsite run");
+    fleet.ok(survivor, "backup run");
     fleet.destroy_disk(survivor);
     fleet.destroy_disk(other);
 

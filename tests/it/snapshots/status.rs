@@ -83,7 +83,7 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
         listing.contains(" ago ") && listing.contains("maelctl volume restore data"),
         "{listing}"
     );
-    fleet.fails(peer, "volume rm data", "is down");
+    fleet.fails(peer, "volume rm data --yes", "is down");
     let advice =
         format!("`maelctl volume restore --from n{owner} --force`. Snapshot age by volume: data ");
     fleet.until("the alert has the restore command", || {
@@ -92,18 +92,18 @@ fn unprotected_overdue_and_lost_volumes_are_reported() {
             .any(|alert| alert.to_string().contains(&advice))
     });
 
-    fleet.ok(peer, &format!("node rm n{owner}"));
+    fleet.ok(peer, &format!("node rm n{owner} --yes"));
     await_output(&fleet, peer, "volume ls", &format!("n{owner} (removed)"));
     fleet.fails(peer, "comp set db --image next:2", "which is removed");
     fleet.until("status reports the removal", || {
         let (code, text) = fleet.run(peer, "status");
         code != 0 && text.contains(&format!("former node n{owner} was removed"))
     });
-    fleet.fails(peer, "volume rm data", "in use by component db");
+    fleet.fails(peer, "volume rm data --yes", "in use by component db");
     fleet.node(peer).api("DELETE", "/v1/components/db", "");
     assert!(
         fleet
-            .ok(peer, "volume rm data")
+            .ok(peer, "volume rm data --yes")
             .contains("kept for 7 days, and the latest snapshot is ")
     );
     assert!(fleet.ok(peer, "volume ls").contains("no volumes"));

@@ -35,9 +35,9 @@ async fn queue_service_is_reached_by_name_from_every_node_without_the_node_crede
         "consumer": {"x-maelstrom": {"command": [testapp()], "sqs": source("jobs")}},
     }});
     laptop.write("compose.yaml", &file.to_string());
-    laptop.expect(0, node, "apply --yes");
+    laptop.expect(0, node, "deploy --yes");
     cluster.until("the missing queue is reported", || {
-        let output = laptop.expect(0, node, "apply --yes");
+        let output = laptop.expect(0, node, "deploy --yes");
         output.contains("shop-consumer-sqs failed") && output.contains("aws sqs create-queue")
     });
     let address = format!("127.0.0.1:{}", read("port")).parse();
@@ -60,7 +60,7 @@ async fn queue_service_is_reached_by_name_from_every_node_without_the_node_crede
     laptop.expect(0, node, "cfg put KEYS=malformed --secret");
     cluster.until("the malformed secret is reported", || {
         laptop
-            .expect(0, node, "apply --yes")
+            .expect(0, node, "deploy --yes")
             .contains("secret KEYS")
     });
     laptop.expect(0, node, "cfg put KEYS=rotated:key --secret");

@@ -19,7 +19,8 @@ pub(crate) struct Args {
     pub(super) secrets_only: bool,
 }
 
-pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    args.scope.expand(context).await?;
     let mut list = context.client.settings().await?;
     if let Some(component) = &args.scope.component {
         list.items

@@ -8,7 +8,7 @@ use maelstrom::model::cfg::{CfgName, VALUE_MAX};
 
 use super::ScopeArgs;
 use crate::cli::Precondition;
-use crate::commands::apply::report_diagnostics;
+use crate::commands::deploy::report_diagnostics;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::input;
@@ -52,7 +52,8 @@ pub(crate) struct Args {
     dry_run: bool,
 }
 
-pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    args.scope.expand(context).await?;
     let all = match &args.env_file {
         Some(path) => env_file(path, context)?,
         None => vec![value(
@@ -80,7 +81,7 @@ fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Fa
     let mut all = read_env_file(&text, path, input::environment(), &diagnostics);
     if all.remove("PORT").is_some() {
         context.print_status(
-            "note: skipped `PORT`, which is a reserved variable; set a component's port with `maelctl comp set NAME --port PORT`",
+            "note: skipped `PORT`, which is a reserved variable; set the component's `port` field instead",
         );
     }
     let all = report_diagnostics(

@@ -3,7 +3,7 @@
 use maelstrom::model::cfg::CfgName;
 
 use super::ScopeArgs;
-use crate::cli::RmPrecondition;
+use crate::cli::{Confirmation, RmPrecondition};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -24,10 +24,14 @@ pub(crate) struct Args {
     force: bool,
     #[command(flatten)]
     precondition: RmPrecondition,
+    #[command(flatten)]
+    confirm: Confirmation,
 }
 
-pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
     let expect = args.precondition.expect(&args.names)?;
+    args.scope.expand(context).await?;
+    context.confirm_removal("setting", &args.names, args.confirm.yes)?;
     context
         .each(&args.names, async |name| {
             let key = args.scope.key(name);

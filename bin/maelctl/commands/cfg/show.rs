@@ -20,7 +20,8 @@ pub(crate) struct Args {
     scope: ScopeArgs,
 }
 
-pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    args.scope.expand(context).await?;
     let setting = context.client.setting(&args.scope.key(&args.name)).await?;
     let component = setting.component.as_deref().unwrap_or("(shared)");
     let updated = context.ago(&setting.updated_at);

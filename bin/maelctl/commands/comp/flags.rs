@@ -79,7 +79,6 @@ fn arg(flag: Flag, field: &FieldSpec) -> Arg {
     let arg = Arg::new(field.path)
         .long(flag.long.unwrap_or(field.path).replace(['.', '_'], "-"))
         .short(flag.short)
-        .aliases(flag.aliases)
         .help(field.help)
         .value_name(flag.value_name)
         .allow_negative_numbers(matches!(field.value, FieldType::Scalar))

@@ -167,7 +167,7 @@ pub(super) fn instances(component: &ComponentView) -> String {
 }
 
 /// Returns a component's image reference, or else its command on one line.
-pub(super) fn workload_summary(definition: &Value) -> String {
+fn workload_summary(definition: &Value) -> String {
     let image = definition.get("image");
     let reference =
         image.and_then(|image| image.as_str().or_else(|| image.get("reference")?.as_str()));

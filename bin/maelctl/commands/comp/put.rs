@@ -11,9 +11,10 @@ use maelstrom::admin::client::{ClientError, DefinitionKind};
 use serde_json::Value;
 
 use crate::cli::{self, Format};
-use crate::commands::apply::upload_local_image;
 use crate::commands::comp::flags::FieldFlags;
 use crate::commands::comp::rollout;
+use crate::commands::deploy::upload_local_image;
+use crate::commands::targets;
 use crate::context::Context;
 use crate::document::{Document, PutFlags, is_merged_list};
 use crate::exit::{Exit, Failure};
@@ -114,7 +115,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// `maelctl comp set`: changes the given values and keeps the others.
-pub(crate) async fn set(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn set(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand([&mut args.name], context).await?;
     let (name, mut expect) = (args.name.clone(), args.put.expect());
     let wait = args.wait.then_some(args.time);
     let query = args.query();
@@ -192,7 +194,7 @@ where
 const SLOW_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Awaits a response, printing a notice if it is slow.
-pub(super) async fn with_slow_notice<T>(response: impl Future<Output = T>, context: &Context) -> T {
+async fn with_slow_notice<T>(response: impl Future<Output = T>, context: &Context) -> T {
     let mut response = std::pin::pin!(response);
     tokio::select! {
         response = &mut response => return response,
@@ -330,9 +332,9 @@ mod tests {
     }
 
     #[test]
-    fn flags_have_short_options_aliases_and_typed_values() {
+    fn flags_have_short_options_and_typed_values() {
         let parse = |flags: &str| TestCli::try_parse_from(format!("put api {flags}").split(' '));
-        let line = parse("-e A=1 -e B=2 -v a:/a --workdir /w --expose 81,82 --init --min 2");
+        let line = parse("-e A=1 -e B=2 -v a:/a --cwd /w --expose 81,82 --init --min 2");
         let doc = document(line.expect("flags").args, Document::default()).expect("a document");
         let expected = json!({
             "env": {"A": "1", "B": "2"}, "volumes": ["a:/a"], "cwd": "/w", "expose": [81, 82],

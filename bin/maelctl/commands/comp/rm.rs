@@ -2,9 +2,9 @@
 
 use maelstrom::admin::client::DefinitionKind;
 
-use crate::cli::{self, RmPrecondition};
+use crate::cli::{self, Confirmation, RmPrecondition};
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::names;
 
 #[derive(Debug, clap::Args)]
@@ -15,13 +15,12 @@ pub(crate) struct Args {
     names: Vec<String>,
     #[command(flatten)]
     precondition: RmPrecondition,
-    /// Skip the confirmation prompt
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    confirm: Confirmation,
 }
 
-/// Lists what will be removed and prompts for confirmation. Interactive use only.
-async fn confirm(args: &Args, context: &Context) -> Result<bool, Failure> {
+/// Lists what will be removed.
+async fn print_plan(args: &Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client.settings().await?;
     let queues = context.client.queues().await?;
     for name in &args.names {
@@ -46,14 +45,17 @@ async fn confirm(args: &Args, context: &Context) -> Result<bool, Failure> {
             ));
         }
     }
-    context.confirm("Remove these resources? [y/N] ")
+    Ok(())
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let expect = args.precondition.expect(&args.names)?;
-    if !args.yes && context.is_interactive() && !confirm(args, context).await? {
-        return Err(Failure::new(Exit::Failure, "nothing was removed"));
+    if !args.confirm.yes && context.is_interactive() {
+        print_plan(args, context).await?;
     }
+    // Scripts need no `--yes`, because one command creates it again.
+    let yes = args.confirm.yes || !context.is_interactive();
+    context.confirm_removal("component", &args.names, yes)?;
     context
         .each(&args.names, async |name| {
             let removed = context

@@ -1,13 +1,13 @@
 //! `maelctl comp show`: prints the details of a component.
 
-use maelstrom::admin::api::{ComponentView, NodeBindingView};
+use maelstrom::admin::api::{ComponentView, NodeBindingView, RolloutState, RolloutView};
 use maelstrom::model::Component;
 use serde_json::Value;
 
 use crate::cli;
 use crate::commands::comp::ls;
 use crate::commands::comp::metrics::ComponentMetrics;
-use crate::commands::events;
+use crate::commands::{events, targets};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -31,8 +31,34 @@ fn brief(component: &ComponentView) -> Value {
     brief.unwrap_or_else(|| component.definition.clone())
 }
 
+/// Says how to pin a component to another node, in the way that it was deployed.
+pub(in crate::commands) fn repin_advice(component: &ComponentView) -> String {
+    match &component.project {
+        Some(_) => {
+            "add `x-maelstrom: {constraints: [node=OTHER]}` to its service and run `maelctl deploy`"
+                .to_owned()
+        }
+        None => format!(
+            "run `maelctl comp set {} --constraint node=OTHER`",
+            component.name
+        ),
+    }
+}
+
+/// Describes a rollout that is in progress or has failed.
+fn describe_rollout(rollout: &RolloutView) -> String {
+    if matches!(rollout.state, RolloutState::Done | RolloutState::Stopped) {
+        return String::new();
+    }
+    let bake = rollout.bake.map(|bake| match bake.answers {
+        0 => "\nbake time: no requests yet".to_owned(),
+        total => format!("\nbake time: {} of {total} requests failed", bake.failed),
+    });
+    format!("{}{}", rollout.message, optional(bake))
+}
+
 /// Describes a component's node binding and its reason.
-fn describe_binding(component: &str, binding: &NodeBindingView) -> String {
+fn describe_binding(component: &ComponentView, binding: &NodeBindingView) -> String {
     let NodeBindingView { id, node, .. } = binding;
     let reason = match binding.volumes.as_slice() {
         [] if binding.paths.is_empty() => {
@@ -50,8 +76,8 @@ fn describe_binding(component: &str, binding: &NodeBindingView) -> String {
     } else if binding.removed {
         format!(
             "; the node was removed, so the component cannot start until the host rejoins. To \
-             start the component on another node without its existing data, run `maelctl comp set \
-             {component} --constraint node=OTHER`"
+             start the component on another node without its existing data, {}",
+            repin_advice(component)
         )
     } else {
         String::new()
@@ -59,9 +85,11 @@ fn describe_binding(component: &str, binding: &NodeBindingView) -> String {
     format!("{node} ({id}): {reason}{removed}")
 }
 
-pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand([&mut args.name], context).await?;
     let component = context.client.component(&args.name).await?;
-    let (recent, metrics) = tokio::join!(
+    let (rollout, recent, metrics) = tokio::join!(
+        context.client.rollout(&component.name),
         ls::RecentMetrics::fetch(context),
         ComponentMetrics::fetch(&component.name, context)
     );
@@ -69,9 +97,11 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let mut details = DetailView::default();
     details
         .field("name", &component.name)
+        .field("in project", optional(component.project.as_ref()))
         .field("version", &component.version)
         .field("updated", format!("{updated} ago"))
         .field("state", ls::state(&component))
+        .field("rollout", describe_rollout(&rollout?))
         .field("instances", ls::instances(&component))
         .field("waiting", component.waiting)
         .field("requests", recent.sentence(&component));
@@ -84,7 +114,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
                 component
                     .home
                     .as_ref()
-                    .map(|at| describe_binding(&component.name, at)),
+                    .map(|at| describe_binding(&component, at)),
             ),
         );
     if let Some(problem) = &component.problem {

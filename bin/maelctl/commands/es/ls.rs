@@ -12,16 +12,26 @@ const TRIGGER_MAX: usize = 40;
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let list = context.client.sources().await?;
-    let next = |source: &SourceView| optional(source.next_at.as_ref().map(|at| context.until(at)));
-    let table = context
+    let last = |source: &SourceView| {
+        let run = source.last_run.as_ref();
+        optional(run.map(|run| format!("{} {} ago", run.status, context.ago(&run.planned_at))))
+    };
+    let next = |source: &SourceView| {
+        let at = source.next_at.as_ref();
+        optional(at.map(|at| format!("in {}", context.until(at))))
+    };
+    let mut table = context
         .table(&list.items, |source| &source.name)
         .column("NAME", |source| &source.name)
         .column("KIND", |source| &source.kind)
         .long("TRIGGER", TRIGGER_MAX, trigger)
         .column("COMPONENT", |source| &source.component)
         .column("STATE", state)
-        .column("ACCESS", access)
-        .wide("NEXT", next)
+        .column("ACCESS", access);
+    if list.items.iter().any(|source| source.kind == "cron") {
+        table = table.column("LAST RUN", last).column("NEXT RUN", next);
+    }
+    let table = table
         .wide("VERSION", |source| &source.version)
         .column("AGE", |source| context.ago(&source.updated_at))
         .wide("PROBLEM", |source| optional(source.problem.as_ref()));
@@ -30,13 +40,13 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
 }
 
 /// The state of an event source in one word.
-pub(in crate::commands) fn state(source: &SourceView) -> &'static str {
+pub(super) fn state(source: &SourceView) -> &'static str {
     if source.conflict.is_some() {
         "conflict"
     } else if source.orphaned {
         "orphaned"
     } else if !source.enabled {
-        "disabled"
+        "paused"
     } else if source.stopped {
         "stopped"
     } else if source.definition["http"]["hold"] == true {

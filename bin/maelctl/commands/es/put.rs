@@ -7,6 +7,7 @@ use maelstrom::model::source::Trigger;
 use serde::Serialize;
 
 use crate::cli;
+use crate::commands::targets;
 use crate::context::Context;
 use crate::document::{Document, PutFlags, given};
 use crate::exit::Failure;
@@ -41,7 +42,7 @@ pub(crate) struct Args {
     /// schedules: GET, or POST if there is a body]
     #[arg(long)]
     method: Option<String>,
-    /// Keep the event source disabled until you run `maelctl es enable`
+    /// Keep the event source paused until you run `maelctl es resume`
     #[arg(long)]
     disabled: bool,
     #[command(flatten)]
@@ -260,7 +261,8 @@ struct RequestFlags {
     timeout: Option<String>,
 }
 
-pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
+    targets::expand(&mut args.component, context).await?;
     let (name, dry_run, expect) = (args.name.clone(), args.put.dry_run, args.put.expect());
     let document = document(args)?;
     if !Trigger::NAMES.iter().any(|trigger| document.has(trigger)) {
@@ -346,7 +348,7 @@ fn document(mut args: Args) -> Result<Document, Failure> {
             .find(|name| !["http", "tcp"].contains(name) && doc.has(name))
         else {
             return Err(Failure::usage(format!("{flag} requires --cron or --sqs"))
-                .hint("for an HTTP route, use --http-path to match a path, or `maelctl comp set NAME --request-timeout DURATION` to set a timeout"));
+                .hint("for an HTTP route, use --http-path to match a path, or the component's `request_timeout` field to set a timeout"));
         };
         doc.set(&format!("{section}.{field}"), value);
     }

@@ -2,7 +2,7 @@
 
 use maelstrom::admin::client::DefinitionKind;
 
-use crate::cli::{self, RmPrecondition};
+use crate::cli::{self, Confirmation, RmPrecondition};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -15,10 +15,15 @@ pub(crate) struct Args {
     names: Vec<String>,
     #[command(flatten)]
     precondition: RmPrecondition,
+    #[command(flatten)]
+    confirm: Confirmation,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let expect = args.precondition.expect(&args.names)?;
+    // Scripts need no `--yes`, because one command creates it again.
+    let yes = args.confirm.yes || !context.is_interactive();
+    context.confirm_removal("event source", &args.names, yes)?;
     context
         .each(&args.names, async |name| {
             let removed = context

@@ -1,6 +1,6 @@
-//! `maelctl es enable`, `disable`, `hold` and `resume`.
+//! `maelctl es pause` and `maelctl es resume`.
 
-use maelstrom::admin::api::{PutOutcome, VersionPrecondition};
+use maelstrom::admin::api::{PutOutcome, PutResponse, SourceView, VersionPrecondition};
 use maelstrom::admin::client::DefinitionKind;
 
 use crate::cli;
@@ -9,57 +9,76 @@ use crate::exit::Failure;
 use crate::names;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct SourceNames {
     /// Names of the event sources
     #[arg(required = true, value_name = "NAME", value_parser = cli::name, add = names::sources())]
     names: Vec<String>,
 }
 
-pub(crate) async fn run(args: &Args, enabled: bool, context: &Context) -> Result<(), Failure> {
-    context
-        .each(&args.names, async |name| {
-            let response = context.client.set_source_enabled(name, enabled).await?;
-            for warning in &response.warnings {
-                context.print_status(&format!("warning: {warning}"));
-            }
-            let word = if enabled { "enabled" } else { "disabled" };
-            let already = match response.changed {
-                PutOutcome::Unchanged => " already",
-                PutOutcome::Created | PutOutcome::Updated => "",
-            };
-            let text = format!("event source {name}{already} {word}");
-            context.show(&response, name, text)
-        })
-        .await
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl es pause nightly\n  maelctl es pause --hold shop && ./migrate; maelctl es resume shop\n",
+    after_help = "A paused route serves no requests, a paused queue is not polled, and a paused \
+                  schedule skips the runs that are due."
+)]
+pub(crate) struct PauseArgs {
+    #[command(flatten)]
+    which: SourceNames,
+    /// Queue the requests of an HTTP route until you resume it, for example during maintenance
+    #[arg(long)]
+    hold: bool,
 }
 
-pub(crate) async fn hold(args: &Args, is_held: bool, context: &Context) -> Result<(), Failure> {
-    let change = async |name: &String| {
-        let mut source = context.client.source(name).await?;
-        let Some(http) = source.definition.get_mut("http") else {
-            return Err(
-                Failure::usage(format!("event source {name} is not an HTTP route")).hint(format!(
-                    "`es pause` and `es resume` apply only to HTTP routes; use `maelctl es disable {name}` or `maelctl es enable {name}`"
-                )),
-            );
-        };
-        http["hold"] = is_held.into();
-        let expect = VersionPrecondition::Version(source.version);
-        let put = (context.client).put(
-            DefinitionKind::Source,
-            name,
-            &source.definition,
-            &expect,
-            false,
-        );
-        let text = if is_held {
-            format!(
-                "event source {name} paused; requests are queued until you run `maelctl es resume {name}`"
-            )
-        } else {
-            format!("event source {name} resumed")
-        };
-        context.show(&put.await?, name, text)
+pub(crate) async fn pause(args: &PauseArgs, context: &Context) -> Result<(), Failure> {
+    let pause = async |name: &String| {
+        if !args.hold {
+            let response = context.client.set_source_enabled(name, false).await?;
+            return report(&response, "paused", context);
+        }
+        let source = context.client.source(name).await?;
+        if source.kind != "http" {
+            let message = format!("event source {name} is not an HTTP route");
+            return Err(Failure::usage(message).hint("pause it without --hold"));
+        }
+        let state = format!("paused; requests are queued until you run `maelctl es resume {name}`");
+        report(&set_hold(source, true, context).await?, &state, context)
     };
-    context.each(&args.names, change).await
+    context.each(&args.which.names, pause).await
+}
+
+pub(crate) async fn resume(args: &SourceNames, context: &Context) -> Result<(), Failure> {
+    let resume = async |name: &String| {
+        let source = context.client.source(name).await?;
+        let response = if source.definition["http"]["hold"] == true {
+            set_hold(source, false, context).await?
+        } else {
+            context.client.set_source_enabled(name, true).await?
+        };
+        report(&response, "resumed", context)
+    };
+    context.each(&args.names, resume).await
+}
+
+/// Also enables the route, because a disabled route neither holds nor serves requests.
+async fn set_hold(
+    mut route: SourceView,
+    is_held: bool,
+    context: &Context,
+) -> Result<PutResponse, Failure> {
+    route.definition["enabled"] = true.into();
+    route.definition["http"]["hold"] = is_held.into();
+    let expect = VersionPrecondition::Version(route.version);
+    let (client, kind) = (&context.client, DefinitionKind::Source);
+    let put = client.put(kind, &route.name, &route.definition, &expect, false);
+    Ok(put.await?)
+}
+
+fn report(response: &PutResponse, state: &str, context: &Context) -> Result<(), Failure> {
+    context.warn_all(&response.warnings);
+    let already = match response.changed {
+        PutOutcome::Unchanged => " already",
+        PutOutcome::Created | PutOutcome::Updated => "",
+    };
+    let text = format!("event source {}{already} {state}", response.name);
+    context.show(response, &response.name, text)
 }

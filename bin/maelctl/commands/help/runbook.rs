@@ -4,22 +4,9 @@
 use crate::context::Context;
 use crate::exit::Failure;
 
-macro_rules! page {
-    ($name:literal) => {
-        (
-            $name,
-            include_str!(concat!("../../../../docs/runbooks/", $name, ".md")),
-        )
-    };
-}
-
-const PROCEDURES: [(&str, &str); 6] = [
-    page!("reboot"),
-    page!("upgrade"),
-    page!("bad-release"),
-    page!("lost-disk"),
-    page!("lost-cluster"),
-    page!("leaked-token"),
+const PAGES: [&str; 2] = [
+    include_str!("../../../../docs/operations/runbooks.md"),
+    include_str!("../../../../docs/operations/troubleshooting.md"),
 ];
 
 /// Prints a runbook, or all names if `name` is empty.
@@ -34,11 +21,13 @@ pub(super) fn run(name: &str, context: &Context) -> Result<(), Failure> {
     context.print(text.trim())
 }
 
-/// The name and text of each procedure, and of each section of the alerts page.
+/// The name and text of each runbook. A runbook is a section whose heading is a single word.
 fn all() -> impl Iterator<Item = (&'static str, &'static str)> {
-    let sections = page!("alerts").1.split("\n## ").skip(1);
-    let alerts = sections.filter_map(|section| section.split_once('\n'));
-    PROCEDURES.into_iter().chain(alerts)
+    PAGES
+        .into_iter()
+        .flat_map(|page| page.split("\n## ").skip(1))
+        .filter_map(|section| section.split_once('\n'))
+        .filter(|(heading, _)| !heading.contains(' '))
 }
 
 fn find(name: &str) -> Option<&'static str> {

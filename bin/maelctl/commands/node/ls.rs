@@ -29,7 +29,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let shared = shared_names(&list.items);
     for name in &shared {
         context.print_status(&format!(
-            "multiple nodes are named {name}; refer to them by ID, or rename one with `maelctl node rename`"
+            "multiple nodes are named {name}; refer to them by ID, or rename one with `maelctl node set ID --name NAME`"
         ));
     }
     let name = |node: &NodeView| {
@@ -67,7 +67,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .wide("RESERVED", |node| {
             optional(node.memory.map(|memory| bytes(memory.reserved)))
         })
-        .wide("LABELS", super::label::all)
+        .wide("LABELS", labels)
         .wide("HTTP", |node| &node.address)
         .wide("ID", |node| &node.id)
         .column("VERSION", |node| &node.version)
@@ -98,6 +98,12 @@ pub(super) fn mode(node: &NodeView) -> String {
     } else {
         node.mode.to_string()
     }
+}
+
+/// Formats the labels as comma-separated `key=value` pairs.
+pub(super) fn labels(node: &NodeView) -> String {
+    let labels = node.labels.iter();
+    Vec::from_iter(labels.map(|(key, value)| format!("{key}={value}"))).join(",")
 }
 
 pub(super) fn load(node: &NodeView) -> String {

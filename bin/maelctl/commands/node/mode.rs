@@ -7,6 +7,7 @@ use maelstrom::model::node_mode::NodeMode;
 use maelstrom::model::terminal::sanitized;
 
 use crate::cli;
+use crate::commands::comp::repin_advice;
 use crate::commands::volume::move_to;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
@@ -99,10 +100,13 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
                     })
                     .await?;
             }
-            if args.wait && node.instances > 0 {
-                return Err(partial_drain_error(&node, can_move));
+            if !args.wait {
+                show(&node, context)
+            } else if node.instances > 0 {
+                Err(partial_drain_error(&node, can_move))
+            } else {
+                context.show(&node, &node.name, format!("node {} is drained", node.name))
             }
-            show(&node, context)
         })
         .await
 }
@@ -165,12 +169,13 @@ async fn warn_bound_components(node: &NodeView, force: bool, context: &Context) 
         context.print_status(&format!(
             "component {component} can only run on {name}: {what}"
         ));
-        let view = context.client.component(component).await;
-        if view.is_ok_and(|view| is_pinned_by_ports(&view)) {
+        if let Ok(view) = context.client.component(component).await
+            && is_pinned_by_ports(&view)
+        {
             context.print_status(&format!(
                 "component {component} is pinned to node {name} because it publishes ports there; to move the \
-                 component, run `maelctl comp set {component} --constraint node=OTHER` and point \
-                 the clients to the new node"
+                 component, {}, then point the clients to the new node",
+                repin_advice(&view)
             ));
         }
     }

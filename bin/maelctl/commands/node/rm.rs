@@ -2,7 +2,8 @@
 
 use maelstrom::admin::api::NodeView;
 
-use crate::cli;
+use crate::cli::{self, Confirmation};
+use crate::commands::comp::repin_advice;
 use crate::context::Context;
 use crate::exit::Failure;
 
@@ -21,9 +22,14 @@ pub(crate) struct Args {
     /// Names or IDs of the nodes
     #[arg(required = true, value_parser = cli::name)]
     names: Vec<String>,
+    #[command(flatten)]
+    confirm: Confirmation,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+    warn_about_volumes(&args.names, context).await?;
+    let prompt = format!("Permanently remove node {}?", args.names.join(", "));
+    context.require_confirmation(&prompt, args.confirm.yes)?;
     context
         .each(&args.names, async |name| {
             let node = context.client.remove_node(name).await?;
@@ -33,17 +39,36 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .await
 }
 
+/// Names the volumes whose current data would be lost with these nodes.
+async fn warn_about_volumes(nodes: &[String], context: &Context) -> Result<(), Failure> {
+    for volume in context.client.volumes().await?.items {
+        if !volume.stale && (nodes.contains(&volume.node) || nodes.contains(&volume.node_id)) {
+            context.print_status(&format!(
+                "warning: node {} has the only current copy of volume {name}; `maelctl volume show \
+                 {name}` lists the snapshots that can replace it",
+                volume.node,
+                name = volume.name,
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Warns about components whose data was on the removed node.
 async fn warn_stranded_components(node: &NodeView, context: &Context) -> Result<(), Failure> {
     for component in context.client.components().await?.items {
-        let binding = component.home.filter(|binding| binding.id == node.id);
+        let binding = component
+            .home
+            .as_ref()
+            .filter(|binding| binding.id == node.id);
         let Some(binding) = binding else { continue };
         if binding.volumes.is_empty() {
             if !binding.paths.is_empty() {
                 context.print_status(&format!(
                     "component {name} cannot start: its data is on removed node {node} (host path \
-                     {paths}). Rejoin that host to the cluster, or start the component on another node without \
-                     that data by running `maelctl comp set {name} --constraint node=OTHER`",
+                     {paths}). Rejoin that host to the cluster, or, to start the component on another \
+                     node without that data, {advice}",
+                    advice = repin_advice(&component),
                     name = component.name,
                     node = binding.node,
                     paths = binding.paths.join(", "),

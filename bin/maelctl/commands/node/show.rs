@@ -28,7 +28,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             format!("{} for {}", node.state, age(node.since_ms)),
         )
         .field("mode", ls::mode(&node))
-        .field("labels", super::label::all(&node))
+        .field("labels", ls::labels(&node))
         .field("peer address", &node.peer);
     if !node.answered {
         let note = "details are unavailable because the node did not respond";

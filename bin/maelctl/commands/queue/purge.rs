@@ -3,6 +3,7 @@
 use maelstrom::admin::api::PurgeQuery;
 
 use super::messages;
+use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -18,9 +19,8 @@ pub(crate) struct Args {
     /// Purge the dead-letter queue instead
     #[arg(long)]
     dlq: bool,
-    /// Skip the confirmation prompt
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    confirm: Confirmation,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
@@ -32,7 +32,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     };
     context.require_confirmation(
         &format!("Delete all messages in {what} {queue}? This cannot be undone."),
-        args.yes,
+        args.confirm.yes,
     )?;
     let query = PurgeQuery { dlq: args.dlq };
     let purged = context.client.purge_queue(queue, &query).await?;

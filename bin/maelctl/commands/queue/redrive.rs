@@ -3,6 +3,7 @@
 use maelstrom::admin::api::{RedriveQuery, RedriveResponse};
 
 use super::messages;
+use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
@@ -19,9 +20,8 @@ pub(crate) struct Args {
     /// Maximum number of messages to move
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
-    /// Skip the confirmation prompt
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    confirm: Confirmation,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
@@ -31,7 +31,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .map_or_else(|| "all".to_owned(), |max| format!("up to {max}"));
     context.require_confirmation(
         &format!("Move {amount} messages from the dead-letter queue back to queue {queue}?"),
-        args.yes,
+        args.confirm.yes,
     )?;
     let query = RedriveQuery { max: args.max };
     let redriven = context.client.redrive_queue(queue, &query).await?;

@@ -7,6 +7,7 @@ use maelstrom::admin::client::ClientError;
 use maelstrom::model::terminal::sanitized;
 use maelstrom::model::units::round_bytes;
 
+use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::output::transfer_bar;
@@ -33,10 +34,16 @@ pub(crate) struct Args {
     /// Name or ID of the destination node
     #[arg(value_name = "NODE", value_parser = cli::name, add = names::nodes())]
     to: String,
+    #[command(flatten)]
+    confirm: Confirmation,
 }
 
 pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let Args { volume, to } = args;
+    let Args { volume, to, .. } = args;
+    let prompt = format!(
+        "Move volume {volume} to node {to}? Components that mount it are stopped during the copy."
+    );
+    context.require_confirmation(&prompt, args.confirm.yes)?;
     let moved = move_volume(volume, to, context).await?;
     context.show(&moved, volume, summary(volume, &moved))
 }

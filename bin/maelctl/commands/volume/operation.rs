@@ -43,9 +43,7 @@ pub(crate) async fn follow(
             // Dropping the bar clears its line.
             bar = None;
         }
-        for warning in view.warnings.iter().skip(warnings) {
-            context.print_status(&format!("warning: {warning}"));
-        }
+        context.warn_all(view.warnings.iter().skip(warnings));
         warnings = view.warnings.len();
         match view.state {
             OperationState::Running => {}

@@ -7,6 +7,7 @@ use maelstrom::admin::api::{
 use maelstrom::model::instance::InstanceState;
 
 use super::operation;
+use crate::cli::Confirmation;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 use crate::time_spec::{self, TimeSpec};
@@ -75,9 +76,8 @@ pub(crate) struct Args {
     /// Replace existing data without taking a snapshot of it first
     #[arg(long)]
     no_snapshot: bool,
-    /// Skip the confirmation prompt
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    confirm: Confirmation,
     #[command(flatten)]
     wait: WaitOptions,
 }
@@ -109,7 +109,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         return show_result(&plan, "would be restored", context);
     }
     if args.clone_as.is_none() {
-        context.require_confirmation("Restore these volumes?", args.yes)?;
+        context.require_confirmation("Restore these volumes?", args.confirm.yes)?;
     }
 
     let query = RestoreQuery {
@@ -188,9 +188,7 @@ fn print_plan(plan: &RestorePlan, args: &Args, context: &Context) {
     for reason in &plan.skipped {
         context.print_status(&format!("skipped: {reason}"));
     }
-    for warning in &plan.warnings {
-        context.print_status(&format!("warning: {warning}"));
-    }
+    context.warn_all(&plan.warnings);
     if args.no_snapshot {
         context.print_status("warning: with --no-snapshot, overwritten data cannot be recovered");
     }

@@ -1,4 +1,4 @@
-//! `maelctl volume snapshot`, `snapshots` and `set`: takes, lists and configures snapshots.
+//! `maelctl volume snapshot` and `set`: takes and configures snapshots.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::operation;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
-use crate::output::{age, bytes, optional};
+use crate::output::age;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -23,18 +23,6 @@ pub(crate) struct TakeArgs {
     /// Names of the volumes
     #[arg(required = true, value_name = "VOLUME", add = names::volumes())]
     volumes: Vec<String>,
-}
-
-#[derive(Debug, clap::Args)]
-#[command(
-    before_help = "Examples:\n  maelctl volume snapshots\n  maelctl volume snapshots pgdata -o wide\n",
-    after_help = "To restore a specific snapshot, pass its ID to `maelctl volume restore VOLUME \
-                  --at ID`. The snapshots of a deleted volume are kept for 7 days."
-)]
-pub(crate) struct ListArgs {
-    /// Name of the volume (default: all volumes)
-    #[arg(add = names::volumes())]
-    volume: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -84,26 +72,6 @@ pub(super) async fn take(args: &TakeArgs, context: &Context) -> Result<(), Failu
         .await
 }
 
-pub(super) async fn list(args: &ListArgs, context: &Context) -> Result<(), Failure> {
-    let list = context.client.snapshots(args.volume.as_deref()).await?;
-    let mut table = context
-        .table(&list.items, |one| &one.id)
-        .column("ID", |one| &one.id)
-        .column("VOLUME", |one| &one.volume)
-        .column("AGE", |one| context.ago(&one.taken))
-        .wide("TAKEN", |one| &one.taken)
-        .column("TRIGGER", |one| one.trigger)
-        .column("SIZE", |one| bytes(one.bytes))
-        .column("FREEZE", |one| optional(one.freeze_ms.map(duration)))
-        .column("STORED ON", locations);
-    if list.items.iter().any(|one| one.expires.is_some()) {
-        table = table.column("EXPIRES IN", |one| {
-            optional(one.expires.as_ref().map(|at| context.until(at)))
-        });
-    }
-    context.list(&list, &table, "no snapshots")
-}
-
 pub(super) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
     let update = PolicyUpdate {
         every: args.every,
@@ -135,7 +103,7 @@ pub(super) async fn note_retention(volume: &str, context: &Context) {
         let days = RETIRED_RETENTION.as_secs() / 86_400;
         context.print_status(&format!(
             "note: you can still restore the volume's previous data: its snapshots are \
-             kept for {days} days, and the latest snapshot is {age} old; see `maelctl volume snapshots {volume}`"
+             kept for {days} days, and the latest snapshot is {age} old; see `maelctl volume show {volume}`"
         ));
     }
 }
@@ -161,6 +129,6 @@ pub(super) fn locations(snapshot: &SnapshotView) -> String {
     Vec::from_iter(available.chain(down).chain(damaged)).join(",")
 }
 
-fn duration(ms: u64) -> String {
+pub(super) fn duration(ms: u64) -> String {
     format_duration(Duration::from_millis(ms))
 }

@@ -123,7 +123,7 @@ async fn is_stored(seed: Seed, context: &Context) -> Result<bool, Failure> {
         .map(|digest| (digest.to_string(), 0))
         .into();
     match context.client.missing_blobs(&BlobList { blobs }).await {
-        // A token that may only run `diff` cannot ask. A release checks its blobs anyway.
+        // A token that may only do a dry run cannot ask. A release checks its blobs anyway.
         Err(ClientError::Api(_)) => Ok(true),
         missing => Ok(missing?.blobs.is_empty()),
     }

@@ -120,10 +120,10 @@ impl LocalArtifacts {
                 .filter(|one| !one.is_empty()),
         );
         let only = architectures.first().filter(|_| architectures.len() == 1);
-        for (image, build) in project.builds.iter().filter(|_| builds) {
-            context.print_status(&format!("building image {image}"));
+        for (build, images) in project.distinct_builds().iter().filter(|_| builds) {
+            context.print_status(&format!("building image {}", images.join(", ")));
             docker
-                .build(image, build, only.map(String::as_str))
+                .build(images, build, only.map(String::as_str))
                 .map_err(failed)?;
         }
         let blobs = project
@@ -196,6 +196,8 @@ impl LocalArtifacts {
             ));
         }
         let manifest = match self.docker.remembered(image) {
+            // The image was already saved under another name.
+            Some((manifest, _)) if self.blobs.contains_key(&manifest) => manifest,
             Some((manifest, sizes))
                 if context
                     .client

@@ -1,55 +1,45 @@
-//! `maelctl deploy`: generates a Compose file for a directory or zip file, and applies it.
+//! Selects the Compose files to deploy, or generates one for a directory or zip file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use maelstrom::compose::{AllowRule, FILE_NAMES, PermissionKind};
+use maelstrom::compose::{
+    AllowRule, ComposeFiles, Diagnostics, FILE_NAMES, Options, PermissionKind,
+};
 use maelstrom::model::component::merge;
 use maelstrom::model::shell_words;
 use serde_json::{Value, json};
 
-use super::ApplyArgs;
+use super::DeployArgs;
 use super::lambda::Runtime;
 use crate::cli;
 use crate::context::Context;
 use crate::exit::{Exit, Failure};
 
-const EXAMPLES: &str = "\
-Examples:
-  maelctl deploy
-  maelctl deploy --handler handler.handler --host hello.example.com
-  maelctl deploy function.zip --handler index.handler --runtime nodejs20.x --layer tools.zip
-  maelctl deploy site --command 'python3 -m http.server $PORT'
-  maelctl deploy --handler app.handler --route 'GET /todos/{id}' --print > compose.yaml
-";
+const NOTHING_TO_DEPLOY_HINT: &str = "\
+to deploy an example, save these lines as compose.yaml and run the command again:
 
-const AFTER_HELP: &str = "\
-    If the directory contains a Compose file or Dockerfile, maelctl uses it by default. \
-    Otherwise, --handler runs the code as an AWS \
-    Lambda function, and --command runs it as a host process. Env files, .git and the entries of \
-    .gitignore and .maelignore are not uploaded as code. Without a Compose file, --env-file sets the \
-    application's environment variables. Each deployment replaces the previous definition, so \
-    pass all flags every time, or generate a Compose file with --print.";
+services:
+  web:
+    image: nginx:alpine
+    expose: [80]
+    x-maelstrom: {http: {port: 80}}
 
-#[derive(Debug, clap::Args)]
-#[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
-pub(crate) struct DeployArgs {
-    /// Directory or zip file to deploy
-    #[arg(default_value = ".")]
-    path: PathBuf,
-    #[command(flatten)]
-    service: ServiceArgs,
-    /// Print the Compose file instead of deploying it
-    #[arg(long)]
-    print: bool,
-    #[command(flatten)]
-    apply: ApplyArgs,
+To deploy your own code, add a Dockerfile, or pass `--handler FILE.FUNCTION` for a Lambda
+function or `--command 'CMD ARGS'` for a host process.";
+
+/// What to deploy.
+#[derive(Debug)]
+pub(super) struct Source {
+    pub(super) options: Options,
+    /// Whether a generated Dockerfile installs the dependencies of a function.
+    pub(super) installs_dependencies: bool,
 }
 
 /// The flags that describe the generated service.
 #[derive(Debug, Default, PartialEq, clap::Args)]
-struct ServiceArgs {
+pub(super) struct ServiceArgs {
     /// Lambda handler, such as app.handler for the function `handler` in app.py or app.js
     #[arg(long, value_name = "FILE.FUNCTION")]
     handler: Option<String>,
@@ -81,13 +71,14 @@ struct ServiceArgs {
     env: Vec<(String, String)>,
 }
 
-pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Failure> {
-    let DeployArgs {
-        path,
-        mut service,
-        print,
-        mut apply,
-    } = args;
+/// Returns `None` after printing the Compose file for `--print`. Makes the paths in `args` absolute,
+/// and allows those that a generated file refers to.
+pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<Source>, Failure> {
+    if args.print && args.files.len() > 1 {
+        return Err(Failure::usage("--print cannot merge several Compose files")
+            .hint("pass -f once, or use --dry-run to see the plan for the merged files"));
+    }
+    let path = args.path.clone().unwrap_or_else(|| ".".into());
     let path = path.canonicalize().map_err(unreadable(&path))?;
     if !path.is_dir()
         && !path
@@ -104,50 +95,123 @@ pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Fa
     } else {
         path.with_file_name("")
     };
-    let which = &mut apply.what.which;
     // Paths on the command line are relative to the current directory, not to the project.
-    for file in which
+    for file in args
         .files
         .iter_mut()
-        .chain(&mut which.env_files)
-        .chain(&mut service.layers)
+        .chain(&mut args.env_files)
+        .chain(&mut args.service.layers)
     {
         *file = std::path::absolute(&*file).map_err(unreadable(file))?;
     }
-    which.dir = Some(dir.clone());
-    // `--print > compose.yaml` creates an empty file first.
-    let mut found = FILE_NAMES.iter().map(|name| path.join(name));
-    let found = found.find(|file| file.metadata().is_ok_and(|file| file.len() > 0));
-    if let Some(file) = which.files.first().or(found.as_ref()) {
-        if service != ServiceArgs::default() {
+    let mut source = Source {
+        options: Options {
+            files: args.files.clone(),
+            generated: None,
+            env_files: args.env_files.clone(),
+            name: args.project_name.clone(),
+            preview: args.preview.clone(),
+            profiles: args.profiles.clone(),
+            environment: crate::input::environment(),
+            working_dir: dir.clone(),
+        },
+        installs_dependencies: false,
+    };
+    let has_service_flags = args.service != ServiceArgs::default();
+    let found = args.files.first().cloned().or_else(|| compose_file(&path));
+    if let Some(file) = &found {
+        if has_service_flags {
             return Err(
                 Failure::usage(format!("cannot configure the service with flags: {} already defines the project", file.display()))
                     .hint("edit the Compose file instead of passing flags such as --handler, --command and --env"),
             );
         }
-        if print {
-            // A link in a stranger's project must not reveal a file of this machine.
-            let target = file.canonicalize().map_err(unreadable(file))?;
-            if which.files.is_empty() && !target.starts_with(&dir) {
-                let problem = format!("{} resolves outside the project directory", file.display());
-                return Err(Failure::new(Exit::Failure, problem)
-                    .hint("if you trust this path, specify the Compose file with -f"));
-            }
-            return context.data(&fs::read(file).map_err(unreadable(file))?);
+        if !args.print {
+            return Ok(Some(source));
         }
-        return super::apply(apply, context).await;
+        // A link in a stranger's project must not reveal a file of this machine.
+        let target = file.canonicalize().map_err(unreadable(file))?;
+        if args.files.is_empty() && !target.starts_with(&dir) {
+            let problem = format!("{} resolves outside the project directory", file.display());
+            return Err(Failure::new(Exit::Failure, problem)
+                .hint("if you trust this path, specify the Compose file with -f"));
+        }
+        context.data(&fs::read(file).map_err(unreadable(file))?)?;
+        return Ok(None);
+    }
+    if path.is_dir()
+        && !has_service_flags
+        && !args.print
+        && uses_compose_files(&source.options, args.path.is_none())
+    {
+        return Ok(Some(source));
     }
 
-    let mut app = service.generate(&path, &dir)?;
-    if !which.env_files.is_empty() {
-        app["env_file"] = which
+    let file = generate_file(args, &path, &dir)?;
+    let text = serde_saphyr::to_string(&file)
+        .map_err(|error| Failure::new(Exit::Failure, error.to_string()))?;
+    if args.print {
+        context.show(&file, "app", text.trim_end())?;
+        return Ok(None);
+    }
+    source.options.generated = Some(text);
+    source.installs_dependencies = file["services"]["app"]["build"].is_object();
+    // What the caller typed needs no further consent.
+    for named in args.env_files.iter().chain(&args.service.layers) {
+        let named = named.canonicalize().map_err(unreadable(named))?;
+        args.allow.push(AllowRule::Exact(
+            PermissionKind::LocalPaths,
+            named.display().to_string(),
+        ));
+    }
+    args.allow
+        .push(AllowRule::Kind(PermissionKind::HostProcess));
+    Ok(Some(source))
+}
+
+/// Returns the project that a deployment of the current directory selects.
+pub(in crate::commands) fn local_project() -> Option<ComposeFiles> {
+    let mut options = Options {
+        environment: crate::input::environment(),
+        working_dir: std::env::current_dir().ok()?,
+        ..Options::default()
+    };
+    if !uses_compose_files(&options, true) {
+        // The flags of a deployment change neither the name of its project nor that of its service.
+        options.generated = Some("services: {app: {}}".to_owned());
+    }
+    ComposeFiles::open(&options, &Diagnostics::default())
+}
+
+/// Whether Compose files define the project of the working directory. Like Docker Compose, this also
+/// looks in `COMPOSE_FILE` and in the parent directories, but a Dockerfile here is the closer match
+/// than a file up there.
+fn uses_compose_files(options: &Options, searches_parents: bool) -> bool {
+    let dir = &options.working_dir;
+    let is_in_project = searches_parents
+        && !dir.join("Dockerfile").is_file()
+        && dir.ancestors().any(|dir| compose_file(dir).is_some());
+    is_in_project || compose_file(dir).is_some() || options.listed_files().is_some()
+}
+
+/// The Compose file in `dir`. An empty one does not count, because `--print > compose.yaml` creates it.
+fn compose_file(dir: &Path) -> Option<PathBuf> {
+    let mut files = FILE_NAMES.iter().map(|name| dir.join(name));
+    files.find(|file| file.metadata().is_ok_and(|file| file.len() > 0))
+}
+
+/// Returns a Compose file for the code at `path`, in the project directory `dir`.
+fn generate_file(args: &DeployArgs, path: &Path, dir: &Path) -> Result<Value, Failure> {
+    let mut app = args.service.generate(path, dir)?;
+    if !args.env_files.is_empty() {
+        app["env_file"] = args
             .env_files
             .iter()
-            .map(|file| relative(file, &dir))
+            .map(|file| relative(file, dir))
             .collect();
     }
     let mut file = json!({"services": {"app": app}});
-    let name = which.project_name.clone().or_else(|| {
+    let name = args.project_name.clone().or_else(|| {
         let stem = path
             .file_stem()
             .filter(|_| path.is_file())?
@@ -156,34 +220,11 @@ pub(crate) async fn deploy(args: DeployArgs, context: &Context) -> Result<(), Fa
         Some(stem.replace(|c: char| !c.is_ascii_alphanumeric(), "-"))
     });
     merge(&mut file, &json!({"name": name}));
-    if let Some(host) = apply.what.host.as_ref().filter(|_| print) {
+    if let Some(host) = args.host.as_ref().filter(|_| args.print) {
         file["x-maelstrom"] = json!({"host": host});
     }
     escape(&mut file);
-    let text = serde_saphyr::to_string(&file)
-        .map_err(|error| Failure::new(Exit::Failure, error.to_string()))?;
-    if print {
-        return context.show(&file, "app", text.trim_end());
-    }
-    which.generated = Some(text);
-    // What the caller typed needs no further consent.
-    for named in which.env_files.iter().chain(&service.layers) {
-        let named = named.canonicalize().map_err(unreadable(named))?;
-        apply.what.allow.push(AllowRule::Exact(
-            PermissionKind::LocalPaths,
-            named.display().to_string(),
-        ));
-    }
-    apply
-        .what
-        .allow
-        .push(AllowRule::Kind(PermissionKind::HostProcess));
-    if app["build"].is_object() {
-        context.print_status(
-            "note: dependencies are installed with the local Docker daemon; add --no-install if the code already includes them",
-        );
-    }
-    super::apply(apply, context).await
+    Ok(file)
 }
 
 impl ServiceArgs {
@@ -219,11 +260,7 @@ impl ServiceArgs {
                 "no Compose file or Dockerfile found in {}",
                 path.display()
             ))
-            .hint(
-                "add `--handler FILE.FUNCTION` for a Lambda function, or `--command 'CMD ARGS'` \
-                 for a host process. Alternatively, build an image with buildpacks (`pack build \
-                 NAME --builder heroku/builder:24`) and run `maelctl comp put NAME --image NAME`",
-            ));
+            .hint(NOTHING_TO_DEPLOY_HINT));
         };
         let mut own = match &self.handler {
             Some(handler) => json!({"kind": "function", "handler": handler, "events": self.events}),

@@ -71,16 +71,11 @@ pub(super) async fn obtain(
         consent.granted.extend(deployed(name, context).await?);
     }
     missing.retain(|one| !consent.covers(one));
-    for permission in requested {
-        let state = if consent.covers(permission) {
-            "allowed"
-        } else {
-            "requires consent"
-        };
-        context.print_status(&format!("{state}: {permission}"));
-    }
     if missing.is_empty() {
         return Ok(false);
+    }
+    for permission in &missing {
+        context.print_status(&format!("requires consent: {permission}"));
     }
     if !context.is_interactive() || !context.confirm("Grant these permissions? [y/N] ")? {
         let kinds = BTreeSet::from_iter(missing.iter().map(|one| one.kind.to_string()));

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use anyhow::Context as _;
 use serde_json::{Value, json};
 
-use super::deploy::{file_names, unreadable};
+use super::source::{file_names, unreadable};
 use crate::exit::{Exit, Failure};
 
 /// The repositories under `public.ecr.aws/lambda`.

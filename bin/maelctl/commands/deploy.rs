@@ -1,0 +1,345 @@
+//! `maelctl deploy`: releases a Compose project, or a directory or zip file for which it generates one.
+//!
+//! Parses the file and uploads its artifacts. The node computes and executes the plan.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use maelstrom::admin::ErrorCode;
+use maelstrom::admin::api::{ProjectPlan, ReleaseQuery};
+use maelstrom::admin::client::ClientError;
+use maelstrom::compose::{AllowRule, ComposeFiles, Consent, Diagnostics, Project, check_inputs};
+use maelstrom::model::seed::OnConflict;
+
+use super::release::{self, Detail};
+use crate::cli::{self, Confirmation};
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::wait::WaitOptions;
+
+mod consent;
+mod git;
+mod lambda;
+mod notes;
+mod seeds;
+mod source;
+mod upload;
+
+use notes::Notes;
+pub(super) use source::local_project;
+use source::{ServiceArgs, Source};
+use upload::LocalArtifacts;
+pub(super) use upload::upload_local_image;
+
+const EXAMPLES: &str = "\
+Examples:
+  maelctl deploy --host shop.example.com
+  maelctl deploy --dry-run -f compose.yaml -f compose.prod.yaml --env-file prod.env
+  maelctl deploy --preview pr-12 --env-file preview.env
+  maelctl deploy function.zip --handler index.handler
+";
+
+const AFTER_HELP: &str = "\
+    maelctl shows the planned changes and then starts a release, which is a versioned deployment \
+    of the whole project. The release runs in the cluster and continues if maelctl disconnects. If \
+    any service fails to deploy, the whole release is rolled back. To revert a successful release, \
+    run `maelctl rollback`. If Docker Compose is still running the project on a node, stop those \
+    containers first, because Maelstrom does not take over a volume that another container is \
+    writing to. Without a Compose file, maelctl builds the directory's Dockerfile, or runs its code \
+    as an AWS Lambda function (--handler) or as a host process (--command). Env files, .git and the \
+    entries of .gitignore and .maelignore are not uploaded as code, and --env-file sets the \
+    application's environment variables. Each such deployment replaces the previous definition, so \
+    pass all flags every time, or generate a Compose file with --print.";
+
+#[derive(Debug, clap::Args)]
+#[command(before_help = EXAMPLES, after_help = AFTER_HELP)]
+pub(crate) struct DeployArgs {
+    /// Directory or zip file to deploy [default: the current directory, or the Compose project that
+    /// contains it]
+    path: Option<PathBuf>,
+    /// Compose file; repeat the flag to merge several files
+    #[arg(short, long = "file", value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Project name [default: `name` in the Compose file, otherwise the directory name]
+    #[arg(short = 'p', long, value_name = "NAME")]
+    project_name: Option<String>,
+    /// Environment file for variable interpolation [default: .env next to the Compose file]
+    #[arg(long = "env-file", value_name = "FILE")]
+    env_files: Vec<PathBuf>,
+    /// Public hostname for the project's HTTP routes. Later deployments reuse this hostname if you
+    /// omit the flag [default: PROJECT.localhost]
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
+    /// Show the full plan with all notes and requested permissions, and change nothing. Exits with
+    /// code 3 if there are changes. Skips files outside the project directory unless you have
+    /// allowed them
+    #[arg(long)]
+    dry_run: bool,
+    /// With --dry-run, build images locally to detect changes in them. This runs the project's
+    /// Dockerfiles
+    #[arg(long, requires = "dry_run", conflicts_with = "no_build")]
+    build: bool,
+    /// Print the Compose file instead of deploying it
+    #[arg(long, conflicts_with = "dry_run")]
+    print: bool,
+    /// Compose profile to enable
+    #[arg(long = "profile", value_name = "NAME")]
+    profiles: Vec<String>,
+    /// Deploy a preview: a temporary, isolated copy of the project, named PROJECT--NAME and served
+    /// at NAME.HOST. It takes variables and secrets only from --env-file
+    #[arg(long, value_name = "NAME", value_parser = cli::name)]
+    preview: Option<String>,
+    /// Time from this deployment until the preview is deleted with its volumes
+    #[arg(long, value_name = "DURATION", requires = "preview", default_value = "48h", value_parser = cli::duration)]
+    ttl: Duration,
+    /// Remove components that are no longer in the Compose file, but keep their volumes
+    #[arg(long)]
+    prune: bool,
+    /// Deploy without a variable or env file that an earlier release had
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    unset: Vec<String>,
+    /// Use existing local images instead of building them
+    #[arg(long)]
+    no_build: bool,
+    /// Skip the volume snapshots that are taken before a migration or an image change
+    #[arg(long)]
+    no_snapshot: bool,
+    /// Grant permissions that the Compose file requests: local-paths, build, host-paths (includes
+    /// host-process), host-process, host-access, privileged, network, capabilities, devices,
+    /// security-options, ulimits, sysctls, logging, database-ports, or all. Adds to those in
+    /// `MAEL_ALLOW`. `--yes` grants none
+    #[arg(long, value_name = "KIND[=VALUE]", value_delimiter = ',')]
+    allow: Vec<AllowRule>,
+    #[command(flatten)]
+    confirm: Confirmation,
+    /// Keep or overwrite the cluster's version of mounted files that were changed both locally and by
+    /// a container [default: list them and change nothing]
+    #[arg(long, value_enum, value_name = "ACTION")]
+    on_conflict: Option<OnConflict>,
+    /// Start the release and exit without waiting for it to finish
+    #[arg(short, long)]
+    detach: bool,
+    #[command(flatten)]
+    time: WaitOptions,
+    #[command(flatten)]
+    service: ServiceArgs,
+}
+
+pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), Failure> {
+    let Some(source) = source::select(&mut args, context)? else {
+        return Ok(());
+    };
+    let mut notes = Notes::default();
+    let (files, project) = args.load(&source, &mut notes, context).await?;
+    let builds = if args.dry_run {
+        args.build
+    } else {
+        !args.no_build
+    };
+    let mut artifacts = LocalArtifacts::new(project, builds, context).await?;
+    let query = ReleaseQuery {
+        dry_run: true,
+        prune: args.prune,
+        directory: files
+            .dir
+            .canonicalize()
+            .ok()
+            .map(|dir| dir.display().to_string()),
+        no_snapshot: args.no_snapshot,
+        ..ReleaseQuery::default()
+    };
+    let plan = request_plan(&files.name, &mut artifacts, &query, context).await?;
+    if args.dry_run {
+        return show_dry_run(&plan, &artifacts, context);
+    }
+
+    artifacts.spec.notes = notes.seen;
+    // A deployment from a script needs no --yes, because it can be rolled back.
+    let yes = args.confirm.yes || !context.is_interactive();
+    let is_changed = release::confirm_plan(&plan, yes, context)?;
+    // Upload even if nothing changed: the nodes that stored an image may be gone.
+    artifacts.send(context).await?;
+    // Deploying an unchanged preview renews it.
+    if !is_changed && files.preview.is_none() {
+        return release::unchanged(&plan, context).await;
+    }
+    let query = ReleaseQuery {
+        dry_run: false,
+        on_conflict: args.on_conflict,
+        base: Some(plan.base.clone()),
+        commit: git::commit(&files.dir),
+        ..query
+    };
+    let started = context
+        .client
+        .release(&plan.name, Some(&artifacts.spec), &query)
+        .await?;
+    if !is_changed {
+        return release::unchanged(&plan, context).await;
+    }
+    let time = (!args.detach).then_some(args.time);
+    release::begun(&plan, &started, time, context).await
+}
+
+impl DeployArgs {
+    /// Translates the project, and obtains consent to its permissions unless this is a dry run.
+    async fn load(
+        &self,
+        source: &Source,
+        notes: &mut Notes,
+        context: &Context,
+    ) -> Result<(ComposeFiles, Project), Failure> {
+        let (diagnostics, client) = (Diagnostics::default(), &context.client);
+        let Some(mut files) = ComposeFiles::open(&source.options, &diagnostics) else {
+            return report_diagnostics(None, &diagnostics, context);
+        };
+        let before = match client.project(&files.name).await {
+            Err(ClientError::Api(error)) if error.code == ErrorCode::NotFound => Ok(None),
+            view => view.map(Some),
+        };
+        if !self.dry_run && matches!(before, Ok(Some(_))) {
+            // After an error, all notes count as new.
+            let spec = client.project_spec(&files.name).await;
+            notes.known = spec.unwrap_or_default().notes;
+        }
+        let mut host = self
+            .host
+            .clone()
+            .or_else(|| files.host())
+            .or_else(|| before.as_ref().ok()?.as_ref()?.host.clone());
+        if let Some(preview) = &files.preview {
+            notes.print("note: preview environments ignore .env, shell variables and secret files; use --env-file to set variables", context);
+            if host.is_none() {
+                host = client
+                    .project(&preview.project)
+                    .await
+                    .ok()
+                    .and_then(|view| view.host);
+            }
+        }
+        if source.installs_dependencies {
+            notes.print("note: dependencies are installed with the local Docker daemon; add --no-install if the code already includes them", context);
+        }
+        files.consent = Consent {
+            rules: with_environment(self.allow.clone())?,
+            granted: consent::load().remove(&files.dir).unwrap_or_default(),
+        };
+        let translate = |files: &mut ComposeFiles, notes: &mut Notes| {
+            let project = files.translate(host.as_deref(), !self.no_build, &diagnostics);
+            notes.report(project, &diagnostics, context)
+        };
+        let mut project = translate(&mut files, notes)?;
+        // Report a failed project lookup only after printing the compose diagnostics, which are
+        // useful even if no node is reachable.
+        let mut required = before?.map(|view| view.inputs).unwrap_or_default();
+        required.retain(|name| !self.unset.contains(name));
+        if files.is_generated && self.env_files.is_empty() && !required.is_empty() {
+            return Err(source::missing_env_file(&required));
+        }
+        if self.dry_run {
+            self.warn_if_incomplete(&project, &files.consent, context);
+        } else {
+            while consent::obtain(&project.permissions, &mut files.consent, context).await? {
+                project = translate(&mut files, notes)?;
+            }
+            for permission in &project.permissions {
+                notes.print(&format!("allowed: {permission}"), context);
+            }
+            if let Err(error) = consent::remember(&files.dir, &project.permissions) {
+                context.print_status(&format!(
+                    "warning: cannot save the permissions that you granted to this project, so you may be asked again: {error}"
+                ));
+            }
+        }
+        project.spec.preview_ttl_seconds = files.preview.is_some().then_some(self.ttl.as_secs());
+        let environment = &source.options.environment;
+        let inputs = check_inputs(&project.spec, required, environment, &diagnostics);
+        project.spec.inputs = report_diagnostics(inputs, &diagnostics, context)?;
+        if let Some(file) = seeds::attach(&files.name, &mut project, context).await?
+            && !self.dry_run
+        {
+            let problem = format!("{} changed while it was being read", file.display());
+            let hint = "nothing was changed; stop the process that is writing to the path (for \
+                example, with `docker compose stop`), or add the path to .maelignore";
+            return Err(Failure::new(Exit::Failure, problem).hint(hint));
+        }
+        Ok((files, project))
+    }
+
+    /// Warns about the changes that a dry run cannot detect.
+    fn warn_if_incomplete(&self, project: &Project, consent: &Consent, context: &Context) {
+        let mut local = project.permissions.iter().filter(|one| one.kind.is_local());
+        if local.any(|one| !consent.covers(one)) {
+            context.print_status("warning: the plan is incomplete: it omits local paths and builds that you have not approved; if you trust the Compose file, add `--allow local-paths,build`");
+        }
+        if !self.build && !self.no_build && !project.builds.is_empty() {
+            context.print_status(
+                "warning: images were not rebuilt; add --build to detect image changes",
+            );
+        }
+    }
+}
+
+/// Requests a plan from the node. Local images that no registry has are added to `artifacts`.
+async fn request_plan(
+    name: &str,
+    artifacts: &mut LocalArtifacts,
+    query: &ReleaseQuery,
+    context: &Context,
+) -> Result<ProjectPlan, Failure> {
+    let client = &context.client;
+    let mut plan = client.release(name, Some(&artifacts.spec), query).await?;
+    if artifacts.add_unresolved(&plan.unresolved, context).await? {
+        plan = client.release(name, Some(&artifacts.spec), query).await?;
+    }
+    let unknown = plan.unresolved.iter().map(|image| {
+        format!("image {image} is not on this machine, and no registry returned it; check its name and tag, because only nodes that have it cached can run it")
+    });
+    plan.warnings.extend(Vec::from_iter(unknown));
+    Ok(plan)
+}
+
+fn show_dry_run(
+    plan: &ProjectPlan,
+    artifacts: &LocalArtifacts,
+    context: &Context,
+) -> Result<(), Failure> {
+    context.warn_all(&plan.warnings);
+    let mut lines = vec![release::plan_text(plan, Detail::Full)];
+    lines.extend(artifacts.permissions.iter().map(|one| format!("  ! {one}")));
+    let mut value = serde_json::json!(plan);
+    value["permissions"] = serde_json::json!(artifacts.permissions);
+    context.show(&value, &plan.name, lines.join("\n"))?;
+    if plan.changes.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::silent(Exit::Diff))
+    }
+}
+
+/// Prints the diagnostics. Fails if `result` is `None`.
+pub(super) fn report_diagnostics<T>(
+    result: Option<T>,
+    diagnostics: &Diagnostics,
+    context: &Context,
+) -> Result<T, Failure> {
+    diagnostics
+        .take()
+        .iter()
+        .for_each(|diagnostic| context.print_status(&diagnostic.to_string()));
+    result.ok_or_else(|| Failure::new(Exit::Failure, "nothing was changed; fix the errors above"))
+}
+
+/// Adds the rules in `MAEL_ALLOW`, which clap would ignore if the flag is also given.
+fn with_environment(mut rules: Vec<AllowRule>) -> Result<Vec<AllowRule>, Failure> {
+    let text = std::env::var("MAEL_ALLOW").unwrap_or_default();
+    for rule in text.split_terminator(',') {
+        rules.push(rule.parse::<AllowRule>().map_err(|error| {
+            Failure::new(
+                Exit::Usage,
+                format!("invalid value for MAEL_ALLOW: {error}"),
+            )
+        })?);
+    }
+    Ok(rules)
+}

@@ -1,0 +1,23 @@
+//! `maelctl es run`: triggers a run of a schedule.
+
+use crate::cli;
+use crate::context::Context;
+use crate::exit::Failure;
+use crate::names;
+
+#[derive(Debug, clap::Args)]
+#[command(before_help = "Examples:\n  maelctl es run nightly\n")]
+pub(crate) struct Args {
+    /// Name of the schedule
+    #[arg(value_parser = cli::name, add = names::sources())]
+    name: String,
+}
+
+pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+    let run = context.client.trigger_run(&args.name).await?;
+    let text = format!(
+        "run {} triggered; check its result with `maelctl es show {}`",
+        run.run, args.name
+    );
+    context.show(&run, &run.run, text)
+}

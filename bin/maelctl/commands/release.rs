@@ -1,0 +1,347 @@
+//! Shows a release as it happens: its plan, its progress and its outcome.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use maelstrom::admin::api::{
+    CertificateState, LogLine, LogQuery, PlannedChange, ProjectPlan, ProjectView, ReleaseState,
+    restore_advice,
+};
+use maelstrom::admin::client::ClientError;
+use maelstrom::model::instance::InstanceState;
+use maelstrom::proxy::router::pattern::is_localhost;
+
+use super::volume::operation;
+use crate::cli::Format;
+use crate::context::Context;
+use crate::exit::{Exit, Failure};
+use crate::interrupt;
+use crate::output::optional;
+use crate::wait::WaitOptions;
+
+mod plan;
+mod progress;
+
+pub(super) use plan::{Detail, plan_text};
+use progress::Progress;
+
+/// Number of log lines printed for a failed component, so that a failed release fits one screen.
+const FAILURE_LOG_LINES: usize = 8;
+
+/// Number of log lines searched for those of the failed instance.
+const SEARCHED_LOG_LINES: u32 = 500;
+
+/// Seconds to wait for new certificates, which usually take less than ten.
+const CERTIFICATE_WAIT_SECONDS: u32 = 30;
+
+/// Prints a plan and asks for confirmation, unless `yes` is set. Returns whether the plan has changes.
+pub(super) fn confirm_plan(
+    plan: &ProjectPlan,
+    yes: bool,
+    context: &Context,
+) -> Result<bool, Failure> {
+    context.warn_all(&plan.warnings);
+    if plan.changes.is_empty() {
+        return Ok(false);
+    }
+    let text = plan_text(plan, Detail::Summary);
+    match context.format {
+        Format::Table | Format::Wide => context.print(text)?,
+        Format::Json | Format::Yaml | Format::Name => {
+            text.lines().for_each(|line| context.print_status(line));
+        }
+    }
+    context.require_confirmation("Apply these changes?", yes)?;
+    Ok(true)
+}
+
+pub(super) fn problem(view: &ProjectView) -> String {
+    optional(view.failed.as_ref().map(|name| format!("{name}: ")))
+        + view.problem.as_deref().unwrap_or_default()
+}
+
+fn print_expiry(view: &ProjectView, context: &Context) {
+    if let Some(at) = &view.expires_at {
+        context.print_status(&format!(
+            "preview environment {} and its volumes will be deleted at {at}",
+            view.name
+        ));
+    }
+}
+
+/// Prints the result for an empty plan.
+pub(super) async fn unchanged(plan: &ProjectPlan, context: &Context) -> Result<(), Failure> {
+    let view = context.client.project(&plan.name).await?;
+    print_expiry(&view, context);
+    warn_about_queues(&view, context).await;
+    context.show(
+        &view,
+        &plan.name,
+        plan_text(plan, Detail::Summary) + &url_lines(&view, context).await,
+    )
+}
+
+/// Reports a started release, with any warnings not already `shown`. Follows it if `time` is set.
+pub(super) async fn begun(
+    shown: &ProjectPlan,
+    begun: &ProjectPlan,
+    time: Option<WaitOptions>,
+    context: &Context,
+) -> Result<(), Failure> {
+    let name = &begun.name;
+    let warnings = begun.warnings.iter();
+    context.warn_all(warnings.filter(|one| !shown.warnings.contains(one)));
+    match begun.release.as_ref().zip(time) {
+        Some((release, time)) => {
+            let view = follow(name, release, &begun.changes, time, context).await?;
+            report_outcome(&view, context).await
+        }
+        None => {
+            let text = format!(
+                "project {name}: release started; watch its progress with `maelctl project show {name} --wait`"
+            );
+            context.show(&context.client.project(name).await?, name, text)
+        }
+    }
+}
+
+/// Prints the progress of a release until it finishes. `changes` is empty if its plan is unknown.
+pub(super) async fn follow(
+    name: &str,
+    release: &str,
+    changes: &[PlannedChange],
+    time: WaitOptions,
+    context: &Context,
+) -> Result<ProjectView, Failure> {
+    let mut progress = Progress::new(changes);
+    let hint = format!(
+        "the release continues in the background; watch its progress with `maelctl project show \
+         {name} --wait`, or roll it back with `maelctl rollback {name}`"
+    );
+    let problem = format!("the release of {name} is still in progress");
+    let (mut is_lost, mut watched) = (false, None);
+    let view = time.until(&problem, &hint, async || {
+        let view = match context.client.project(name).await {
+            Err(error @ ClientError::Api(_)) => return Err(error.into()),
+            // Keep polling after a transient error, e.g. a suspended client or a restarting node.
+            Err(error) => {
+                if !std::mem::replace(&mut is_lost, true) {
+                    context.print_status(&format!(
+                        "{error}; reconnecting (the release continues in the background)"
+                    ));
+                }
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                return Ok(None);
+            }
+            Ok(view) => view,
+        };
+        is_lost = false;
+        if view.release != release {
+            let text = format!(
+                "this release was superseded by release {} of project {name}",
+                view.number
+            );
+            return Err(Failure::new(Exit::Conflict, text).hint(
+                "run `maelctl deploy --dry-run` to compare your Compose files with the deployed project",
+            ));
+        }
+        for line in progress.update(&view) {
+            context.print_status(&line);
+        }
+        if let Some(running) = &view.operation
+            && watched.as_ref() != Some(&running.id)
+            && progress.is_slow(&running.id)
+        {
+            watched = Some(running.id.clone());
+            // The release retries or reports a failure.
+            let _ = operation::follow(context, running.clone()).await;
+        }
+        if [ReleaseState::Done, ReleaseState::Failed].contains(&view.state) {
+            for (component, reason) in &view.kept {
+                context.print_status(&format!("not rolled back: {component}: {reason}"));
+            }
+            for command in &view.restore_commands {
+                context.print_status(&format!("note: {}", restore_advice(command)));
+            }
+            return Ok(Some(view));
+        }
+        Ok(None)
+    });
+    interrupt::detach_on_interrupt(view, &hint).await
+}
+
+/// Warns about the project's queues whose last poll failed. They do not fail the release, because a
+/// queue can be created only after its server is deployed.
+async fn warn_about_queues(view: &ProjectView, context: &Context) {
+    if !view.sources.values().any(|one| one == "a queue") {
+        return;
+    }
+    let sources = match context.client.sources().await {
+        Ok(sources) => sources,
+        Err(error) => {
+            return context.print_status(&format!("warning: cannot check queue status: {error}"));
+        }
+    };
+    for source in sources.items {
+        let name = &source.name;
+        if source.kind != "sqs" || !source.enabled || !view.sources.contains_key(name) {
+            continue;
+        }
+        if let Some(problem) = &source.problem {
+            context.print_status(&format!(
+                "warning: the last poll of event source {name} failed: {problem}"
+            ));
+        }
+    }
+}
+
+/// Waits for the first certificates of the project's HTTPS URLs, and warns about missing ones. They
+/// do not fail the release, because DNS is often switched after deploying.
+async fn await_certificates(view: &ProjectView, context: &Context) {
+    let urls = view.sources.values();
+    let hosts = BTreeSet::from_iter(
+        urls.filter_map(|url| url.strip_prefix("https://")?.split([':', '/']).next()),
+    );
+    if hosts.is_empty() {
+        return;
+    }
+    let mut missing = Vec::new();
+    for second in 0..CERTIFICATE_WAIT_SECONDS {
+        missing = match context.client.certificates().await {
+            Ok(list) => list.items,
+            Err(error) => {
+                return context.print_status(&format!(
+                    "warning: cannot check TLS certificate status: {error}"
+                ));
+            }
+        };
+        missing.retain(|one| {
+            hosts.contains(one.name.as_str())
+                && (one.expires_at.is_none() || one.state == CertificateState::Expired)
+        });
+        match missing
+            .iter()
+            .find(|one| one.state == CertificateState::Ordering)
+        {
+            None => break,
+            Some(one) if second == 0 => {
+                context.print_status(&format!("waiting for a TLS certificate for {}", one.name))
+            }
+            Some(_) => {}
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    for one in missing {
+        let reason = one.error.unwrap_or_else(|| one.state.to_string());
+        context.print_status(&format!(
+            "warning: {} has no valid certificate ({reason}); run `maelctl doctor` to diagnose the problem",
+            one.name
+        ));
+    }
+}
+
+/// Whether the description of an event source's trigger is an address to connect to.
+pub(super) fn is_address(trigger: &str) -> bool {
+    trigger.starts_with("http") || trigger.starts_with("TCP")
+}
+
+/// The project's addresses, each on a new line.
+pub(super) async fn url_lines(view: &ProjectView, context: &Context) -> String {
+    let urls = view.sources.values().filter(|one| is_address(one));
+    let port = context.client.nodes().await.ok().and_then(|nodes| {
+        let own = nodes.items.into_iter().find(|node| node.own)?;
+        Some(own.address.rsplit_once(':')?.1.to_owned()).filter(|port| port != "80")
+    });
+    let with_port = |url: &String| match (
+        url.strip_prefix("http://")
+            .and_then(|rest| rest.split_once('/')),
+        &port,
+    ) {
+        (Some((host, path)), Some(port)) => format!("\n  http://{host}:{port}/{path}"),
+        _ => format!("\n  {url}"),
+    };
+    let with_note = |line: String| match line.split('/').nth(2) {
+        Some(host) if is_localhost(host) => format!("{line} (reachable only on a node itself)"),
+        Some(_) | None => line,
+    };
+    let mut lines = Vec::from_iter(urls.map(with_port).map(with_note));
+    lines.sort();
+    lines.concat()
+}
+
+/// Prints the outcome of a release: the project's URLs, or the log tail of the failed component.
+pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Result<(), Failure> {
+    let ProjectView { name, number, .. } = view;
+    print_expiry(view, context);
+    if view.state == ReleaseState::Done {
+        warn_about_queues(view, context).await;
+        await_certificates(view, context).await;
+        return context.show(
+            view,
+            name,
+            format!(
+                "project {name}: release {number} is done{}",
+                url_lines(view, context).await
+            ),
+        );
+    }
+    let mut hint = "check `maelctl events` for details".to_owned();
+    if let Some(component) = &view.failed {
+        // The outcome matters more than an error from fetching its logs.
+        let log = failure_log(component, &view.began_at, context).await;
+        for line in log.unwrap_or_default() {
+            let mark = if line.stream == "system" { '*' } else { '|' };
+            context.print_status(&format!("{} {mark} {}", line.instance, line.text));
+        }
+        hint = if problem(view).contains("exited with code 0") {
+            "if the service is expected to exit, add `x-maelstrom: {kind: job}` to the service definition".to_owned()
+        } else {
+            format!("for more output, run `maelctl logs {component}`")
+        };
+    }
+    let is_kept = |component: &String| view.kept.contains_key(component);
+    let outcome = if view.failed.as_ref().is_some_and(is_kept) {
+        "failed"
+    } else {
+        "failed and was rolled back"
+    };
+    let text = format!(
+        "release {number} of project {name} {outcome}: {}",
+        problem(view)
+    );
+    Err(Failure::new(Exit::Failure, text).hint(hint))
+}
+
+/// The last lines of the instance that failed. Instances that still serve belong to the earlier
+/// release, and their output would bury the cause.
+async fn failure_log(
+    component: &str,
+    began_at: &str,
+    context: &Context,
+) -> Result<Vec<LogLine>, ClientError> {
+    let name = component.parse().ok();
+    // The rollback removes a new component, but not its logs.
+    let serving = context.client.instances(name.as_ref()).await;
+    let mut serving = serving.map(|list| list.items).unwrap_or_default();
+    serving.retain(|one| one.state == InstanceState::Ready);
+    let query = LogQuery {
+        tail: Some(SEARCHED_LOG_LINES),
+        ..LogQuery::default()
+    };
+    let mut stream = context.client.logs(component, &query).await?;
+    let mut lines = Vec::new();
+    while let Ok(Some(line)) = stream.next().await {
+        // Compare at second precision; both timestamps are UTC.
+        let is_recent = line.at.get(..19) >= began_at.get(..19);
+        if is_recent && serving.iter().all(|one| one.id != line.instance) {
+            lines.push(line);
+        }
+    }
+    // Each restart repeats the same output.
+    let last = lines.iter().rfind(|line| line.stream != "system");
+    if let Some(instance) = last.map(|line| line.instance.clone()) {
+        lines.retain(|line| line.instance == instance);
+    }
+    let start = lines.len().saturating_sub(FAILURE_LOG_LINES);
+    Ok(lines.split_off(start))
+}

@@ -1,0 +1,79 @@
+//! `maelctl volume show`: prints the details of a volume, and its snapshots.
+
+use maelstrom::admin::api::{SnapshotView, VolumeView};
+use serde::Serialize;
+
+use super::snapshot;
+use crate::context::Context;
+use crate::exit::Failure;
+use crate::names;
+use crate::output::{DetailView, Table, bytes, optional};
+
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  maelctl volume show pgdata\n  maelctl volume show pgdata -o json | jq -r '.snapshots[].id'\n",
+    after_help = "To restore a specific snapshot, pass its ID to `maelctl volume restore VOLUME \
+                  --at ID`. The snapshots of a removed volume are kept for 7 days."
+)]
+pub(crate) struct Args {
+    /// Name of the volume
+    #[arg(add = names::volumes())]
+    volume: String,
+}
+
+#[derive(Serialize)]
+struct VolumeDetails {
+    /// Absent if only snapshots are left.
+    #[serde(flatten)]
+    volume: Option<VolumeView>,
+    snapshots: Vec<SnapshotView>,
+}
+
+pub(super) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+    let snapshots = context.client.snapshots(Some(&args.volume)).await?.items;
+    let list = context.client.volumes().await?;
+    context.warn_missing(&list.missing_nodes);
+    let copies = list.items.into_iter().filter(|one| one.name == args.volume);
+    let volume = copies.min_by_key(|one| one.stale);
+    let mut details = DetailView::default();
+    details.field("name", &args.volume);
+    if let Some(volume) = &volume {
+        let protection = volume.protection.as_ref();
+        let policy = protection.map(|one| snapshot::describe(&one.policy));
+        let problem = protection.and_then(|one| one.error.as_ref());
+        details
+            .field("node", super::node(volume))
+            .field("components", volume.components.join(", "))
+            .field("in use", super::usage(volume))
+            .field("size", optional(volume.bytes.map(bytes)))
+            .field("backup", super::backup_age(volume, context))
+            .field("policy", optional(policy))
+            .field("problem", optional(problem));
+    }
+    let text = if snapshots.is_empty() {
+        details.field("snapshots", "none").to_string()
+    } else {
+        format!("{details}\n\n{}", table(&snapshots, context))
+    };
+    context.show(&VolumeDetails { volume, snapshots }, &args.volume, text)
+}
+
+fn table<'a>(snapshots: &'a [SnapshotView], context: &Context) -> Table<'a, SnapshotView> {
+    let table = context
+        .table(snapshots, |one| &one.id)
+        .column("SNAPSHOT", |one| &one.id)
+        .column("AGE", |one| context.ago(&one.taken))
+        .wide("TAKEN", |one| &one.taken)
+        .column("TRIGGER", |one| one.trigger)
+        .column("SIZE", |one| bytes(one.bytes))
+        .column("FREEZE", |one| {
+            optional(one.freeze_ms.map(snapshot::duration))
+        })
+        .column("STORED ON", snapshot::locations);
+    if snapshots.iter().all(|one| one.expires.is_none()) {
+        return table;
+    }
+    table.column("EXPIRES IN", |one| {
+        optional(one.expires.as_ref().map(|at| context.until(at)))
+    })
+}
