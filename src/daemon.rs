@@ -5,16 +5,20 @@
 
 mod agent;
 mod api;
+mod blobs;
 mod cluster;
 pub mod config;
-mod controllers;
+mod context;
 mod deadline;
 mod error;
 mod lifecycle;
 mod monitor;
-mod rpc;
-mod servers;
-mod snapshots;
+mod network;
+mod pki;
+mod releases;
+mod shutdown;
+mod sources;
+mod volumes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,22 +39,22 @@ pub use cluster::identity::IdentityError;
 pub use cluster::join::join;
 pub use cluster::join_token::{new_token, token};
 pub use error::DaemonError;
-pub use lifecycle::backup::{RestoreSummary, restore};
 pub use lifecycle::check::check;
 pub use lifecycle::serve::{ServeError, serve, start_detached};
 pub use lifecycle::signals::Signals;
 pub use lifecycle::successor::DrainingDaemon;
 #[cfg(feature = "fuzz")]
-pub(crate) use servers::mesh::fuzz as fuzz_mesh;
-pub use snapshots::offsite::recovery::restore_offsite;
+pub(crate) use network::mesh::fuzz as fuzz_mesh;
+pub use volumes::backup::{RestoreSummary, restore};
+pub use volumes::offsite::recovery::restore_offsite;
 
 use crate::base::clock::Clock;
 use agent::task::{Message, NodeInfoUpdate, StopScope};
 use cluster::saved_state::SavedState;
-use lifecycle::listeners::Sockets;
-use lifecycle::shutdown::Shutdown;
+use lifecycle::servers::{MeshServer, ServerSockets, Servers};
 use lifecycle::stop_order;
-use servers::{MeshServer, ServerSockets, Servers};
+use network::listeners::Sockets;
+use shutdown::Shutdown;
 
 /// Grace period for remaining service mesh connections when leaving the cluster and when exiting.
 /// Kept short: database queries finish in milliseconds, and a worker's blocking wait for its next
@@ -82,7 +86,7 @@ impl Daemon {
         };
         // Bind ports first, to catch the most common misconfiguration before changing any state.
         let http = sockets.reserve(&config).await?;
-        let peer_socket = sockets.udp(lifecycle::listeners::peers(&config)).await?;
+        let peer_socket = sockets.udp(network::listeners::peers(&config)).await?;
 
         let seed = crate::base::clock::seed().map_err(DaemonError::io("generate random bytes"))?;
         let (mut rng, clock, shutdown) = (Rng::from_seed(seed), Clock::new(), Shutdown::default());
@@ -110,9 +114,9 @@ impl Daemon {
         // Bind only after locking the data directory, because that lock also guards the admin
         // socket.
         let admin_listener = sockets
-            .tcp_if_set(lifecycle::listeners::admin_api(&config))
+            .tcp_if_set(network::listeners::admin_api(&config))
             .await?;
-        let admin_socket = lifecycle::listeners::admin_socket(&config);
+        let admin_socket = network::listeners::admin_socket(&config);
         let admin_socket = sockets.unix(admin_socket, config.socket_group).await?;
 
         let owner = InstanceOwner {
@@ -137,11 +141,11 @@ impl Daemon {
         let services = Arc::clone(&node.services);
         lifecycle::systemd::start_watchdog(services.messages.clone());
         let monitor = monitor::Monitor::start(&config, &services, &shutdown.sources);
-        let local = rpc::nodes::LocalNode::new(&config, &services, &monitor, http);
-        let rpc = rpc::router(&services, &monitor, local);
+        let local = monitor::nodes::LocalNode::new(&config, &services, &monitor, http);
+        let rpc = lifecycle::rpc::router(&services, &monitor, local);
         telemetry::spawn_critical("rpc server", rpc.serve(requests));
-        controllers::start(&config, &services, &monitor, &shutdown);
-        servers::join::start(&config, &services, shutdown.sources.clone());
+        lifecycle::controllers::start(&config, &services, &monitor, &shutdown);
+        pki::join::start(&config, &services, shutdown.sources.clone());
         let routers = api::routers(&config, &services, &monitor);
         let api = admin_listener
             .as_ref()
@@ -164,7 +168,7 @@ impl Daemon {
         if is_joining {
             registry.wait_for_initial_sync(&services.cluster).await;
         }
-        let (servers, mesh) = servers::start(
+        let (servers, mesh) = lifecycle::servers::start(
             &config,
             ports,
             &services,

@@ -1,23 +1,23 @@
 //! The node agent: the node task and the workers that execute its decisions.
 
 pub(crate) mod admission;
-pub(crate) mod blobs;
-pub(crate) mod cron_store;
 mod declared_ports;
 pub(crate) mod deliveries;
-pub(crate) mod event_queue;
 pub mod fencing;
+pub(crate) mod gc;
 pub(crate) mod host_ports;
 pub(crate) mod instance_worker;
+pub(crate) mod labels;
 pub(crate) mod memory;
-pub(crate) mod moves;
+pub(crate) mod parking;
 mod recently_used;
+pub(crate) mod rpc;
 pub(crate) mod runtime_events;
+pub(crate) mod seeds;
 pub(crate) mod sessions;
 pub(crate) mod source_logs;
 pub(crate) mod source_workers;
 mod start;
-pub(crate) mod streams;
 pub(crate) mod task;
 pub(crate) mod volume_guard;
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 
+use self::rpc::server::RequestQueue;
 use crate::base::id::{NodeId, NodeName};
 use crate::base::time::Mono;
-use crate::daemon::rpc::server::RequestQueue;
 use crate::gossip::{Member, Peer};
 use crate::node::KnownNodes;
 use crate::transport::{PeerInfo, Transport};
@@ -23,6 +23,7 @@ pub(crate) mod join;
 pub(crate) mod join_token;
 pub(crate) mod replica;
 pub(crate) mod restarts;
+pub(crate) mod rpc;
 pub(crate) mod saved_state;
 mod seed_probe;
 mod start;

@@ -3,19 +3,22 @@
 //! Each node stores only its own metrics. Cluster-wide views query all nodes for a [`NodeSample`] or
 //! their history.
 
-pub(crate) mod audit;
+pub(crate) mod alerts;
+pub(crate) mod disk_pressure;
 pub(crate) mod disks;
-pub(crate) mod event_archive;
-pub(crate) mod event_log;
+pub(crate) mod doctor;
 mod fencing;
 pub(crate) mod files;
 mod health;
 pub(crate) mod local;
+pub(crate) mod logs;
+pub(crate) mod metrics;
+pub(crate) mod nodes;
 pub(crate) mod overview;
 mod problems;
 mod prometheus;
+pub(crate) mod rpc;
 mod summaries;
-pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,13 +40,13 @@ use crate::daemon::agent::memory::memory;
 use crate::daemon::agent::task::{ComponentStatus, Message};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::config::Config;
+use crate::daemon::context::event_log::EventLog;
 use crate::node::ClusterView;
 use crate::observe::metrics::blocks::{MetricsBlock, MetricsRange};
 use crate::observe::metrics::{MetricCounters, MetricsWindow, Recorder};
 use crate::registry::catalog::Catalog;
 use crate::source::sqs::status::QueueStatuses;
 use disks::Disks;
-use event_log::EventLog;
 use files::MetricsStore;
 use local::LocalProblems;
 use summaries::SummaryCache;

@@ -1,4 +1,4 @@
-//! Simulates volume restores, following `src/daemon/snapshots/takeover.rs`, and checks fencing.
+//! Simulates volume restores, following `src/daemon/volumes/restore/takeover.rs`, and checks fencing.
 //!
 //! Rows replicate through the simulated network. A poll reads a peer's disk if both hosts are up and
 //! connected.
@@ -221,7 +221,7 @@ impl Simulation {
     }
 
     /// The peers without a direct route that agree with a gated node on the owners of all volumes,
-    /// as in `src/daemon/controllers/volumes/boot_gate.rs`.
+    /// as in `src/daemon/volumes/boot_gate.rs`.
     pub fn synced_via_relay(&self, host: Host) -> BTreeSet<NodeId> {
         let own = self.machines[host].process.as_ref();
         let Some(own) = own.filter(|own| own.node.view().boot_gate() != BootGate::Open) else {

@@ -1,5 +1,5 @@
 //! Simulates revisions that never start, and their rollback. Mirrors
-//! `src/daemon/controllers/rollout.rs` around the `rollout` state machine, and checks the
+//! `src/daemon/releases/rollout.rs` around the `rollout` state machine, and checks the
 //! guarantees in `docs/guides/deploy-and-roll-back.md`.
 
 use std::time::Duration;

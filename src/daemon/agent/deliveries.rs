@@ -9,11 +9,11 @@ use futures_util::stream::{self, StreamExt as _};
 use http::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
 
+use super::rpc::FindJob;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
 use crate::daemon::cluster::Cluster;
-use crate::daemon::rpc::instances::FindJob;
 use crate::model::component::Kind;
 use crate::proxy::Timing;
 use crate::proxy::components::ComponentLookup as _;

@@ -11,7 +11,7 @@ use crate::base::clock::Clock;
 use crate::base::connections::ClientKey;
 use crate::base::id::{ComponentName, InstanceId, NodeName};
 use crate::base::time::{Mono, Now, Wall};
-use crate::daemon::monitor::event_log::EventLog;
+use crate::daemon::context::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::model::units::{format_duration, parse_duration};
 use crate::observe::events::Subject;

@@ -15,7 +15,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::base::id::SourceName;
 use crate::base::telemetry;
-use crate::daemon::monitor::event_log::EventLog;
+use crate::daemon::context::event_log::EventLog;
 use crate::model::Source;
 use crate::observe::events::Subject;
 use crate::placement::assignments::HANDOVER_TIMEOUT;

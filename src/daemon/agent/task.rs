@@ -24,7 +24,7 @@ use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::time::Mono;
 use crate::crdt::PeerChange;
 use crate::daemon::cluster::{Cluster, Discovery};
-use crate::daemon::monitor::event_log::EventLog;
+use crate::daemon::context::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::model::node_mode::NodeMode;
 use crate::model::volume_restore::BootGate;

@@ -26,7 +26,7 @@ use crate::admin::api::{ApiError, ApiToken, ErrorCode, Role};
 use crate::admin::server::{ConnectionInfo, Origin, StreamOwner};
 use crate::base::clock::Clock;
 use crate::base::{tcp_peer, telemetry};
-use crate::daemon::monitor::event_log::AUTHOR;
+use crate::daemon::context::event_log::AUTHOR;
 use crate::registry::access::covers;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::Definitions;

@@ -10,7 +10,7 @@ use super::{Context, stopping};
 use crate::admin::api::{ApiError, ErrorCode};
 use crate::admin::server::Query;
 use crate::base::disk::on_disk;
-use crate::daemon::lifecycle::backup;
+use crate::daemon::volumes::backup;
 
 /// Downloads a backup of the cluster state, including secrets, for `maelstromd restore`.
 #[utoipa::path(

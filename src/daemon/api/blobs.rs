@@ -11,7 +11,7 @@ use tokio_util::io::StreamReader;
 use super::{ApiContext, ApiResult, Context};
 use crate::admin::api::{ApiError, BlobList, ErrorCode};
 use crate::admin::server::{Json, JsonBody, Name, Query, StreamPermit};
-use crate::daemon::agent::blobs::TransferError;
+use crate::daemon::blobs::TransferError;
 use crate::daemon::deadline::STALL_TIMEOUT;
 use crate::model::blob::Digest;
 

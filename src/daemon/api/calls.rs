@@ -10,7 +10,7 @@ use super::{ApiContext, ApiResult, Context};
 use crate::admin::api::{ApiError, CALL_ID_HEADER, CallView, ErrorCode};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{CallId, ComponentName};
-use crate::daemon::rpc::instances::FindJob;
+use crate::daemon::agent::rpc::FindJob;
 use crate::deploy::release::{ReleaseFailure, Stage};
 use crate::registry::rows::Definitions;
 use crate::registry::rows::projects::ObservedRelease;

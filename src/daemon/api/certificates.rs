@@ -13,7 +13,7 @@ use crate::admin::api::{
 };
 use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
-use crate::daemon::controllers::acme;
+use crate::daemon::pki::acme;
 use crate::model::address::parse_host;
 use crate::pki::certificates::{Certificate, CertificateRecord};
 use crate::registry::rows::certificates;

@@ -11,8 +11,8 @@ use crate::admin::api::{
 };
 use crate::admin::server::{Json, Query};
 use crate::base::id::NodeId;
-use crate::daemon::rpc::doctor::{Diagnose, Finding};
-use crate::daemon::rpc::monitor::GetSample;
+use crate::daemon::monitor::doctor::{Diagnose, Finding};
+use crate::daemon::monitor::rpc::GetSample;
 use crate::model::alert::ProblemKind;
 use crate::observe::metrics::MetricsWindow;
 

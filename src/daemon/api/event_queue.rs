@@ -13,8 +13,8 @@ use crate::admin::api::{
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::millis;
-use crate::daemon::agent::event_queue::{BATCH_MAX, QUEUE_SUFFIX};
-use crate::daemon::rpc::event_queue::CountDeliveries;
+use crate::daemon::sources::event_queue::rpc::CountDeliveries;
+use crate::daemon::sources::event_queue::{BATCH_MAX, QUEUE_SUFFIX};
 use crate::model::source::Trigger;
 use crate::proxy::deferred::EnqueueError;
 use crate::registry::rows::queued_events::{EventState, QueuedEvent};

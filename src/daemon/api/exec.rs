@@ -13,7 +13,7 @@ use crate::admin::server::{JsonBody, Name, PendingUpgrade, Query, Upgrade};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::daemon::agent::sessions::{reject, relay};
 use crate::daemon::cluster::Cluster;
-use crate::daemon::rpc::stream::{ExecRequest, StreamRequest};
+use crate::daemon::cluster::rpc::stream::{ExecRequest, StreamRequest};
 use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::instance::InstanceState;

@@ -12,7 +12,7 @@ use crate::base::clock::Clock;
 use crate::base::time::Wall;
 use crate::daemon::monitor::files::MINUTE_RESOLUTION_HOURS;
 use crate::daemon::monitor::overview::{rates, short};
-use crate::daemon::rpc::monitor::GetHistory;
+use crate::daemon::monitor::rpc::GetHistory;
 use crate::observe::metrics::MetricCounters;
 use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, MetricsRange};
 

@@ -8,8 +8,8 @@ use super::{ApiContext, ApiResult, Context};
 use crate::admin::api::{ApiError, ComponentQuery, ErrorCode, InstanceView, List};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::daemon::rpc::client::PartialResult;
-use crate::daemon::rpc::instances::{GetCounters, ListInstances, StopInstance};
+use crate::daemon::agent::rpc::{GetCounters, ListInstances, StopInstance};
+use crate::daemon::cluster::rpc::client::PartialResult;
 use crate::node::status::ComponentCounters;
 
 /// Lists instances, optionally filtered by component.

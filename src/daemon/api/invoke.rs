@@ -14,7 +14,7 @@ use crate::admin::api::{
 use crate::admin::server::{Json, LimitedBody, Name, Query, StreamPermit};
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
-use crate::daemon::agent::event_queue::QUEUE_SUFFIX;
+use crate::daemon::sources::event_queue::QUEUE_SUFFIX;
 use crate::model::component::Kind;
 use crate::model::failure::Failure;
 use crate::proxy::EVENT;

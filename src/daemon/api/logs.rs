@@ -17,7 +17,7 @@ use crate::admin::server::{Name, Query, StreamPermit};
 use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::base::time::Wall;
 use crate::daemon::cluster::Cluster;
-use crate::daemon::rpc::logs::{self, LogRequest, PeerLogStream};
+use crate::daemon::monitor::logs::{self, LogRequest, PeerLogStream};
 use crate::gossip::Peer;
 use crate::runtime::logs::{LogFilter, LogKind, LogSubscription, Search, Stream};
 

@@ -16,7 +16,7 @@ use crate::admin::server::{Json, Query, StreamPermit};
 use crate::base::telemetry;
 use crate::base::time::millis;
 use crate::daemon::monitor::overview::recent_rates;
-use crate::daemon::rpc::monitor::GetSample;
+use crate::daemon::monitor::rpc::GetSample;
 use crate::observe::metrics::MetricsWindow;
 
 /// Interval between updates, and between cluster-wide samples.

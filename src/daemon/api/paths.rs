@@ -10,7 +10,7 @@ use crate::admin::server::{Json, Name, Query};
 use crate::base::id::ComponentName;
 use crate::base::time::millis;
 use crate::daemon::monitor::overview::short;
-use crate::daemon::rpc::monitor::GetPaths;
+use crate::daemon::monitor::rpc::GetPaths;
 use crate::observe::metrics::paths::{PathCounters, PathSummary, WINDOW};
 
 const LIST_LENGTH: usize = 10;

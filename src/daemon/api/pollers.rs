@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::ApiContext;
 use crate::admin::api::PollerView;
 use crate::base::id::{NodeId, SourceName};
-use crate::daemon::rpc::Rpc;
-use crate::daemon::rpc::pollers::{ListPollers, ListQueueErrors};
+use crate::daemon::cluster::rpc::Rpc;
+use crate::daemon::sources::pollers::{ListPollers, ListQueueErrors};
 use crate::model::source::Trigger;
 
 /// Returns the error of each event source with an unreadable queue, and the nodes that did not

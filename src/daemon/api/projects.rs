@@ -14,8 +14,8 @@ use crate::admin::api::{
 use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, ProjectName};
-use crate::daemon::monitor::event_log::AUTHOR;
-use crate::daemon::rpc::snapshots::GetOperation;
+use crate::daemon::context::event_log::AUTHOR;
+use crate::daemon::volumes::snapshots::rpc::GetOperation;
 use crate::deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use crate::model::Component;
 use crate::model::cfg::CfgKey;

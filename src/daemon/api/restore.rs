@@ -15,7 +15,7 @@ use crate::admin::api::{
 };
 use crate::admin::server::{Json, JsonBody, Query};
 use crate::base::id::NodeId;
-use crate::daemon::rpc::snapshots::StartRestore;
+use crate::daemon::volumes::snapshots::rpc::StartRestore;
 use crate::model::component::check_volume_name;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;

@@ -8,7 +8,7 @@ use super::{ApiContext, ApiResult, Context};
 use crate::admin::api::RolloutView;
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::ComponentName;
-use crate::daemon::agent::cron_store::PREWARM_TIMEOUT;
+use crate::daemon::sources::cron_store::PREWARM_TIMEOUT;
 use crate::registry::rollout_view;
 
 /// Returns a component's rollout progress.

@@ -9,7 +9,7 @@ use super::nodes::all_nodes;
 use super::{ApiContext, ApiResult, Context};
 use crate::admin::api::{ApiError, ErrorCode, RotationSpec, RotationView, rfc3339};
 use crate::admin::server::{Json, JsonBody, Query};
-use crate::daemon::rpc::fencing::GetEpochs;
+use crate::daemon::volumes::fencing::GetEpochs;
 use crate::model::volume_restore::is_majority;
 use crate::pki::keyring::GRACE;
 use crate::registry::rows::alerts::AlertRows;

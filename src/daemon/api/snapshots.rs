@@ -13,10 +13,10 @@ use crate::admin::api::{
 use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::id::NodeId;
 use crate::daemon::cluster::restarts::RestartPhase;
-use crate::daemon::monitor::volumes::{node_name, outage, snapshot_view};
-use crate::daemon::rpc::snapshots::{GetOperation, StartSnapshot};
-use crate::daemon::rpc::volumes::volume_users;
-use crate::daemon::snapshots::{self, operation};
+use crate::daemon::volumes::rpc::volume_users;
+use crate::daemon::volumes::snapshots::rpc::{GetOperation, StartSnapshot};
+use crate::daemon::volumes::snapshots::{self, operation};
+use crate::daemon::volumes::status::{node_name, outage, snapshot_view};
 use crate::model::snapshot::{PolicyUpdate, Snapshot, Trigger};
 use crate::registry::rows::snapshot_policies;
 

@@ -11,7 +11,7 @@ use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::check_name;
 use crate::daemon::config::host_port;
-use crate::daemon::monitor::event_log::AUTHOR;
+use crate::daemon::context::event_log::AUTHOR;
 use crate::model::address::parse_host;
 use crate::registry::rows::tokens::{self, TokenGrant};
 use crate::transport::token::Secret;

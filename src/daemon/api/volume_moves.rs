@@ -9,7 +9,7 @@ use crate::admin::api::{ApiError, ErrorCode, MoveQuery, VolumeMoveView};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::NodeId;
 use crate::daemon::cluster::binding_resolver::BindingResolver;
-use crate::daemon::rpc::volume_moves::{GetMove, StartMove, movable, move_view};
+use crate::daemon::volumes::moves::rpc::{GetMove, StartMove, movable, move_view};
 use crate::registry::catalog::Catalog;
 
 /// Starts an asynchronous move of a volume to another node, along with the components that mount it

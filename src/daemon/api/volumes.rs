@@ -14,12 +14,12 @@ use crate::admin::api::{
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::NodeId;
 use crate::base::telemetry;
+use crate::daemon::agent::rpc::ListInstances;
 use crate::daemon::cluster::Cluster;
-use crate::daemon::monitor::volumes::{node_name, outage, statuses};
-use crate::daemon::rpc::RpcError;
-use crate::daemon::rpc::instances::ListInstances;
-use crate::daemon::rpc::volumes::{FindConflict, ListVolumes, RemoveVolume, volume_users};
-use crate::daemon::snapshots::owners;
+use crate::daemon::cluster::rpc::RpcError;
+use crate::daemon::volumes::rpc::{FindConflict, ListVolumes, RemoveVolume, volume_users};
+use crate::daemon::volumes::snapshots::owners;
+use crate::daemon::volumes::status::{node_name, outage, statuses};
 use crate::model::Component;
 use crate::model::volume_move::VolumeAccess;
 use crate::registry::rows::{image_volumes, snapshot_policies, snapshots, volume_claims};

@@ -9,6 +9,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, watch};
 
+use super::rpc::server::{RequestQueue, RequestReceiver};
 use super::saved_state::SavedState;
 use super::{ADDRESS_KEY, Cluster, Discovery, Members, clone_marker, identity, join, join_token};
 use crate::base::clock::Clock;
@@ -16,7 +17,6 @@ use crate::base::rng::Rng;
 use crate::base::time::Wall;
 use crate::daemon::DaemonError;
 use crate::daemon::config::Config;
-use crate::daemon::rpc::server::{RequestQueue, RequestReceiver};
 use crate::gossip::Peer;
 use crate::pki::keyring;
 use crate::transport::token::{Secret, Token};

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::base::telemetry;
 use crate::daemon::cluster::clone_marker;
 use crate::daemon::config::{Config, RuntimeChoice};
-use crate::daemon::lifecycle::listeners;
+use crate::daemon::network::listeners;
 use crate::daemon::{DaemonError, ServeError};
 use crate::registry::store::Store;
 use crate::runtime::docker::DockerRuntime;

@@ -14,9 +14,9 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
 
-use super::listeners::handover::{receive_message, send_message};
 use crate::base::workers;
 use crate::daemon::agent::Services;
+use crate::daemon::network::listeners::handover::{receive_message, send_message};
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::tcp::{Connection, RESUME_TIMEOUT, TcpConnections};
 

@@ -16,7 +16,7 @@ use super::systemd::notify_systemd;
 use crate::base::telemetry::{self, TaskFailure, TracingError};
 use crate::base::workers;
 use crate::daemon::config::Config;
-use crate::daemon::lifecycle::listeners::Sockets;
+use crate::daemon::network::listeners::Sockets;
 use crate::daemon::{Daemon, DaemonError, Signals};
 
 /// Grace period for tasks still running after shutdown. Nothing important remains by then, and a

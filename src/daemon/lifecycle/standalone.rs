@@ -2,11 +2,11 @@
 //! node on a copy of the registry in a subdirectory. It has no peers, serves only HTTP event
 //! sources, and never modifies the original registry.
 
-use super::backup;
 use crate::base::hash::hash64;
 use crate::base::id::NodeId;
 use crate::daemon::DaemonError;
 use crate::daemon::config::Config;
+use crate::daemon::volumes::backup;
 use crate::registry::store::Store;
 use crate::runtime::Runtime;
 

@@ -2,7 +2,7 @@
 //! configuration.
 //!
 //! The successor inherits all listening sockets
-//! ([`Sockets`](crate::daemon::lifecycle::listeners::Sockets)), where connections and packets queue
+//! ([`Sockets`](crate::daemon::network::listeners::Sockets)), where connections and packets queue
 //! until it accepts them. It starts once this process has released its exclusive resources: the
 //! store and the read side of the UDP socket. This process then drains its remaining requests.
 //! Instances keep running and are adopted, and so are proxied TCP connections.
@@ -11,9 +11,9 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::servers::{MeshServer, Servers};
 use crate::daemon::agent::task::Message;
-use crate::daemon::rpc::nodes::AnnounceRestart;
-use crate::daemon::servers::{MeshServer, Servers};
+use crate::daemon::monitor::nodes::AnnounceRestart;
 use crate::daemon::{Daemon, OnShutdown};
 use crate::gossip::State;
 use crate::proxy::Forwarder;

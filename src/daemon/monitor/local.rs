@@ -9,12 +9,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::Monitor;
 use super::disks::Disks;
+use super::rpc::GetTime;
 use crate::admin::api::QueueSummary;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Mono, Now};
 use crate::daemon::agent::task::{Message, NodeInfoUpdate};
-use crate::daemon::rpc::monitor::GetTime;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::node::status::NodeInfo;

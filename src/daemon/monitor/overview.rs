@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{Monitor, NodeSample, volumes};
+use super::{Monitor, NodeSample};
 use crate::admin::api::{
     ComponentSummary, EventSummary, HealthView, InstanceSummary, NodeSummary, Overview,
     ProblemView, ProjectRelease, ProjectSummary, RequestRates, Verdict,
@@ -11,6 +11,7 @@ use crate::admin::api::{
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Mono, Wall, millis};
+use crate::daemon::volumes::status;
 use crate::deploy::release::{Release, Stage};
 use crate::gossip::State as MemberState;
 use crate::model::instance::InstanceState;
@@ -113,7 +114,7 @@ impl Monitor {
                 .add(queue.clone());
         }
         self.add_components(&mut overview, samples, now);
-        let volumes = volumes::statuses(&self.services).into_iter();
+        let volumes = status::statuses(&self.services).into_iter();
         overview.volumes = volumes
             .filter(|one| one.is_enabled)
             .map(|one| (one.name, one.backed_up_at.is_some()))

@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use super::Monitor;
 use super::health::GRACE_PERIOD;
-use super::volumes::{self, VolumeStatus};
 use crate::admin::api::{NodeOutage, ProblemView, ReleaseSummary};
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::time::{Wall, millis};
-use crate::daemon::agent::event_queue::QUEUE_SUFFIX;
-use crate::daemon::snapshots::{offsite, takeover};
+use crate::daemon::sources::event_queue::QUEUE_SUFFIX;
+use crate::daemon::volumes::offsite;
+use crate::daemon::volumes::restore::takeover;
+use crate::daemon::volumes::status::{self, VolumeStatus};
 use crate::deploy::ChangeReason;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
@@ -84,7 +85,7 @@ impl Monitor {
         found.extend(self.certificate_problems(now));
         let is_informed = now.since(self.started) >= STARTUP_GRACE_PERIOD || now < self.started;
         found.extend(self.dead_nodes(now, is_informed));
-        let volumes = volumes::statuses(&self.services);
+        let volumes = status::statuses(&self.services);
         found.extend(volumes.iter().filter_map(|volume| volume.problem(now)));
         // The first problem with a given key wins.
         let mut open: BTreeMap<String, LocalProblem> = BTreeMap::new();
@@ -98,7 +99,7 @@ impl Monitor {
         let needs_force = takeover::is_degraded_pair(&self.services);
         for (view, one) in views.values_mut().zip(open.values()) {
             let (recovery, command) =
-                volumes::recovery(&self.lost_volumes(one, &volumes), now, needs_force);
+                status::recovery(&self.lost_volumes(one, &volumes), now, needs_force);
             view.text.push_str(&recovery);
             if let Some(command) = command {
                 let purpose = "restore volumes on another node (loses writes since the snapshot)";

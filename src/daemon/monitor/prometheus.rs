@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use strum::VariantArray as _;
 
-use super::{Monitor, volumes};
+use super::Monitor;
 use crate::admin::api::QueueSummary;
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
+use crate::daemon::volumes::status;
 use crate::model::alert::ProblemKind;
 use crate::observe::metrics::{Gauges, MetricCounters, StatusClass};
 
@@ -231,7 +232,7 @@ impl Monitor {
     }
 
     fn write_volumes(&self, text: &mut TextEncoder) {
-        let (volumes, now) = (volumes::statuses(&self.services), Clock::wall());
+        let (volumes, now) = (status::statuses(&self.services), Clock::wall());
         text.metric(
             "maelstrom_volume_size_bytes",
             "Disk usage at the last snapshot attempt, by `volume` (cluster-wide).",

@@ -12,7 +12,7 @@ use crate::admin::api::Role::{Admin, Certificates, Deploy, View};
 use crate::admin::api::{ApiError, Role};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::daemon::api::ApiContext;
-use crate::daemon::monitor::event_log::EventLog;
+use crate::daemon::context::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
 use crate::registry::catalog::Catalog;

@@ -6,7 +6,7 @@ use super::Caller;
 use crate::admin::api::{ApiError, ErrorCode, Role};
 use crate::base::id::NodeId;
 use crate::daemon::api::ApiContext;
-use crate::daemon::rpc::fencing::FindForeignVolume;
+use crate::daemon::volumes::fencing::FindForeignVolume;
 use crate::model::Component;
 use crate::model::snapshot::SnapshotPolicy;
 use crate::registry::access::Principal;

@@ -9,7 +9,7 @@ use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::daemon::api::projects::{check_unlocked, snapshot_outcomes};
 use crate::daemon::api::{ApiContext, change};
-use crate::daemon::monitor::event_log::AUTHOR;
+use crate::daemon::context::event_log::AUTHOR;
 use crate::deploy::release::{Release, ReleaseFailure, SnapshotState, Stage};
 use crate::model::Component;
 use crate::registry::edit::{EditError, EditOutcome};

@@ -17,9 +17,9 @@ use url::Url;
 
 use crate::admin::api::{CheckKind, CheckResult, NodeView};
 use crate::daemon::api::ApiContext;
-use crate::daemon::controllers::acme::precheck::{self, PrecheckError};
-use crate::daemon::controllers::http_client;
-use crate::daemon::rpc::doctor::{Finding, PROBE_TIMEOUT};
+use crate::daemon::context::http_client;
+use crate::daemon::monitor::doctor::{Finding, PROBE_TIMEOUT};
+use crate::daemon::pki::acme::precheck::{self, PrecheckError};
 use crate::pki::certificates;
 use crate::proxy::ingress::{HEALTH, node_tag};
 

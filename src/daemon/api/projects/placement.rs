@@ -8,7 +8,7 @@ use crate::admin::api::{ApiError, PlannedVolume, ProjectPlan};
 use crate::base::hash::hash64;
 use crate::base::id::{NodeId, ProjectName};
 use crate::daemon::api::ApiContext;
-use crate::daemon::rpc::volumes::FindData;
+use crate::daemon::volumes::rpc::FindData;
 use crate::model::Component;
 use crate::model::component::NodeBinding;
 use crate::model::units::format_bytes;

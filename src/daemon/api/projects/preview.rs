@@ -9,7 +9,7 @@ use crate::admin::api::{ApiError, ErrorCode, ProjectSpec};
 use crate::base::clock::Clock;
 use crate::base::id::ProjectName;
 use crate::daemon::api::ApiContext;
-use crate::daemon::rpc::volumes::{FindData, volume_users};
+use crate::daemon::volumes::rpc::{FindData, volume_users};
 use crate::model::component::{VolumeKind, merge};
 use crate::registry::rows::previews::Preview;
 use crate::registry::rows::releases::ProjectSnapshot;

@@ -8,8 +8,9 @@ use crate::admin::api::{
 use crate::base::hash::hash64;
 use crate::base::id::NodeId;
 use crate::daemon::api::ApiContext;
-use crate::daemon::monitor::volumes::{node_name, outage, restore_advice};
-use crate::daemon::snapshots::{self, takeover};
+use crate::daemon::volumes::restore::takeover;
+use crate::daemon::volumes::snapshots;
+use crate::daemon::volumes::status::{node_name, outage, restore_advice};
 use crate::deploy::release::SnapshotState;
 use crate::model::Component;
 use crate::model::snapshot::SnapshotPolicy;

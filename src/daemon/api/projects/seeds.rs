@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::admin::api::{ApiError, ErrorCode, PlannedAction, PlannedChange, ProjectPlan};
 use crate::daemon::api::ApiContext;
-use crate::daemon::rpc::seeds::{MergePreview, PreviewMerge};
+use crate::daemon::volumes::seeds::rpc::{MergePreview, PreviewMerge};
 use crate::model::component::VolumeKind;
 use crate::model::seed::{Obstacle, OnConflict, Resolution};
 use crate::registry::rows::releases::ProjectSnapshot;

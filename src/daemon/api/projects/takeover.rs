@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::base::id::NodeId;
 use crate::daemon::api::ApiContext;
-use crate::daemon::rpc::volumes::{FindComposeMounts, FindData};
+use crate::daemon::volumes::rpc::{FindComposeMounts, FindData};
 use crate::model::Component;
 use crate::model::component::{VolumeKind, Workload};
 use crate::registry::rows::releases::ProjectSnapshot;

@@ -10,10 +10,10 @@ use crate::admin::api::{
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::daemon::api::ApiContext;
-use crate::daemon::monitor::volumes::node_name;
-use crate::daemon::rpc::volumes::ListVolumes;
-use crate::daemon::snapshots::takeover::{self, TakeoverError};
-use crate::daemon::snapshots::{self, restore};
+use crate::daemon::volumes::restore::takeover::{self, TakeoverError};
+use crate::daemon::volumes::rpc::ListVolumes;
+use crate::daemon::volumes::status::node_name;
+use crate::daemon::volumes::{restore, snapshots};
 use crate::model::component::Kind;
 use crate::model::snapshot::{Location, Replica, Snapshot, Trigger};
 use crate::registry::rows::volume_restores;

@@ -1,0 +1,5 @@
+//! Node-local garbage collection.
+
+pub(crate) mod images;
+pub(crate) mod logs;
+pub(crate) mod orphans;

@@ -1,0 +1,119 @@
+//! Enforces log retention, and recreates the ballast file that reserves disk space if it was
+//! released.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::clock::Clock;
+use crate::base::disk::on_disk;
+use crate::base::id::NodeName;
+use crate::base::time::Mono;
+use crate::daemon::agent::Services;
+use crate::daemon::config::Config;
+use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::context::event_log::EventLog;
+use crate::model::event_kind::EventKind;
+use crate::model::units::round_bytes;
+use crate::observe::events::Subject;
+use crate::registry::catalog::Catalog;
+use crate::runtime::ballast::BallastFile;
+use crate::runtime::logs::{LogStore, PruneSummary};
+
+/// Poll interval for free disk space. Only a log flood could fill the last gigabyte between two
+/// polls.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Sweep interval without disk pressure. A sweep visits every file: 400,000 for a thousand full
+/// logs.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Minimum interval between events about a full disk.
+const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
+
+pub(crate) struct LogController {
+    catalog: Arc<Catalog>,
+    clock: Clock,
+    node: NodeName,
+    logs: Arc<LogStore>,
+    reserve: BallastFile,
+    event_log: Arc<EventLog>,
+    swept_at: Option<Mono>,
+    reported_at: Option<Mono>,
+}
+
+impl LogController {
+    pub(crate) fn new(services: &Services, config: &Config) -> Self {
+        Self {
+            catalog: Arc::clone(&services.catalog),
+            clock: services.clock,
+            node: config.name.clone(),
+            logs: Arc::clone(&services.logs),
+            reserve: BallastFile::new(&config.data_dir),
+            event_log: Arc::clone(&services.event_log),
+            swept_at: None,
+            reported_at: None,
+        }
+    }
+
+    fn report_pruned(&self, pruned: PruneSummary, has_free_space: bool) {
+        let reason = if has_free_space {
+            "logs exceed 10% of disk capacity"
+        } else {
+            "the disk is nearly full"
+        };
+        let text = format!(
+            "{reason}, so {} of old logs were deleted to free disk space; this node may be missing logs from before {}",
+            round_bytes(pruned.bytes),
+            pruned.complete_since
+        );
+        let subject = Subject::Node(self.node.to_string());
+        self.event_log.note(EventKind::Pruned, subject, None, &text);
+    }
+}
+
+impl Controller for LogController {
+    const NAME: &str = "logs";
+    type Key = SingletonKey;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
+    }
+
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+        let logs = Arc::clone(&self.logs);
+        let disk_space = on_disk(move || logs.disk_space()).await.flatten();
+        let (now, period) = (
+            self.clock.mono(),
+            self.logs.retention().period().min(SWEEP_INTERVAL),
+        );
+        let passed = self.swept_at.map(|at| now.since(at));
+        let has_free_space = disk_space.is_none_or(|disk_space| disk_space.shortfall() == 0);
+        if has_free_space && passed.is_some_and(|passed| passed < period) {
+            return Ok(());
+        }
+        self.swept_at = Some(now);
+        let known = self.catalog.read().names().cloned().collect();
+        let (reserve, logs) = (self.reserve.clone(), Arc::clone(&self.logs));
+        let passed = passed.unwrap_or_default();
+        let sweep = move || {
+            let pruned = logs.sweep(passed, logs.disk_space(), &known);
+            reserve.take();
+            pruned
+        };
+        if let Some(pruned) = on_disk(sweep).await.transpose()?.flatten()
+            && self
+                .reported_at
+                .is_none_or(|at| now.since(at) >= REPORT_INTERVAL)
+        {
+            self.reported_at = Some(now);
+            self.report_pruned(pruned, has_free_space);
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(self.logs.retention().period().min(POLL_INTERVAL)).await;
+    }
+}

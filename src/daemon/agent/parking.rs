@@ -1,0 +1,201 @@
+//! Keeps a parked container for the most recently used components that are scaled to zero and that
+//! this node would start.
+//!
+//! Correctness does not depend on this loop: the runtime validates a container when it is claimed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::task::Message;
+use super::{Services, memory};
+use crate::activation::ActivationInput;
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::time::Mono;
+use crate::daemon::config::Config;
+use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::model::component::Kind;
+use crate::placement::forwarding::Destination;
+use crate::proxy::components::ComponentLookup as _;
+use crate::runtime::InstanceSpec;
+use crate::runtime::docker::ParkedContainers;
+
+/// Memory budgeted per parked container: its shim, its supervisor and its kernel objects.
+const CONTAINER_MEMORY: u64 = 8 << 20;
+
+/// The share of the node's memory that parked containers may use.
+const MEMORY_PERCENT: u64 = 2;
+
+/// Poll interval for changes in placement and node status.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Batches changes, and lets the node status reflect a stop.
+const DEBOUNCE: Duration = Duration::from_millis(50);
+
+/// After a failure, uses of the component within this time do not cause another attempt.
+const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
+
+pub(crate) struct ParkingController {
+    services: Arc<Services>,
+    pool: ParkedContainers,
+    capacity: usize,
+    changes: watch::Receiver<u64>,
+    /// The parked containers, and when they were parked.
+    parked: BTreeMap<ComponentName, (InstanceId, Mono)>,
+    /// Components that are parked again only if they are used after this time.
+    suspended: BTreeMap<ComponentName, Mono>,
+}
+
+impl ParkingController {
+    /// Returns `None` if parking is disabled or the runtime does not support it.
+    pub(crate) fn new(services: &Arc<Services>, config: &Config) -> Option<Self> {
+        let pool = services.runtime.parked()?;
+        let total = memory::memory(0)?
+            .total
+            .min(config.memory.unwrap_or(u64::MAX));
+        let affordable = usize::try_from(total / 100 * MEMORY_PERCENT / CONTAINER_MEMORY).ok()?;
+        let capacity = affordable.min(config.parked_containers.into());
+        (capacity > 0).then(|| Self {
+            services: Arc::clone(services),
+            pool,
+            capacity,
+            changes: services.catalog.changes(),
+            parked: BTreeMap::new(),
+            suspended: BTreeMap::new(),
+        })
+    }
+
+    /// The components that should have a parked container, most recently used first.
+    fn wanted(&mut self) -> Vec<ComponentName> {
+        let recent = self.services.recently_used.list();
+        self.suspended
+            .retain(|name, until| recent.iter().any(|(at, one)| one == name && *at <= *until));
+        let names = recent.into_iter().map(|(_, name)| name);
+        names
+            .filter(|name| !self.suspended.contains_key(name) && self.would_cold_start(name))
+            .take(self.capacity)
+            .collect()
+    }
+
+    /// Whether a component's next event would cause a cold start on this node.
+    fn would_cold_start(&self, name: &ComponentName) -> bool {
+        let Services {
+            catalog,
+            view,
+            clock,
+            ..
+        } = &*self.services;
+        let Some((component, _)) = catalog.live(name) else {
+            return false;
+        };
+        // An instance appears in the status just before it claims its container.
+        let parked = self.parked.get(name).map(|(id, _)| id.as_str());
+        let is_at_zero = view
+            .status()
+            .instance_reports(name)
+            .all(|one| Some(one.id) == parked);
+        let is_next_start_local = if is_at_zero {
+            matches!(
+                view.destination(&component, &[], clock.mono(), 0),
+                Destination::Local
+            )
+        } else {
+            // Every run of a job needs a container, so one that missed this run serves the next.
+            component.kind == Kind::Job && parked.is_some()
+        };
+        is_next_start_local
+            && component.min_instances == 0
+            && !component.overrides.is_stopped
+            && ParkedContainers::supports(&component)
+            && view.placement().is_schedulable(view.me())
+            && view.can_wait(&component)
+    }
+
+    fn spec(&self, id: &InstanceId) -> Option<InstanceSpec> {
+        let catalog = &self.services.catalog;
+        let (component, _) = catalog.live(&id.component())?;
+        let fingerprint = catalog.read().fingerprint(&component);
+        catalog
+            .instance_spec(id.clone(), component, fingerprint)
+            .ok()
+    }
+
+    /// Forgets the containers that are no longer parked, and discards unwanted and outdated ones.
+    async fn prune(&mut self) {
+        let has_changed = self.changes.borrow_and_update().has_changed();
+        let wanted = self.wanted();
+        for (name, (id, since)) in self.parked.clone() {
+            let is_current = || self.spec(&id).is_some_and(|spec| self.pool.matches(&spec));
+            if !self.pool.contains(&id) {
+                // Do not fight an operator who removes the container, for example to remove its image.
+                self.suspended.insert(name.clone(), since);
+            } else if wanted.contains(&name) && (!has_changed || is_current()) {
+                continue;
+            }
+            self.parked.remove(&name);
+            self.reserve(name, None).await;
+            self.pool.discard(&id);
+        }
+    }
+
+    async fn park(&mut self, name: ComponentName) -> Result<(), BoxError> {
+        let id = InstanceId::new(&name, fastrand::u64(..));
+        let spec = self
+            .spec(&id)
+            .ok_or("cannot load the component's settings")?;
+        let (fingerprint, since) = (spec.version.clone(), self.services.clock.mono());
+        self.pool.park(spec).await?;
+        self.parked.insert(name.clone(), (id.clone(), since));
+        self.reserve(name, Some((id.clone(), fingerprint))).await;
+        tracing::info!(instance = %id, "parked a container (prewarmed for the next cold start)");
+        Ok(())
+    }
+
+    async fn reserve(&self, name: ComponentName, next: Option<(InstanceId, String)>) {
+        let message = Message::Input(name, ActivationInput::ReserveId(next));
+        // Ignore a send error: the node task's channel closes only on daemon shutdown.
+        let _ = self.services.messages.send(message).await;
+    }
+}
+
+impl Controller for ParkingController {
+    const NAME: &str = "parking";
+    type Key = SingletonKey;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
+    }
+
+    /// Parks one container at a time, to leave Docker to the starts that events wait for.
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+        loop {
+            self.prune().await;
+            let missing = self
+                .wanted()
+                .into_iter()
+                .find(|name| !self.parked.contains_key(name));
+            let Some(name) = missing.filter(|_| self.parked.len() < self.capacity) else {
+                return Ok(());
+            };
+            if let Err(error) = self.park(name.clone()).await {
+                tracing::info!(component = %name, %error, "cannot prewarm (park) a container; the next cold start will be slower");
+                self.suspended
+                    .insert(name, self.services.clock.mono().after(FAILURE_BACKOFF));
+            }
+        }
+    }
+
+    async fn wait(&mut self) {
+        // A clone, so that the next pass still sees the change.
+        let mut changes = self.changes.clone();
+        tokio::select! {
+            () = self.services.recently_used.stopped.notified() => {}
+            _ = changes.changed() => {}
+            () = tokio::time::sleep(INTERVAL) => return,
+        }
+        tokio::time::sleep(DEBOUNCE).await;
+    }
+}

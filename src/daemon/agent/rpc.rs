@@ -1,0 +1,114 @@
+//! RPCs about the instances and components on a node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Services;
+use super::deliveries::{JobLocation, JobSearch};
+use super::task::{ComponentStatus, Message};
+use crate::activation::{self, ActivationInput};
+use crate::admin::api::{InstanceView, rfc3339};
+use crate::base::id::{ComponentName, InstanceId};
+use crate::base::time::millis;
+use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::node::ClusterView;
+use crate::node::status::ComponentCounters;
+use crate::runtime::delivery::TerminationSignal;
+
+/// Lists the node's instances of one component, or of all.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListInstances(pub(crate) Option<ComponentName>);
+
+impl Rpc for ListInstances {
+    const METHOD: &'static str = "list_instances";
+    type Response = Vec<InstanceView>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let statuses = ComponentStatus::query(&services.messages, self.0).await;
+        let statuses = statuses.ok_or(RpcError::Stopping)?;
+        let now = services.clock.mono();
+        let node = services.view.status().node_name(services.me.node);
+        let instances = statuses.iter().flat_map(|status| {
+            let component = &status.component;
+            status
+                .instances
+                .iter()
+                .map(move |instance| (component, instance))
+        });
+        let view =
+            |(component, instance): (&ComponentName, &activation::InstanceView)| InstanceView {
+                id: instance.id.to_string(),
+                component: component.to_string(),
+                version: instance.fingerprint.clone(),
+                state: instance.state,
+                unhealthy: instance.unhealthy,
+                node: node.clone(),
+                address: instance.address.map(|address| address.to_string()),
+                handle: (!instance.handle.is_empty()).then(|| instance.handle.clone()),
+                runtime: services.runtime.name().to_owned(),
+                started_at: rfc3339(instance.started_at),
+                in_flight: instance.in_flight,
+                connections: instance.connections,
+                memory: Some(instance.memory).filter(|bytes| *bytes > 0),
+                served: instance.served,
+                last_used_ms_ago: (instance.served > 0)
+                    .then(|| millis(now.since(instance.last_used))),
+            };
+        Ok(instances.map(view).collect())
+    }
+}
+
+/// Stops an instance, without waiting for it to exit.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StopInstance(pub(crate) InstanceId);
+
+impl Rpc for StopInstance {
+    const METHOD: &'static str = "stop_instance";
+    type Response = ();
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let message = Message::Input(self.0.component(), ActivationInput::Terminate(self.0));
+        let sent = services.messages.send(message).await;
+        sent.map_err(|_| RpcError::Stopping)
+    }
+}
+
+/// Finds the job that handles an event, and signals it if `end` is set.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FindJob {
+    /// The job component to search; `None` searches all jobs.
+    pub(crate) component: Option<ComponentName>,
+    /// The delivery ID of the event.
+    pub(crate) id: String,
+    pub(crate) end: Option<TerminationSignal>,
+}
+
+impl Rpc for FindJob {
+    const METHOD: &'static str = "find_job";
+    /// The timeout allows the node to query each of its jobs.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = Option<JobLocation>;
+    type State = JobSearch;
+
+    async fn handle(self, jobs: Arc<JobSearch>) -> RpcResult<Self> {
+        Ok(jobs.find_here(&self).await)
+    }
+}
+
+/// Returns the node's request counters of a component.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetCounters(pub(crate) ComponentName);
+
+impl Rpc for GetCounters {
+    const METHOD: &'static str = "get_counters";
+    type Response = ComponentCounters;
+    type State = ClusterView;
+
+    async fn handle(self, view: Arc<ClusterView>) -> RpcResult<Self> {
+        Ok(view.status().counters(&self.0, view.me()))
+    }
+}

@@ -1,0 +1,131 @@
+//! Control loops that reconcile observed state with the registry.
+//!
+//! To add one, implement [`Controller`] in a new module and register it in [`start`]. The runner
+//! provides election, backoff, supervision, a tracing span and the last error in `maelctl node show`.
+//! `gc/orphans.rs` is a small node-local example, `volumes/binding.rs` an elected one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+
+use crate::admin::api::{ControllerErrorView, rfc3339};
+use crate::base::clock::Clock;
+use crate::base::telemetry;
+use crate::base::time::Backoff;
+use crate::node::ClusterView;
+use crate::node::status::NodeInfo;
+use crate::placement::controller::{DEFAULT_BACKOFF, Scope, WorkQueue};
+
+/// A type-erased controller error. The runner only displays errors, so it needs no concrete type.
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A level-triggered control loop. Each pass lists the keys, sequentially reconciles those that are
+/// assigned to this node, and waits.
+pub(crate) trait Controller: Send + 'static {
+    /// Identifies the controller in logs and in `maelctl node show`.
+    const NAME: &str;
+    const BACKOFF: Backoff = DEFAULT_BACKOFF;
+
+    /// Identifies one resource to reconcile. Leader election and retry backoff apply per key.
+    type Key: Ord + Clone + fmt::Display + Send + Sync;
+    /// In-memory state per key, dropped when the key disappears or moves to another node.
+    type State: Default + Send;
+
+    /// Lists the keys that may need reconciling, including those assigned to other nodes.
+    fn keys(&mut self) -> BTreeSet<Self::Key>;
+
+    /// Selects the nodes that reconcile a key.
+    fn scope(&self, _key: &Self::Key) -> Scope {
+        Scope::Local
+    }
+
+    /// Whether a live node may be elected to run this controller.
+    fn is_eligible(_node: &NodeInfo) -> bool {
+        true
+    }
+
+    /// Moves one key towards its desired state. Must be idempotent. An error is retried with backoff.
+    fn reconcile(
+        &mut self,
+        key: &Self::Key,
+        state: &mut Self::State,
+    ) -> impl Future<Output = Result<(), BoxError>> + Send;
+
+    /// Resolves when the next pass is due; cancelled if a retry is due earlier. Elections are only
+    /// evaluated during a pass, so it must resolve periodically while there are non-local keys.
+    fn wait(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// The key type for controllers that reconcile a single resource.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SingletonKey;
+
+impl fmt::Display for SingletonKey {
+    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Ok(())
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct ControllerRunner {
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) clock: Clock,
+    pub(crate) errors: Arc<Mutex<BTreeMap<String, ControllerErrorView>>>,
+    pub(crate) stop: CancellationToken,
+}
+
+impl ControllerRunner {
+    pub(crate) fn spawn<C: Controller>(&self, controller: C) {
+        let span = tracing::info_span!("controller", name = C::NAME);
+        let run = Box::pin(self.clone().run(controller)).instrument(span);
+        telemetry::spawn_critical(C::NAME, self.stop.clone().run_until_cancelled_owned(run));
+    }
+
+    async fn run<C: Controller>(self, mut controller: C) {
+        let mut queue = WorkQueue::<C::Key, C::State>::new(C::BACKOFF);
+        loop {
+            let keys = controller.keys();
+            queue.retain(&keys);
+            for key in keys {
+                // Reread the clock for each key, because the previous reconciliation may have been
+                // slow.
+                let now = self.clock.now();
+                let view = self.view.election_view(C::is_eligible, now);
+                let Some(state) = queue.poll(&key, &controller.scope(&key), &view, now.mono) else {
+                    continue;
+                };
+                match controller.reconcile(&key, state).await {
+                    Ok(()) => queue.handle_success(&key),
+                    Err(error) => {
+                        let failures =
+                            queue.handle_failure(&key, self.clock.mono(), fastrand::u64(..));
+                        self.report(C::NAME, key.to_string(), error.to_string(), failures);
+                    }
+                }
+            }
+            tokio::select! {
+                () = controller.wait() => {}
+                () = self.clock.sleep_until(queue.poll_timeout()) => {}
+            }
+        }
+    }
+
+    fn report(&self, controller: &str, key: String, error: String, failures: u32) {
+        // Log at exponentially growing intervals, so a persistent failure does not flood the log.
+        if failures.is_power_of_two() {
+            tracing::warn!(controller, key, error, failures, "reconciliation failed");
+        }
+        let failed_at = rfc3339(Clock::wall());
+        let view = ControllerErrorView {
+            key,
+            error,
+            failures,
+            failed_at,
+        };
+        self.errors.lock().insert(controller.to_owned(), view);
+    }
+}

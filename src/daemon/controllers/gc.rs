@@ -1,6 +1,0 @@
-//! Node-local garbage collection.
-
-pub(crate) mod images;
-pub(crate) mod logs;
-pub(crate) mod networks;
-pub(crate) mod orphans;

@@ -1,0 +1,80 @@
+//! Tests the formats that nodes exchange or persist against the samples of earlier releases. Private
+//! types are tested in their own modules.
+
+use crate::base::fixtures::assert_compatible;
+use crate::daemon::cluster::rpc::{Rpc, RpcResult, codec, stream};
+use crate::daemon::{agent, blobs, monitor, releases, sources, volumes};
+use crate::model::bake::BakeReport;
+use crate::model::failure::Failure;
+use crate::node::status::{ComponentLoad, NodeInfo};
+use crate::node::{KnownNodes, NodeResponse};
+use crate::observe::metrics::blocks::MetricsBlock;
+use crate::placement::assignments::PartitionClaim;
+use crate::placement::scheduler::DesiredCount;
+use crate::proxy::deferred::DeferredRequest;
+use crate::registry::rows::queued_events::QueuedEvent;
+use crate::transport::Hello;
+use crate::transport::join::JoinError;
+
+#[test]
+fn released_messages_are_compatible() {
+    assert_compatible::<codec::Envelope>("Envelope");
+    assert_compatible::<stream::StreamRequest>("StreamRequest");
+    assert_compatible::<Option<NodeResponse>>("NodeResponse");
+    assert_compatible::<Result<[u8; 32], JoinError>>("JoinResponse");
+    assert_compatible::<BakeReport>("BakeReport");
+    assert_compatible::<ComponentLoad>("ComponentLoad");
+    assert_compatible::<DeferredRequest>("DeferredRequest");
+    assert_compatible::<DesiredCount>("DesiredCount");
+    assert_compatible::<Failure>("Failure");
+    assert_compatible::<Hello>("Hello");
+    assert_compatible::<KnownNodes>("KnownNodes");
+    assert_compatible::<MetricsBlock>("MetricsBlock");
+    assert_compatible::<NodeInfo>("NodeInfo");
+    assert_compatible::<PartitionClaim>("PartitionClaim");
+    assert_compatible::<QueuedEvent>("QueuedEvent");
+}
+
+#[test]
+fn released_rpcs_are_compatible() {
+    fn check<R: Rpc>() {
+        assert_compatible::<R>(&format!("rpc/{}/request", R::METHOD));
+        assert_compatible::<RpcResult<R>>(&format!("rpc/{}/response", R::METHOD));
+    }
+    check::<blobs::rpc::FindBlobs>();
+    check::<sources::cron_store::rpc::GetRuns>();
+    check::<sources::cron_store::rpc::GrantRun>();
+    check::<sources::cron_store::rpc::WarmUp>();
+    check::<monitor::doctor::Diagnose>();
+    check::<sources::event_queue::rpc::CountDeliveries>();
+    check::<sources::event_queue::rpc::FindMissingEvents>();
+    check::<volumes::fencing::FindForeignVolume>();
+    check::<volumes::fencing::GetEpochs>();
+    check::<volumes::fencing::GetOwnership>();
+    check::<volumes::fencing::Unfence>();
+    check::<agent::rpc::FindJob>();
+    check::<agent::rpc::GetCounters>();
+    check::<agent::rpc::ListInstances>();
+    check::<agent::rpc::StopInstance>();
+    check::<monitor::rpc::GetHistory>();
+    check::<monitor::rpc::GetPastEvents>();
+    check::<monitor::rpc::GetPaths>();
+    check::<monitor::rpc::GetSample>();
+    check::<monitor::rpc::GetTime>();
+    check::<monitor::nodes::AnnounceRestart>();
+    check::<monitor::nodes::DescribeNode>();
+    check::<sources::pollers::ListPollers>();
+    check::<sources::pollers::ListQueueErrors>();
+    check::<releases::rpc::GetLockHolder>();
+    check::<volumes::snapshots::rpc::GetOperation>();
+    check::<volumes::snapshots::rpc::StartRestore>();
+    check::<volumes::snapshots::rpc::StartSnapshot>();
+    check::<volumes::moves::rpc::GetMove>();
+    check::<volumes::moves::rpc::StartMove>();
+    check::<volumes::rpc::FindConflict>();
+    check::<volumes::seeds::rpc::PreviewMerge>();
+    check::<volumes::rpc::FindData>();
+    check::<volumes::rpc::FindComposeMounts>();
+    check::<volumes::rpc::ListVolumes>();
+    check::<volumes::rpc::RemoveVolume>();
+}

@@ -1,0 +1,162 @@
+//! Client-facing servers: HTTP and TCP ingress, and the Invoke API. They start once the node can
+//! serve, and drain the same way on stop and upgrade. The admin API is separate, because it starts
+//! earlier and stops later. The service mesh also stops later.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use crate::admin::server as admin;
+use crate::base::connections::{Server, proxied_connections_max};
+use crate::base::telemetry;
+use crate::daemon::DaemonError;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::source_logs::SourceLogs;
+use crate::daemon::config::Config;
+use crate::daemon::monitor::Monitor;
+use crate::daemon::monitor::metrics;
+use crate::daemon::network::listeners::{self, Sockets, SourcePorts};
+pub(crate) use crate::daemon::network::mesh::MeshServer;
+use crate::daemon::network::tcp;
+use crate::daemon::pki::tls;
+use crate::daemon::sources::lambda;
+use crate::proxy::ingress::{HttpSource, Options};
+use crate::proxy::ingress::{ListenerRole, Tls};
+
+/// The servers' listening sockets. Connections queue until [`start`].
+pub(crate) struct ServerSockets {
+    http: Vec<(ListenerRole, TcpListener)>,
+    tls: Option<Arc<Tls>>,
+    invoke_api: Option<TcpListener>,
+    metrics: Option<TcpListener>,
+    sources: SourcePorts,
+}
+
+impl ServerSockets {
+    /// Opens the listening sockets of all client-facing servers.
+    ///
+    /// # Errors
+    /// An address is in use, or permission to bind it was denied.
+    pub(crate) async fn open(config: &Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {
+        let http = sockets.tcp(listeners::http(config)).await?;
+        let redirects = config
+            .redirect()
+            .is_some_and(|address| address.port() == config.http.port());
+        let mut all = vec![(
+            if redirects {
+                ListenerRole::Redirect
+            } else {
+                ListenerRole::Http
+            },
+            http,
+        )];
+        for (port, listener) in [
+            (ListenerRole::Https, listeners::https(config)),
+            (ListenerRole::Redirect, listeners::redirect(config)),
+        ] {
+            all.extend(
+                sockets
+                    .tcp_if_set(listener)
+                    .await?
+                    .map(|socket| (port, socket)),
+            );
+        }
+        let tls = config
+            .https
+            .map(|address| Tls::new(address.port()).map_err(std::io::Error::other));
+        Ok(Self {
+            http: all,
+            tls: tls.transpose().map_err(DaemonError::io("set up TLS"))?,
+            sources: sockets.sources.clone(),
+            invoke_api: sockets.tcp_if_set(listeners::invoke_api(config)).await?,
+            metrics: sockets.tcp_if_set(listeners::metrics(config)).await?,
+        })
+    }
+}
+
+/// Starts the client-facing servers, which run until `stop` is cancelled.
+pub(crate) fn start(
+    config: &Config,
+    ports: ServerSockets,
+    services: &Arc<Services>,
+    monitor: Arc<Monitor>,
+    stop: &CancellationToken,
+) -> (Servers, MeshServer) {
+    let forwarder = || Arc::clone(&services.forwarder);
+    telemetry::spawn_critical("pool", forwarder().maintain(stop.clone()));
+    let options = Options {
+        // Evict idle connections before file descriptors run out.
+        connections: proxied_connections_max().min(Options::default().connections),
+        drain: config.drain_timeout,
+        trusted_proxies: config.trusted_proxies.clone(),
+        proxy_protocol: config.proxy_protocol,
+        logs: Some(SourceLogs::sink(
+            &services.logs,
+            &services.event_log,
+            &config.name,
+            services.clock,
+        )),
+        settings: Some(Arc::clone(&services.catalog) as _),
+        queue: Some(Arc::clone(&services.event_queue) as _),
+        tls: ports.tls.clone(),
+        node: Some(services.me.node),
+        buffer_dir: Some(config.data_dir.as_path().into()),
+        buffer_max: buffer_max(config),
+        ..Options::default()
+    };
+    if let Some(tls) = ports.tls {
+        tls::follow(tls, Arc::clone(&services.catalog), stop.clone());
+    }
+    let table = Arc::clone(&services.catalog.table);
+    let http = HttpSource::serve(ports.http, table, forwarder(), options, stop.clone());
+    let invoke = lambda::router(services);
+    let options = admin::Options::public("Invoke API", config.drain_timeout);
+    let invoke_api = admin::serve(
+        ports.invoke_api,
+        None,
+        invoke
+            .clone()
+            .layer(axum::Extension(lambda::Caller::Listener)),
+        options,
+        stop.clone(),
+    );
+    let options = admin::Options::public("metrics", config.drain_timeout);
+    let metrics = metrics::router(monitor);
+    let metrics = admin::serve(ports.metrics, None, metrics, options, stop.clone());
+    let sources = tcp::serve(Arc::clone(services), ports.sources, stop.clone());
+    telemetry::spawn_critical("tcp sources", sources);
+    let mesh_server = MeshServer::start(Arc::clone(services), invoke, config.drain_timeout);
+    (Servers(vec![http.server, invoke_api, metrics]), mesh_server)
+}
+
+/// Caps buffered bodies at a quarter of the disk space free at startup, because the registry shares
+/// the disk.
+fn buffer_max(config: &Config) -> u64 {
+    let free = rustix::fs::statvfs(&config.data_dir)
+        .map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+    Options::default().buffer_max.min(free / 4)
+}
+
+/// The running servers. Each method delegates to every [`Server`].
+#[derive(Debug)]
+pub(crate) struct Servers(Vec<Server>);
+
+impl Servers {
+    pub(crate) async fn close_connections(&self) {
+        join_all(self.0.iter().map(Server::close_connections)).await;
+    }
+
+    pub(crate) fn forget_successor(&self) {
+        self.0.iter().for_each(Server::forget_successor);
+    }
+
+    pub(crate) async fn old_connections_closed(&self) {
+        join_all(self.0.iter().map(Server::old_connections_closed)).await;
+    }
+
+    pub(crate) async fn drained(&mut self) {
+        join_all(self.0.iter_mut().map(Server::drained)).await;
+    }
+}

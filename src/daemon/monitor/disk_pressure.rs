@@ -1,0 +1,96 @@
+//! Drains this node while its data directory is full, like node-pressure eviction in Kubernetes.
+//!
+//! Such a node can neither replicate new definitions nor start instances, so it would block every
+//! rollout that includes it. Instances that cannot run elsewhere keep running.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, watch};
+
+use super::Monitor;
+use super::disks::Disks;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::task::Message;
+use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::model::alert::ProblemKind;
+use crate::model::node_mode::NodeMode;
+use crate::node::ClusterView;
+
+/// Free bytes below which the drain begins.
+const LOW_WATERMARK: u64 = 1 << 20;
+
+/// Free bytes at which the drain ends. The gap prevents flapping when stopped instances free space.
+const HIGH_WATERMARK: u64 = 16 << 20;
+
+pub(crate) struct DiskPressureController {
+    disks: watch::Receiver<Disks>,
+    view: Arc<ClusterView>,
+    messages: mpsc::Sender<Message>,
+    is_draining: bool,
+}
+
+impl DiskPressureController {
+    pub(crate) fn new(services: &Services, monitor: &Monitor) -> Self {
+        Self {
+            disks: monitor.disks.clone(),
+            view: Arc::clone(&services.view),
+            messages: services.messages.clone(),
+            is_draining: false,
+        }
+    }
+
+    /// Whether another active node has enough disk space to take over.
+    fn has_healthy_peer(&self) -> bool {
+        let status = self.view.status();
+        status.nodes.iter().any(|(node, info)| {
+            *node != self.view.me()
+                && info.mode == NodeMode::Active
+                && info
+                    .problems
+                    .iter()
+                    .all(|problem| problem.kind != ProblemKind::Disk)
+        })
+    }
+}
+
+impl Controller for DiskPressureController {
+    const NAME: &str = "disk-pressure";
+    type Key = SingletonKey;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
+    }
+
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+        let Some(disk) = self.disks.borrow().data else {
+            return Ok(());
+        };
+        let watermark = if self.is_draining {
+            HIGH_WATERMARK
+        } else {
+            LOW_WATERMARK
+        };
+        let should_drain = disk.free() < watermark && self.has_healthy_peer();
+        if should_drain != self.is_draining {
+            self.is_draining = should_drain;
+            if should_drain {
+                tracing::warn!(
+                    "the disk that holds the data directory is full; moving instances to other nodes"
+                );
+            }
+            let _ = self
+                .messages
+                .send(Message::DiskPressure(should_drain))
+                .await;
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        if self.disks.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}

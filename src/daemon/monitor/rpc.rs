@@ -1,0 +1,93 @@
+//! RPCs for metrics, events and clock checks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Monitor, NodeSample};
+use crate::base::clock::Clock;
+use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::Wall;
+use crate::daemon::cluster::rpc::{Rpc, RpcResult};
+use crate::daemon::context::event_log::EventLog;
+use crate::observe::events::EventBlock;
+use crate::observe::metrics::blocks::MetricsRange;
+use crate::observe::metrics::paths::PathSummary;
+use crate::observe::metrics::{MetricCounters, MetricsWindow};
+use crate::registry::catalog::Catalog;
+
+/// Returns the node's recent metrics.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetSample(pub(crate) MetricsWindow);
+
+impl Rpc for GetSample {
+    const METHOD: &'static str = "get_sample";
+    type Response = NodeSample;
+    type State = Monitor;
+
+    async fn handle(self, monitor: Arc<Monitor>) -> RpcResult<Self> {
+        Ok(monitor.sample(self.0).await)
+    }
+}
+
+/// Returns the node's stored metrics.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetHistory(pub(crate) MetricsRange);
+
+impl Rpc for GetHistory {
+    const METHOD: &'static str = "get_history";
+    /// Longer than the default timeout, because the handler accesses the disk.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = Vec<(Wall, MetricCounters)>;
+    type State = Monitor;
+
+    async fn handle(self, monitor: Arc<Monitor>) -> RpcResult<Self> {
+        Ok(monitor.own_history(self.0).await)
+    }
+}
+
+/// Returns the node's per-path metrics of a component.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetPaths(pub(crate) ComponentName);
+
+impl Rpc for GetPaths {
+    const METHOD: &'static str = "get_paths";
+    type Response = PathSummary;
+    type State = Catalog;
+
+    async fn handle(self, catalog: Arc<Catalog>) -> RpcResult<Self> {
+        Ok(catalog.endpoint_sets.get(&self.0).paths.summary())
+    }
+}
+
+/// Reads the node's wall clock.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetTime;
+
+impl Rpc for GetTime {
+    const METHOD: &'static str = "get_time";
+    type Response = Wall;
+    type State = ();
+
+    async fn handle(self, _: Arc<()>) -> RpcResult<Self> {
+        Ok(Clock::wall())
+    }
+}
+
+/// Returns event log entries that their origin no longer publishes: entries of departed nodes, of
+/// earlier incarnations, and of the calling node, whose ID is the argument.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetPastEvents(pub(crate) NodeId);
+
+impl Rpc for GetPastEvents {
+    const METHOD: &'static str = "get_past_events";
+    /// The timeout allows for the many round trips needed to transfer a few hundred kilobytes.
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    type Response = Vec<(NodeId, EventBlock)>;
+    type State = EventLog;
+
+    async fn handle(self, log: Arc<EventLog>) -> RpcResult<Self> {
+        Ok(log.past(self.0))
+    }
+}

@@ -1,0 +1,70 @@
+//! Listening sockets, TCP event sources, the service mesh and project networks.
+
+pub(crate) mod gc;
+pub(crate) mod listeners;
+pub(crate) mod mesh;
+pub(crate) mod tcp;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::activation::endpoints::EndpointSet;
+use crate::base::connections::{DescriptorClass, accept_failed};
+use crate::base::id::InstanceId;
+use crate::model::Component;
+use crate::model::failure::Failure;
+use crate::proxy::{self, Forwarder};
+
+/// Accept loop, limited by a semaphore. `serve` receives each connection with its client address
+/// and permit.
+async fn accept(
+    socket: &TcpListener,
+    connection_limit: &Arc<Semaphore>,
+    serve: impl Fn(TcpStream, SocketAddr, OwnedSemaphorePermit),
+) {
+    loop {
+        match DescriptorClass::Client.accept(socket).await {
+            Ok((stream, client)) => {
+                proxy::tcp::keep_alive(&stream);
+                // The semaphore is never closed.
+                if let Ok(permit) = Arc::clone(connection_limit).acquire_owned().await {
+                    serve(stream, client, permit);
+                }
+            }
+            Err(error) => accept_failed("TCP listener", error).await,
+        }
+    }
+}
+
+/// Proxies a connection to a component's port until it closes.
+///
+/// # Errors
+/// No instance accepted the connection.
+async fn proxy_connection(
+    forwarder: &Forwarder,
+    client: TcpStream,
+    live: (Arc<Component>, Arc<EndpointSet>),
+    port: Option<u16>,
+    preamble: Vec<u8>,
+    instance: Option<InstanceId>,
+) -> Result<(), Failure> {
+    let component = live.0.name.clone();
+    // Registers the socket with this worker's reactor.
+    let client = client.into_std().and_then(TcpStream::from_std);
+    let client = client.map_err(|error| Failure::Upstream {
+        component: component.clone(),
+        sent: false,
+        reason: error.to_string(),
+    })?;
+    let destination = proxy::tcp::Destination {
+        component,
+        instance,
+        port,
+        preamble,
+    };
+    let connection = proxy::tcp::Connection::new(client, destination);
+    forwarder.serve_connection(connection, Some(live)).await
+}

@@ -1,0 +1,75 @@
+//! Removes the Docker networks of projects that have left this node.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::base::id::NodeId;
+use crate::daemon::agent::Services;
+use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::registry::catalog::Catalog;
+use crate::runtime::docker::{NetworkOwner, ProjectNetworks};
+
+/// Minimum time between two passes, which bounds the load on Docker while definitions change.
+const MIN_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) struct NetworkController {
+    me: NodeId,
+    networks: ProjectNetworks,
+    catalog: Arc<Catalog>,
+    changes: watch::Receiver<u64>,
+    /// Whether an unneeded network is left, usually because its containers are still stopping.
+    is_pending: bool,
+}
+
+impl NetworkController {
+    /// `None` if the runtime has no networks.
+    pub(crate) fn new(services: &Services) -> Option<Self> {
+        Some(Self {
+            me: services.me.node,
+            networks: services.runtime.networks()?,
+            catalog: Arc::clone(&services.catalog),
+            changes: services.catalog.changes(),
+            is_pending: false,
+        })
+    }
+
+    /// A network outlives its containers, so that its services keep their addresses.
+    fn is_needed(&self, owner: &NetworkOwner) -> bool {
+        if owner.node != self.me {
+            // Nodes can share an engine.
+            return !self.catalog.removed.borrow().contains(&owner.node);
+        }
+        let members = self.catalog.read().direct_services(&owner.project);
+        members.iter().any(|one| {
+            one.home.as_ref().is_none_or(|home| home.node == self.me)
+                && !one.overrides.is_stopped
+                && NetworkOwner::all_of(one, self.me).contains(owner)
+        })
+    }
+}
+
+impl Controller for NetworkController {
+    const NAME: &str = "networks";
+    type Key = SingletonKey;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
+    }
+
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+        let is_done = self.networks.retain(|owner| self.is_needed(owner)).await;
+        self.is_pending = !is_done;
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        if !self.is_pending && self.changes.changed().await.is_err() {
+            std::future::pending().await
+        }
+        tokio::time::sleep(MIN_INTERVAL).await;
+    }
+}

@@ -1,0 +1,360 @@
+//! Manages one calling instance's mesh sockets: obtains them from its socket holder and listens on
+//! its callees' current ports. Keeps its routes and DNS table up to date.
+//!
+//! The parent module proxies the connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use rustix::net::{self, Shutdown, sockopt};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio_util::sync::DropGuard;
+
+use super::discovery::Directory;
+use super::redirect::{self, Namespace};
+use super::socket_holder::{self, SocketHolderClient};
+use super::{INSTANCE_CONNECTIONS_MAX, MeshClient, MeshState};
+use crate::base::id::InstanceId;
+use crate::base::telemetry;
+use crate::daemon::network::listeners::BACKLOG;
+use crate::model::component::{PORT, Workload};
+use crate::proxy::components::ComponentLookup as _;
+use crate::runtime::mesh_names::{CALL_PORT, Callee, MeshNames, REDIRECT_TARGET, write_dns_table};
+use crate::supervisor::dns::DnsTable;
+
+/// Interval for polling instance exit and replicas, and for retrying failures.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Marker file in the instance directory: the [`redirect`] rules are installed in its network
+/// namespace.
+const REDIRECTED: &str = "redirected";
+
+/// Time allowed, on a busy host, between the socket holder's exit and the removal of the instance
+/// directory.
+const HOLDER_EXIT_GRACE: Duration = Duration::from_secs(10);
+
+const HOLDER_KILLED_MESSAGE: &str = "the instance's service mesh helper (maelstrom-keeper) was killed. Only the \
+                         component names listed in `uses` still resolve, and calls to other components will \
+                         fail after the next restart or upgrade of maelstromd. To recover, restart the \
+                         component with `maelctl restart`";
+
+struct CallerSockets {
+    shared: Arc<MeshState>,
+    client: Arc<MeshClient>,
+    dir: PathBuf,
+    names: MeshNames,
+    holder: Option<SocketHolderClient>,
+    is_redirected: bool,
+    /// The network namespace, while its DNS queries are redirected to the holder.
+    network: Option<Namespace>,
+    /// The source of the current routes and DNS table.
+    directory: Option<Directory>,
+    /// Bound sockets, each with the drop guard of its accept task while listening.
+    bound: BTreeMap<SocketAddrV4, (OwnedFd, Option<DropGuard>)>,
+    unbound: Vec<OwnedFd>,
+    /// Whether a retry is needed: a port failed to open, or an image's ports are not known yet.
+    is_incomplete: bool,
+    /// Messages already written to the instance log.
+    logged: BTreeSet<String>,
+}
+
+/// Serves an instance until it exits or the mesh stops accepting.
+pub(super) async fn serve(shared: Arc<MeshState>, id: InstanceId, dir: PathBuf, names: MeshNames) {
+    let stop = shared.stop.clone();
+    let mut caller = CallerSockets {
+        is_redirected: dir.join(REDIRECTED).exists(),
+        shared,
+        client: Arc::new(MeshClient {
+            is_on_host: names.is_on_host,
+            routes: ArcSwap::default(),
+            connection_limit: Arc::new(Semaphore::new(INSTANCE_CONNECTIONS_MAX)),
+            id,
+        }),
+        dir,
+        names,
+        holder: None,
+        network: None,
+        directory: None,
+        bound: BTreeMap::new(),
+        unbound: Vec::new(),
+        is_incomplete: false,
+        logged: BTreeSet::new(),
+    };
+    stop.run_until_cancelled(async {
+        while caller.dir.exists() {
+            if let Err(error) = caller.run().await {
+                caller.log_once(format!(
+                    "cannot set up the service mesh for this instance (will retry): {error}"
+                ));
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    })
+    .await;
+}
+
+impl CallerSockets {
+    async fn run(&mut self) -> io::Result<()> {
+        self.holder = None;
+        let listener = socket_holder::listen(&self.dir)?;
+        let services = &self.shared.services;
+        let (mut changes, mut yielded) = (
+            services.catalog.changes(),
+            services.host_ports.yielded.subscribe(),
+        );
+        while self.dir.exists() {
+            self.update_names();
+            let next_holder = async {
+                match &mut self.holder {
+                    Some(holder) => holder.ended().await,
+                    None => return listener.accept().await.map(|(stream, _)| Some(stream)),
+                }
+                Ok(None)
+            };
+            tokio::select! {
+                stream = next_holder => {
+                    // Sockets already received stay usable without the holder.
+                    self.holder = None;
+                    if let Some(stream) = stream? {
+                        self.attach_holder(SocketHolderClient(stream)).await?;
+                    } else {
+                        // The socket holder usually disconnects because its instance is exiting, so
+                        // wait before logging an error.
+                        self.until_gone(HOLDER_EXIT_GRACE).await;
+                        self.log_once(HOLDER_KILLED_MESSAGE.to_owned());
+                        // The DNS responder died with the holder. Keep external names working.
+                        if let Some(network) = self.network.take().filter(|_| self.dir.exists()) {
+                            network.remove_dns_rules().await?;
+                        }
+                    }
+                    continue;
+                }
+                // `changed` cannot fail: the watch senders live as long as the daemon.
+                _ = changes.changed() => {}
+                _ = yielded.changed(), if self.names.is_on_host => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => if !self.is_incomplete {
+                    continue;
+                },
+            }
+            if self.holder.is_some() || !self.bound.is_empty() {
+                self.open_ports().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the routes, and then the DNS table, so that every answer has a route.
+    fn update_names(&mut self) {
+        let caller = self.client.id.component();
+        let directory = Directory::read(&self.shared.services, &caller, &self.names);
+        if self.directory.as_ref() == Some(&directory) {
+            return;
+        }
+        let stored = DnsTable::read(&self.dir);
+        let mut table = stored.clone().unwrap_or_default();
+        let routes = directory.assign(&caller, &self.names, &mut table);
+        self.client.routes.store(Arc::new(routes));
+        let written = match stored {
+            _ if self.names.is_on_host || !self.names.has_names() => Ok(()),
+            Some(_) => write_dns_table(&self.dir, &table),
+            None => Err(io::Error::other("cannot read the service mesh DNS table")),
+        };
+        self.directory = written.is_ok().then_some(directory);
+        if let Err(error) = written {
+            tracing::debug!(instance = %self.client.id, %error, "cannot update the service mesh DNS table; will retry");
+        }
+    }
+
+    async fn until_gone(&self, limit: Duration) {
+        let gone = async {
+            while self.dir.exists() {
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
+            }
+        };
+        let _ = tokio::time::timeout(limit, gone).await;
+    }
+
+    /// Receives the sockets of a newly connected holder, then lets the application start.
+    async fn attach_holder(&mut self, mut holder: SocketHolderClient) -> io::Result<()> {
+        let held = holder.held().await?;
+        (self.bound, self.unbound) = Default::default();
+        for socket in held {
+            let address = net::getsockname(&socket).ok();
+            match address.and_then(|address| SocketAddrV4::try_from(address).ok()) {
+                Some(address) if address.port() == 0 => self.unbound.push(socket),
+                Some(address) => drop(self.bound.insert(address, (socket, None))),
+                None => {}
+            }
+        }
+        let pid = holder.pid().unwrap_or(0);
+        if self.names.has_names() && !self.names.is_on_host && !self.is_redirected {
+            if let Some(name) = self.names.hostname.clone()
+                && let Err(error) = redirect::set_hostname(pid, name).await
+            {
+                self.log_once(format!("maelstromd cannot set the instance's hostname, so `hostname` returns the short name (use `hostname -f` for the FQDN): {error}"));
+            }
+            let added = async { Namespace::open(pid, "net")?.add_rules().await };
+            match added.await {
+                Ok(()) => {
+                    self.is_redirected = true;
+                    std::fs::write(self.dir.join(REDIRECTED), "")?;
+                }
+                Err(error) => self.log_once(format!(
+                    "maelstromd cannot add NAT rules (requires root), so this instance can reach \
+                     only the components that were listed in `uses` when it started, on their declared ports: \
+                     {error}"
+                )),
+            }
+        }
+        self.network = Namespace::open(pid, "net")
+            .ok()
+            .filter(|_| self.is_redirected);
+        self.update_names();
+        self.holder = Some(holder);
+        self.open_ports().await?;
+        match &mut self.holder {
+            Some(holder) => holder.go().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Reconciles the listeners with the addresses that the instance may currently call.
+    async fn open_ports(&mut self) -> io::Result<()> {
+        self.is_incomplete = false;
+        let mut wanted = BTreeMap::new();
+        let at = |address: Ipv4Addr, port| SocketAddrV4::new(address, port);
+        let invoke_api = self.names.invoke_api.map(|address| at(address, CALL_PORT));
+        wanted.extend(invoke_api.map(|address| (address, "lambda".to_owned())));
+        if self.is_redirected {
+            wanted.insert(REDIRECT_TARGET, REDIRECT_TARGET.ip().to_string());
+        } else {
+            for callee in self.names.callees.clone() {
+                let ports = self.ports_of(&callee).await;
+                let (name, all) = (&callee.name, ports.iter().map(u16::to_string));
+                let all = all.collect::<Vec<_>>().join(", ");
+                self.log_once(format!(
+                    "{name} is reachable on port(s) {all}; to use other ports, add them to the `expose` field of {name}"
+                ));
+                for port in ports {
+                    wanted.insert(at(callee.address, port), name.clone());
+                }
+            }
+        }
+        for (address, (socket, task)) in &mut self.bound {
+            // Stop listening on unused addresses: with host networking, another process may need
+            // the port.
+            if self.names.is_on_host && !wanted.contains_key(address) {
+                *task = None;
+                let _ = net::shutdown(&*socket, Shutdown::Read);
+            }
+        }
+        for (address, name) in wanted {
+            if let Err(error) = self.open(address).await? {
+                self.is_incomplete = true;
+                let port = address.port();
+                self.log_once(format!(
+                    "the service mesh cannot listen on {name}:{port}: {error}. Connections will \
+                     go to whichever process has bound this port on all interfaces; use \
+                     {name}:{CALL_PORT} to reach the component reliably"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the ports on which the instance may call a callee.
+    async fn ports_of(&mut self, callee: &Callee) -> BTreeSet<u16> {
+        let mut ports = BTreeSet::from([CALL_PORT]);
+        ports.extend(&callee.ports);
+        let services = Arc::clone(&self.shared.services);
+        if let Some((component, _)) = services.catalog.live(&callee.component) {
+            ports.extend(component.declared_ports());
+            if let Workload::Image(image) = &component.workload {
+                let (runtime, image) = (Arc::clone(&services.runtime), image.clone());
+                let exposed = {
+                    // Run the query on the main runtime, so that the Docker client does not pool a
+                    // connection tied to this thread's runtime.
+                    let _runtime = self.shared.runtime.enter();
+                    telemetry::spawn("ports", async move { runtime.exposed_ports(&image).await })
+                };
+                ports.extend(exposed.await.unwrap_or_default());
+                if ports.len() == 1 && !self.names.is_on_host {
+                    // Retry later, when the image may be present on this node.
+                    self.is_incomplete = true;
+                    ports.insert(PORT);
+                }
+            }
+            let is_callee = |id: &InstanceId| id.component() == callee.component;
+            let is_yielded = services.host_ports.yielded.borrow().iter().any(is_callee);
+            if let Some(port) = component
+                .host_port()
+                .filter(|_| is_yielded && self.names.is_on_host)
+            {
+                ports.remove(&port.get());
+            }
+        }
+        // Do not listen on ports that the instance uses itself, which would prevent it from binding
+        // them on the wildcard address.
+        for port in self.names.own_ports.clone() {
+            if port != CALL_PORT && ports.remove(&port) {
+                let name = &callee.name;
+                self.log_once(format!(
+                    "cannot route to {name}:{port} because this instance uses the same port; \
+                     connect to {name}:{CALL_PORT}, or change one of the ports"
+                ));
+            }
+        }
+        ports
+    }
+
+    /// Listens on one address. The outer error is a socket holder failure; the inner error means
+    /// that this address could not be opened.
+    async fn open(&mut self, address: SocketAddrV4) -> io::Result<io::Result<()>> {
+        if !self.bound.contains_key(&address) {
+            if let (true, Some(holder)) = (self.unbound.is_empty(), &mut self.holder) {
+                self.unbound.extend(holder.new_socket().await?);
+            }
+            let Some(socket) = self.unbound.pop() else {
+                return Ok(Err(io::Error::other(
+                    "cannot create another socket in the instance's network namespace",
+                )));
+            };
+            let reused = sockopt::set_socket_reuseaddr(&socket, true);
+            if let Err(error) = reused.and_then(|()| net::bind(&socket, &address)) {
+                self.unbound.push(socket);
+                return Ok(Err(error.into()));
+            }
+            self.bound.insert(address, (socket, None));
+        }
+        let Some((socket, task @ None)) = self.bound.get_mut(&address) else {
+            return Ok(Ok(()));
+        };
+        Ok(listen(socket).map(|listener| {
+            let (shared, cancel) = (Arc::clone(&self.shared), self.shared.stop.child_token());
+            *task = Some(cancel.clone().drop_guard());
+            let serve = shared.listen(listener, Arc::clone(&self.client), self.is_redirected);
+            telemetry::spawn_supervised("calls", cancel.run_until_cancelled_owned(serve));
+        }))
+    }
+
+    /// Writes a message to the instance log, suppressing duplicates.
+    fn log_once(&mut self, text: String) {
+        if self.dir.exists() && self.logged.insert(text.clone()) {
+            self.shared.note(&self.client.id, text);
+        }
+    }
+}
+
+fn listen(socket: &OwnedFd) -> io::Result<TcpListener> {
+    net::listen(socket, BACKLOG)?;
+    let listener = std::net::TcpListener::from(socket.try_clone()?);
+    listener.set_nonblocking(true)?;
+    TcpListener::from_std(listener)
+}

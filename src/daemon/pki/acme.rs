@@ -1,0 +1,208 @@
+//! Orders and renews certificates as `pki::certificates` decides, and rotates TLS session ticket keys.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ring::rand::SystemRandom;
+use tokio::sync::watch;
+
+use crate::base::clock::Clock;
+use crate::base::id::NodeId;
+use crate::base::time::{Backoff, Now};
+use crate::daemon::agent::Services;
+use crate::daemon::config::{AcmeConfig, Config};
+use crate::daemon::context::audit::AuditedWriter;
+use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::node::ClusterView;
+use crate::node::status::NodeInfo;
+use crate::pki::certificates::{
+    self, AcmeAction, AcmeOutcome, CaId, OrderErrorKind, TICKET_PERIOD,
+};
+use crate::placement::controller::Scope;
+use crate::placement::rendezvous::Key;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::EditError;
+use crate::registry::rows::certificates::{is_exposed, save};
+use crate::registry::rows::tls_keys::{TicketKeys, TlsKey as _};
+
+pub(crate) mod chain;
+mod client;
+pub(crate) mod precheck;
+
+/// Poll interval for certificate records.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Timeout for one ACME step. The order can be resumed afterwards.
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Retry backoff for when an ACME result cannot be persisted, which leaves the certificate record's
+/// own retry time unchanged.
+const SAVE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(1800));
+
+/// The node that orders certificates, if any has a CA configured.
+pub(crate) fn leader(view: &ClusterView, now: Now) -> Option<NodeId> {
+    view.election_view(AcmeController::is_eligible, now)
+        .leader(&election_key())
+}
+
+/// The CA of all live nodes that have one, or `None` if they disagree.
+pub(crate) fn unanimous_ca(view: &ClusterView) -> Option<CaId> {
+    CaId::unanimous(view.status().nodes.values().filter_map(|node| node.acme_ca))
+}
+
+/// The election key shared by all certificates, because concurrent first orders would each create
+/// an ACME account.
+fn election_key() -> Key {
+    Key::controller(AcmeController::NAME, "")
+}
+
+pub(crate) struct AcmeController {
+    catalog: Arc<Catalog>,
+    changes: watch::Receiver<u64>,
+    writer: AuditedWriter,
+    view: Arc<ClusterView>,
+    clock: Clock,
+    /// The ACME certificate authority. If `None`, the controller only rotates session ticket keys.
+    authority: Option<AcmeConfig>,
+    wanted: BTreeSet<String>,
+    made_progress: bool,
+}
+
+impl AcmeController {
+    pub(crate) fn new(services: &Services, config: &Config) -> Self {
+        Self {
+            catalog: Arc::clone(&services.catalog),
+            changes: services.catalog.changes(),
+            writer: services.audited_writer(),
+            view: Arc::clone(&services.view),
+            clock: services.clock,
+            authority: config.acme(),
+            wanted: services.catalog.read().wanted_certificates(),
+            made_progress: false,
+        }
+    }
+}
+
+impl Controller for AcmeController {
+    const NAME: &str = "acme";
+    const BACKOFF: Backoff = SAVE_BACKOFF;
+    type Key = SingletonKey;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
+    }
+
+    fn scope(&self, _: &SingletonKey) -> Scope {
+        match leader(&self.view, self.clock.now()) {
+            Some(_) => Scope::Leader(election_key()),
+            // No node has a CA, but session ticket keys still need rotation. Every node may rotate
+            // them; the last write wins.
+            None => Scope::EveryNode,
+        }
+    }
+
+    fn is_eligible(node: &NodeInfo) -> bool {
+        node.acme_ca.is_some()
+    }
+
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+        // Wait for a current cluster view: a restarted node that reaches no peer elects itself, but
+        // its registry may be stale.
+        if self.view.current_since(self.clock.now()).is_none() {
+            return Ok(());
+        }
+        if self.changes.borrow_and_update().has_changed() {
+            self.wanted = self.catalog.read().wanted_certificates();
+        }
+        self.made_progress = match reconcile(self, self.authority.as_ref(), &self.wanted).await {
+            Err(EditError::Conflict) => true,
+            result => result?,
+        };
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        if !std::mem::take(&mut self.made_progress) {
+            tokio::time::sleep(TICK_INTERVAL).await;
+        }
+    }
+}
+
+/// Runs one reconciliation step. Returns whether there was work to do.
+async fn reconcile(
+    context: &AcmeController,
+    authority: Option<&AcmeConfig>,
+    wanted: &BTreeSet<String>,
+) -> Result<bool, EditError> {
+    rotate_ticket_keys(context).await?;
+    let ca = unanimous_ca(&context.view).filter(|ca| authority.is_some_and(|own| own.id == *ca));
+    let next = {
+        let records = &context.catalog.read().certificates.0;
+        let (key, now) = (&context.catalog.cluster_key, Clock::wall());
+        let next = certificates::next(
+            wanted,
+            records,
+            ca,
+            |name, one| is_exposed(key, name, one),
+            now,
+        );
+        next.map(|(name, step)| (records.get(&name).cloned(), name, step))
+    };
+    let (Some((before, name, step)), Some(authority)) = (next, authority) else {
+        return Ok(false);
+    };
+    let work = async {
+        match &step {
+            AcmeAction::Order => {
+                let may_force = before
+                    .as_ref()
+                    .is_none_or(|record| record.may_force_order(Clock::wall()));
+                client::order(context, authority, &name, may_force).await
+            }
+            AcmeAction::Complete(order) => client::complete(context, authority, &name, order).await,
+            AcmeAction::Abandon => Ok(AcmeOutcome::Abandoned),
+        }
+    };
+    let outcome = match tokio::time::timeout(STEP_TIMEOUT, work).await {
+        Ok(Ok(outcome)) => outcome,
+        Ok(Err(failed)) => AcmeOutcome::Failed(failed.fault, failed.reason),
+        Err(_) => AcmeOutcome::Failed(
+            OrderErrorKind::Transient,
+            format!("certificate request to the CA timed out after {STEP_TIMEOUT:?}"),
+        ),
+    };
+    let after = (before.clone().unwrap_or_default()).after(
+        outcome,
+        authority.id,
+        Clock::wall(),
+        fastrand::u64(..),
+    );
+    context
+        .writer
+        .edit(save(name, before, after))
+        .await
+        .map(|_| true)
+}
+
+async fn rotate_ticket_keys(context: &AcmeController) -> Result<(), EditError> {
+    let (now, old) = (Clock::wall(), TicketKeys::load(&context.catalog));
+    if old
+        .as_ref()
+        .is_some_and(|old| now.since(old.changed).max(old.changed.since(now)) < TICKET_PERIOD)
+    {
+        return Ok(());
+    }
+    let random = || {
+        let key =
+            ring::rand::generate(&SystemRandom::new()).map(ring::rand::Random::<[u8; 32]>::expose);
+        key.map_err(|_| EditError::Rejected("failed to generate random bytes".to_owned()))
+    };
+    let keys = match old.map(|old| old.keys) {
+        Some([current, _, next]) => [next, current, random()?],
+        None => [random()?, random()?, random()?],
+    };
+    let edit = TicketKeys { keys, changed: now }.put(&context.catalog);
+    context.writer.edit(edit).await.map(drop)
+}

@@ -1,0 +1,99 @@
+//! Syncs TLS certificates and keys from the registry to the HTTP listener.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use tokio_util::sync::CancellationToken;
+
+use crate::base::telemetry;
+use crate::pki::certificates::Certificate;
+use crate::proxy::ingress::{Tls, TlsKeys};
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::certificates::{CertificateError, unseal};
+use crate::registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
+use crate::registry::secrets::SecretError;
+
+/// Cache of parsed certificates, keyed by encrypted private key or order, which changes on every
+/// write. `None` records a parse failure.
+type CertificateCache = BTreeMap<String, Option<Arc<CertifiedKey>>>;
+
+/// Installs the keys before the first handshake, then again on every change until `stop` is
+/// cancelled.
+pub(crate) fn follow(tls: Arc<Tls>, catalog: Arc<Catalog>, stop: CancellationToken) {
+    let (mut changes, mut parsed) = (catalog.changes(), CertificateCache::new());
+    tls.set_keys(keys(&catalog, &mut parsed));
+    let follow = async move {
+        while changes.changed().await.is_ok() {
+            tls.set_keys(keys(&catalog, &mut parsed));
+        }
+    };
+    telemetry::spawn_critical("tls keys", stop.run_until_cancelled_owned(follow));
+}
+
+fn keys(catalog: &Catalog, parsed: &mut CertificateCache) -> TlsKeys {
+    let mut keys = TlsKeys {
+        thumbprint: AccountKey::load(catalog).map(|account| account.thumbprint),
+        tickets: TicketKeys::load(catalog).map_or_else(Vec::new, |tickets| tickets.keys.into()),
+        ..TlsKeys::default()
+    };
+    let (definitions, mut before) = (catalog.read(), std::mem::take(parsed));
+    keys.ordered = definitions.wanted_certificates();
+    let records = &definitions.certificates.0;
+    for (name, record) in records {
+        if let (None, Some(order)) = (&record.certificate, &record.order) {
+            let pair = before.remove(order).unwrap_or_else(|| self_signed(name));
+            keys.temporary
+                .extend(pair.clone().map(|pair| (name.clone(), pair)));
+            parsed.insert(order.clone(), pair);
+        }
+        let wildcard = name
+            .split_once('.')
+            .and_then(|(_, domain)| records.get(&format!("*.{domain}")));
+        // Skip a certificate that a user-supplied wildcard certificate supersedes, because it is no
+        // longer renewed.
+        let is_replaced = !record.is_own() && wildcard.is_some();
+        let Some(certificate) = record.certificate.as_ref().filter(|_| !is_replaced) else {
+            continue;
+        };
+        let pair = before.remove(&certificate.key).unwrap_or_else(|| {
+            let pair = parse(catalog, name, certificate);
+            pair.inspect_err(|error| tracing::warn!(name, %error, "cannot load a TLS certificate"))
+                .ok()
+        });
+        keys.certificates
+            .extend(pair.clone().map(|pair| (name.clone(), pair)));
+        parsed.insert(certificate.key.clone(), pair);
+    }
+    keys
+}
+
+fn self_signed(name: &str) -> Option<Arc<CertifiedKey>> {
+    let generated = rcgen::generate_simple_self_signed([name.to_owned()]).ok()?;
+    let key = PrivateKeyDer::Pkcs8(generated.signing_key.serialize_der().into());
+    let (chain, provider) = (
+        vec![generated.cert.der().clone()],
+        rustls::crypto::ring::default_provider(),
+    );
+    CertifiedKey::from_der(chain, key, &provider)
+        .ok()
+        .map(Arc::new)
+}
+
+fn parse(
+    catalog: &Catalog,
+    name: &str,
+    certificate: &Certificate,
+) -> Result<Arc<CertifiedKey>, CertificateError> {
+    let key = PrivateKeyDer::try_from(unseal(&catalog.cluster_key, name, &certificate.key)?);
+    let key = key.map_err(|_| CertificateError::Secret(SecretError::Damaged))?;
+    let chain = CertificateDer::pem_slice_iter(certificate.chain.as_bytes()).flatten();
+    let pair = CertifiedKey::from_der(
+        chain.collect(),
+        key,
+        &rustls::crypto::ring::default_provider(),
+    );
+    pair.map(Arc::new).map_err(CertificateError::KeyMismatch)
+}

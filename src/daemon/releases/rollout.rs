@@ -1,0 +1,140 @@
+//! Rollout controller: monitors each component's rollout, records the outcome and rolls back on
+//! failure.
+//!
+//! Runs on every node, but only a component's owner acts. The decision logic is in `rollout`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::base::clock::Clock;
+use crate::base::id::ComponentName;
+use crate::crdt::Version;
+use crate::daemon::agent::Services;
+use crate::daemon::context::audit::AuditedWriter;
+use crate::daemon::context::controller::{BoxError, Controller};
+use crate::deploy::{CHECK_INTERVAL, Revision, RolloutDecision, RolloutTracker, decide};
+use crate::node::ClusterView;
+use crate::placement::controller::Scope;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::Edit;
+use crate::registry::rows::{components, revisions};
+
+/// The definition version, the revision history version and the settings hash of a component.
+type Versions = (Version, Option<Version>, Option<String>);
+
+pub(crate) struct RolloutController {
+    view: Arc<ClusterView>,
+    catalog: Arc<Catalog>,
+    writer: AuditedWriter,
+    clock: Clock,
+    /// The components whose rollout has its final outcome.
+    settled: BTreeMap<ComponentName, Versions>,
+    tracker: RolloutTracker,
+}
+
+impl RolloutController {
+    pub(crate) fn new(services: &Services) -> Self {
+        Self {
+            view: Arc::clone(&services.view),
+            catalog: Arc::clone(&services.catalog),
+            writer: services.audited_writer(),
+            clock: services.clock,
+            settled: BTreeMap::new(),
+            tracker: RolloutTracker::default(),
+        }
+    }
+
+    /// Whether a rollout needs evaluation; `None` for an unknown component. Every node caches this, so
+    /// that a settled component costs neither an election nor parsing its revisions.
+    fn is_open(&mut self, name: &ComponentName) -> Option<bool> {
+        let definitions = self.catalog.read();
+        let (version, revisions) = definitions.versions(name)?;
+        let component = &definitions.component(name)?.value;
+        let versions = (version, revisions, definitions.settings.mark(component));
+        if self.settled.get(name) == Some(&versions) {
+            return Some(false);
+        }
+        let revision = revisions::current_revision(&definitions, name)?;
+        let is_settled = revision.is_healthy() || revision.has_errors();
+        if is_settled {
+            self.tracker.retain(|open| open != name);
+            self.settled.insert(name.clone(), versions);
+        } else {
+            self.settled.remove(name);
+        }
+        Some(!is_settled)
+    }
+
+    /// The edit that records the outcome of a rollout, once there is one.
+    fn evaluate(&mut self, name: &ComponentName) -> Option<Edit> {
+        let (definitions, now) = (self.catalog.read(), self.clock.now());
+        let component = Arc::clone(&definitions.component(name)?.value);
+        let (revision, all) = (
+            revisions::current_revision(&definitions, name)?,
+            definitions.revisions(name)?,
+        );
+        drop(definitions);
+        let (number, fingerprint) = (revision.number, &revision.fingerprint);
+        let age = now.wall.since(revision.at());
+        let status = self.view.status();
+        let (instances, failures) = (status.instance_reports(name), status.start_failures(name));
+        let observed = self
+            .tracker
+            .observe(name, fingerprint, instances, failures, now.mono)?;
+        let bake = status.bake(name, fingerprint);
+        drop(status);
+        let is_other = |good: &Revision| {
+            revisions::has_different_definition(&self.catalog.read(), name, good, fingerprint)
+        };
+        let RolloutDecision { outcome, back_to } = decide(
+            &component,
+            &all,
+            (number, age),
+            &observed,
+            bake.as_ref(),
+            is_other,
+        )?;
+        if let Some(problem) = outcome.problem() {
+            tracing::warn!(component = %name, revision = number, back_to, problem, "a rollout failed");
+        }
+        Some(components::record_outcome(
+            name.clone(),
+            number,
+            outcome,
+            back_to,
+        ))
+    }
+}
+
+impl Controller for RolloutController {
+    const NAME: &str = "rollout";
+    type Key = ComponentName;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<ComponentName> {
+        let now = self.clock.now();
+        if self.tracker.are_outdated(self.view.current_since(now)) {
+            return BTreeSet::new();
+        }
+        let mut names = BTreeSet::from_iter(self.view.status().loads.keys().cloned());
+        self.settled.retain(|name, _| names.contains(name));
+        self.tracker.retain(|name| names.contains(name));
+        names.retain(|name| self.is_open(name) == Some(true));
+        names
+    }
+
+    fn scope(&self, name: &ComponentName) -> Scope {
+        Scope::owner(name)
+    }
+
+    async fn reconcile(&mut self, name: &ComponentName, (): &mut ()) -> Result<(), BoxError> {
+        if let Some(edit) = self.evaluate(name) {
+            self.writer.edit(edit).await?;
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}

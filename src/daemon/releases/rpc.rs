@@ -1,0 +1,36 @@
+//! RPCs of the release controller.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::ComponentName;
+use crate::daemon::cluster::rpc::{Rpc, RpcResult};
+use crate::registry::catalog::Catalog;
+
+/// Returns the release that locks these components in the node's replica.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetLockHolder(pub(crate) BTreeSet<ComponentName>);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LockHolder {
+    pub(crate) release: u64,
+    /// Whether the node has the results of all of the release's snapshots.
+    pub(crate) has_snapshots: bool,
+}
+
+impl Rpc for GetLockHolder {
+    const METHOD: &'static str = "get_lock_holder";
+    type Response = Option<LockHolder>;
+    type State = Catalog;
+
+    async fn handle(self, catalog: Arc<Catalog>) -> RpcResult<Self> {
+        let definitions = catalog.read();
+        let holder = definitions.projects.lock_holder(&self.0);
+        Ok(holder.map(|(_, project)| LockHolder {
+            release: project.release.id,
+            has_snapshots: project.release.next_snapshot().is_none(),
+        }))
+    }
+}

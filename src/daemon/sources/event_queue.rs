@@ -1,0 +1,363 @@
+//! The embedded queue's admission control and registry writes. `controllers::event_queue` delivers
+//! the events.
+//!
+//! Anonymous clients can cause these writes, so they are batched and paced: at most one batch of new
+//! events and one of results wait for the registry writer, ahead of a deploy or a scheduled run.
+
+pub(crate) mod controller;
+pub(crate) mod rpc;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio_util::task::TaskTracker;
+
+use self::rpc::FindMissingEvents;
+use crate::base::clock::Clock;
+use crate::base::id::ComponentName;
+use crate::base::time::{Backoff, Wall};
+use crate::base::{telemetry, wire};
+use crate::crdt::row::ROW_MAX;
+use crate::crdt::{Key, Kind};
+use crate::daemon::cluster::Cluster;
+use crate::proxy::deferred::{DeferredRequest, Enqueue, EnqueueError, REQUEST_MAX};
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::queued_events::{self, EventKey, EventState, QueuedEvent};
+use crate::registry::writer::RegistryWriter;
+
+/// Appended to a component's name to name its queue. SQS allows no such name.
+pub(crate) const QUEUE_SUFFIX: &str = ".async";
+
+// Limits as (events, bytes). Those of a component leave room for the others.
+
+/// Stored events, which every node keeps in memory. Dead letters have the same limits separately, so
+/// that they can hold a whole backlog and never block new events.
+pub(crate) const COMPONENT_BACKLOG_MAX: (usize, usize) = (10_000, 16 << 20);
+pub(crate) const BACKLOG_MAX: (usize, usize) = (40_000, 64 << 20);
+/// New events that wait on this node for their batch.
+const COMPONENT_PENDING_MAX: (usize, usize) = (256, 2 << 20);
+const PENDING_MAX: (usize, usize) = (1024, 8 << 20);
+pub(crate) const BATCH_MAX: (usize, usize) = (128, ROW_MAX);
+/// Writes per second.
+const RATE_MAX: (f64, f64) = (1000.0, 4e6);
+
+/// Limits the rate of fsyncs.
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Outlasts failure detection, and the anti-entropy round that repairs a lost push.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(12);
+const REPLICATION_POLL: Backoff =
+    Backoff::new(Duration::from_millis(3), Duration::from_millis(200));
+
+/// Bounds a client's wait while the disk hangs.
+const ENQUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Debug)]
+pub(crate) struct EventQueue {
+    catalog: Arc<Catalog>,
+    writer: RegistryWriter,
+    cluster: Cluster,
+    clock: Clock,
+    inserts: Batcher<QueuedEvent>,
+    /// Bounded by the claims, and by one batch per admin request.
+    updates: Batcher<(EventKey, Option<QueuedEvent>)>,
+    /// The events that this node is delivering.
+    pub(crate) claims: Mutex<BTreeMap<ComponentName, BTreeMap<EventKey, Claim>>>,
+    /// Deliveries and other work of event sources, which a shutdown waits for.
+    pub(crate) tasks: TaskTracker,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Claim {
+    Delivering,
+    /// The result is being written.
+    Settling,
+}
+
+impl EventQueue {
+    /// `producer` must be random.
+    pub(crate) fn start(
+        catalog: &Arc<Catalog>,
+        writer: &RegistryWriter,
+        cluster: &Cluster,
+        clock: Clock,
+        producer: u64,
+    ) -> Arc<Self> {
+        let queue = Arc::new(Self {
+            catalog: Arc::clone(catalog),
+            writer: writer.clone(),
+            cluster: cluster.clone(),
+            clock,
+            inserts: Batcher::new(),
+            updates: Batcher::new(),
+            claims: Mutex::default(),
+            tasks: TaskTracker::new(),
+        });
+        telemetry::spawn_critical("queue inserts", Arc::clone(&queue).write_inserts(producer));
+        telemetry::spawn_critical("queue updates", Arc::clone(&queue).write_updates());
+        queue
+    }
+
+    /// Batches that are being written or replicated can exceed the limits.
+    pub(crate) fn is_full(&self, component: &ComponentName) -> bool {
+        let rows = &self.catalog.read().queued_events;
+        reaches(rows.usage(component), COMPONENT_BACKLOG_MAX)
+            || reaches(rows.total_usage(), BACKLOG_MAX)
+    }
+
+    /// Decrypts an event's request.
+    pub(crate) fn request(&self, event: &QueuedEvent) -> Option<DeferredRequest> {
+        let key = associated_data(&event.component, &event.id)?;
+        let bytes = self
+            .catalog
+            .cluster_key
+            .decrypt(&key, &event.request)
+            .ok()?;
+        // The decoder's limit counts each length prefix as eight bytes.
+        wire::decode::<_, { 2 * ROW_MAX }>(&bytes).ok()
+    }
+
+    /// Replaces an event, or deletes it if `next` is `None`.
+    pub(crate) async fn update(&self, key: EventKey, next: Option<QueuedEvent>) -> WriteResult {
+        let size = next.as_ref().map_or(0, QueuedEvent::size);
+        self.updates.submit((key, next), size).await
+    }
+
+    /// Like [`Enqueue::enqueue`], but a `due` time in the future delays the event.
+    pub(crate) async fn store(
+        &self,
+        component: &ComponentName,
+        request: DeferredRequest,
+        due: Option<Wall>,
+    ) -> Result<String, EnqueueError> {
+        let event = self.admit(component, &request, due)?;
+        let (id, size) = (event.id.clone(), event.size());
+        let stored = tokio::time::timeout(ENQUEUE_TIMEOUT, self.inserts.submit(event, size)).await;
+        stored
+            .unwrap_or(Err(EnqueueError::Unreplicated))
+            .map(|()| id)
+    }
+
+    fn admit(
+        &self,
+        component: &ComponentName,
+        request: &DeferredRequest,
+        due: Option<Wall>,
+    ) -> Result<QueuedEvent, EnqueueError> {
+        let bytes = wire::encode(request).map_err(|_| EnqueueError::Unavailable)?;
+        if bytes.len() > REQUEST_MAX {
+            return Err(EnqueueError::TooLarge);
+        }
+        if self.is_full(component) {
+            return Err(EnqueueError::Full);
+        }
+        if reaches(
+            self.inserts.usage(|event| event.component == *component),
+            COMPONENT_PENDING_MAX,
+        ) || reaches(self.inserts.usage(|_| true), PENDING_MAX)
+        {
+            return Err(EnqueueError::Throttled);
+        }
+        let (id, now) = (request_id(), Clock::wall());
+        let request = associated_data(component, &id)
+            .and_then(|key| self.catalog.cluster_key.encrypt(&key, &bytes).ok());
+        let (state, at) = match due {
+            Some(due) if due > now => (EventState::Delayed, due),
+            _ => (EventState::Ready, now),
+        };
+        Ok(QueuedEvent {
+            key: EventKey::default(),
+            id,
+            component: component.clone(),
+            enqueued_at: at,
+            state,
+            at,
+            attempts: 0,
+            last_error: String::new(),
+            request: request.ok_or(EnqueueError::Unavailable)?,
+        })
+    }
+
+    async fn write_inserts(self: Arc<Self>, producer: u64) {
+        let (mut sequence, mut peer, mut seen) =
+            (0, usize::from(fastrand::u16(..)), BTreeMap::new());
+        loop {
+            let (mut events, replies, interval) = self.inserts.next().await;
+            let started_at = self.clock.mono();
+            let slots = self
+                .catalog
+                .read()
+                .queued_events
+                .free_slots(producer, events.len());
+            for (event, slot) in events.iter_mut().zip(slots) {
+                sequence += 1;
+                event.key = EventKey { sequence, slot };
+            }
+            let keys = events.iter().map(|event| event.key).collect();
+            let result = match self.writer.edit(queued_events::insert(events)).await {
+                Ok(_) => {
+                    tokio::time::timeout(REPLICATION_TIMEOUT, self.replicated(keys, &mut peer))
+                        .await
+                        .map_err(|_| EnqueueError::Unreplicated)
+                }
+                Err(_) => Err(EnqueueError::Unavailable),
+            };
+            replies.into_iter().for_each(|reply| _ = reply.send(result));
+            // Every node stores every event, so the nodes that accept events share the rate.
+            let latest = self.catalog.read().queued_events.producers.clone();
+            let active = latest
+                .iter()
+                .filter(|(id, at)| seen.get(*id) != Some(*at))
+                .count();
+            seen = latest;
+            let interval = interval.mul_f64(active.max(1) as f64);
+            self.clock
+                .sleep_until(Some(started_at.after(interval)))
+                .await;
+        }
+    }
+
+    /// Waits until each event is on a peer's disk or was handled, or until no peer is alive. `peer`
+    /// selects the peer to ask, and stays with one that keeps up.
+    async fn replicated(&self, mut keys: Vec<EventKey>, peer: &mut usize) {
+        for round in 1..u32::MAX {
+            let peers = self.cluster.live_peers();
+            if keys.is_empty() || peers.is_empty() {
+                return;
+            }
+            tokio::time::sleep(REPLICATION_POLL.pause(round, fastrand::u64(..))).await;
+            let request = FindMissingEvents(keys.clone());
+            let response = self
+                .cluster
+                .call_peer(peers[*peer % peers.len()], &request)
+                .await;
+            let has_failed = response.is_err();
+            keys = response.unwrap_or(keys);
+            let definitions = self.catalog.read();
+            keys.retain(|key| definitions.queued_events.contains(key));
+            if has_failed || (round > 3 && !keys.is_empty()) {
+                *peer += 1;
+            }
+        }
+    }
+
+    async fn write_updates(self: Arc<Self>) {
+        loop {
+            let (changes, replies, interval) = self.updates.next().await;
+            let edit = queued_events::update(changes.into_iter().collect());
+            let result = self
+                .writer
+                .edit(edit)
+                .await
+                .map(drop)
+                .map_err(|_| EnqueueError::Unavailable);
+            replies.into_iter().for_each(|reply| _ = reply.send(result));
+            tokio::time::sleep(interval).await;
+        }
+    }
+}
+
+impl Enqueue for EventQueue {
+    fn enqueue<'a>(
+        &'a self,
+        component: &'a ComponentName,
+        request: DeferredRequest,
+    ) -> BoxFuture<'a, Result<String, EnqueueError>> {
+        Box::pin(self.store(component, request, None))
+    }
+}
+
+/// A random UUID, the format of Lambda's request IDs.
+pub(crate) fn request_id() -> String {
+    let (high, low) = (fastrand::u64(..), fastrand::u64(..));
+    let (a, b, c) = (high >> 32, high >> 16 & 0xffff, high & 0xfff);
+    let (d, e) = (low >> 48 & 0x3fff | 0x8000, low & 0xffff_ffff_ffff);
+    format!("{a:08x}-{b:04x}-4{c:03x}-{d:04x}-{e:012x}")
+}
+
+fn associated_data(component: &ComponentName, id: &str) -> Option<Key> {
+    Key::new(Kind::QUEUED_EVENT, &format!("{component}/{id}")).ok()
+}
+
+fn reaches(usage: (usize, usize), limit: (usize, usize)) -> bool {
+    usage.0 >= limit.0 || usage.1 >= limit.1
+}
+
+type WriteResult = Result<(), EnqueueError>;
+type Reply = oneshot::Sender<WriteResult>;
+
+/// Collects writes, each with its size, for a group commit.
+#[derive(Debug)]
+struct Batcher<T> {
+    pending: Mutex<VecDeque<(T, usize, Reply)>>,
+    submitted: Notify,
+}
+
+impl<T> Batcher<T> {
+    fn new() -> Self {
+        Self {
+            pending: Mutex::default(),
+            submitted: Notify::new(),
+        }
+    }
+
+    fn usage(&self, counts: impl Fn(&T) -> bool) -> (usize, usize) {
+        let pending = self.pending.lock();
+        let counted = pending.iter().filter(|(item, ..)| counts(item));
+        counted.fold((0, 0), |(events, bytes), (_, size, _)| {
+            (events + 1, bytes + size)
+        })
+    }
+
+    async fn submit(&self, item: T, size: usize) -> WriteResult {
+        let (reply, result) = oneshot::channel();
+        self.pending.lock().push_back((item, size, reply));
+        self.submitted.notify_one();
+        result.await.unwrap_or(Err(EnqueueError::Unavailable))
+    }
+
+    /// Waits for a batch. Also returns the interval until the next one, to which deletions add
+    /// nothing, so that a backlog can drain faster than it fills.
+    async fn next(&self) -> (Vec<T>, Vec<Reply>, Duration) {
+        while self.pending.lock().is_empty() {
+            self.submitted.notified().await;
+        }
+        let (mut items, mut replies, mut rows, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
+        let mut pending = self.pending.lock();
+        while !reaches((items.len(), bytes), BATCH_MAX)
+            && let Some((item, size, reply)) = pending.pop_front()
+        {
+            items.push(item);
+            replies.push(reply);
+            rows += u32::from(size > 0);
+            bytes += size;
+        }
+        let seconds = f64::max(f64::from(rows) / RATE_MAX.0, bytes as f64 / RATE_MAX.1);
+        (
+            items,
+            replies,
+            Duration::from_secs_f64(seconds).max(BATCH_INTERVAL),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn batches_are_bounded_and_paced_by_events_and_bytes() {
+        for (size, events, millis) in [(0, 128, 10), (100, 128, 128), (200_000, 2, 100)] {
+            let batcher = Batcher::new();
+            assert!((0..1000).all(|n| batcher.submit(n, size).now_or_never().is_none()));
+            let (items, _, interval) = batcher.next().await;
+            assert_eq!((items.len(), interval.as_millis()), (events, millis));
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Backup and restore of cluster state: definitions, settings, secrets and cron run history.
+//! Node-local data such as volumes and logs is excluded.
+//!
+//! A restore creates a new node of the same cluster, because the old node may have written, voted
+//! and started runs since the backup, and may still be running.
+
+use std::cell::Cell;
+use std::path::Path;
+
+use super::offsite::seal;
+use super::snapshots::restic::Repository;
+use crate::base::clock;
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+use crate::crdt::{Registry, Write};
+use crate::daemon::DaemonError;
+use crate::daemon::cluster::identity::{self, SECRET_METADATA_KEY};
+use crate::model::component::Kind;
+use crate::registry::edit::EditError;
+use crate::registry::rows::offsite::{self, Lineage};
+use crate::registry::rows::{Definitions, node_bindings, overrides, runs};
+use crate::registry::secrets::ClusterKey;
+use crate::registry::store::{LoadedState, SYNC_WATERMARK_KEY, Snapshot, Store, StoreError};
+
+/// Metadata keys that are cluster-wide rather than node-specific.
+const CLUSTER_METADATA_KEYS: [&str; 2] = [SYNC_WATERMARK_KEY, SECRET_METADATA_KEY];
+
+/// Counts of the resources in a restored backup.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RestoreSummary {
+    pub components: usize,
+    pub sources: usize,
+}
+
+/// Writes a backup to a new file that only its owner can read.
+pub(crate) fn write(snapshot: &Snapshot, to: &Path) -> Result<(), StoreError> {
+    snapshot.write(to, &CLUSTER_METADATA_KEYS)
+}
+
+/// Restores a backup into an empty data directory. It then starts as a new node without peers, and
+/// serves immediately.
+///
+/// # Errors
+/// The directory is not empty, the backup is unreadable, or disk I/O fails. No node is created in
+/// that case.
+pub fn restore(backup: &Path, data_dir: &Path) -> Result<RestoreSummary, DaemonError> {
+    restore_from(backup, None, data_dir)
+}
+
+/// Like [`restore`]. `origin` is the off-site repository that the backup was downloaded from.
+pub(crate) fn restore_from(
+    backup: &Path,
+    origin: Option<&Repository>,
+    data_dir: &Path,
+) -> Result<RestoreSummary, DaemonError> {
+    let seed = clock::seed().map_err(DaemonError::io("generate random bytes"))?;
+    restore_as(|_| NodeId(seed), false, backup, origin, data_dir)
+}
+
+/// Like [`restore`]. `node` derives the new node ID from the old one. `is_copy` means that the new
+/// node has copies of the volumes of the old node, which may still be running.
+pub(crate) fn restore_as(
+    node: impl FnOnce(NodeId) -> NodeId,
+    is_copy: bool,
+    backup: &Path,
+    origin: Option<&Repository>,
+    data_dir: &Path,
+) -> Result<RestoreSummary, DaemonError> {
+    let mut restored = RestoreSummary::default();
+    let original = Cell::new(None);
+    let node = |old| {
+        original.set(Some(old));
+        node(old)
+    };
+    Store::restore(
+        backup,
+        data_dir,
+        node,
+        &CLUSTER_METADATA_KEYS,
+        |store, loaded| {
+            let LoadedState {
+                node,
+                cluster,
+                hlc,
+                registers,
+                ..
+            } = loaded;
+            let mut registry = Registry::restore(node, hlc, registers);
+            let definitions = Definitions::of(&registry);
+            restored = RestoreSummary {
+                components: definitions.names().count(),
+                sources: definitions.sources.len(),
+            };
+            let now = clock::Clock::wall();
+            let writes = runs::restored(&definitions, now);
+            let refused = |error: &dyn std::fmt::Display| DaemonError::Io {
+                doing: "prepare the backup for the new node".to_owned(),
+                source: std::io::Error::other(error.to_string()),
+            };
+            let mut writes = writes.map_err(|error| refused(&error))?;
+            match original.get() {
+                Some(original) if is_copy => {
+                    let moved = definitions.node_bindings.moved(original, node);
+                    writes.extend(moved.map_err(|error| refused(&error))?);
+                    let claims = &definitions.volume_claims;
+                    let claims = claims.transfer(&claims.on(original), original, node);
+                    writes.extend(claims.map_err(|error| refused(&error))?);
+                    let stopped = stop_workers(&definitions, now);
+                    writes.extend(stopped.map_err(|error| refused(&error))?);
+                }
+                _ => {
+                    let node_bindings = node_bindings::restored(&definitions);
+                    writes.extend(node_bindings.map_err(|error| refused(&error))?);
+                }
+            }
+            let sealed = origin
+                .zip(identity::stored(store)?)
+                .map(|(origin, secret)| {
+                    let key = ClusterKey::new(cluster, &secret);
+                    key.keyring
+                        .send_replace(key.keyring_with(&definitions.keyring.0));
+                    seal(&key, origin)
+                });
+            let sealed = sealed.transpose().map_err(|error| refused(&error))?;
+            let offsite = offsite::restored(&definitions, Lineage(node.0), sealed, now);
+            writes.extend(offsite.map_err(|error| refused(&error))?);
+            let written = registry
+                .write(writes, now)
+                .map_err(|error| refused(&error))?;
+            Ok::<_, DaemonError>(store.commit(&written.changed, registry.hlc())?)
+        },
+    )?;
+    Ok(restored)
+}
+
+/// Builds the writes that stop all workers until they are started manually. In a standalone copy,
+/// they would otherwise consume from the original cluster's queues.
+fn stop_workers(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, EditError> {
+    let workers = definitions.components().map(|entry| &entry.value);
+    let mut writes = Vec::new();
+    for worker in workers.filter(|component| component.kind == Kind::Worker) {
+        let edit = overrides::stop(worker.name.clone(), true);
+        writes.extend(edit.check(definitions, now)?.writes);
+    }
+    Ok(writes)
+}

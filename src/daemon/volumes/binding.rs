@@ -1,0 +1,102 @@
+//! Binds components to the node that has their volumes, or that a `node=` constraint names.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::base::id::ComponentName;
+use crate::daemon::agent::Services;
+use crate::daemon::cluster::binding_resolver::BindingResolver;
+use crate::daemon::context::audit::AuditedWriter;
+use crate::daemon::context::controller::{BoxError, Controller};
+use crate::deploy::CHECK_INTERVAL;
+use crate::placement::controller::Scope;
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::Edit;
+use crate::registry::rows::node_bindings;
+
+pub(crate) struct BindingController {
+    catalog: Arc<Catalog>,
+    node_bindings: BindingResolver,
+    writer: AuditedWriter,
+}
+
+impl BindingController {
+    pub(crate) fn new(services: &Services) -> Self {
+        Self {
+            catalog: Arc::clone(&services.catalog),
+            node_bindings: services.node_bindings.clone(),
+            writer: services.audited_writer(),
+        }
+    }
+
+    /// Binds a component to the node that holds its data or is named in its definition.
+    fn resolve_binding(&self, name: &ComponentName) -> Option<Edit> {
+        let component = Arc::clone(&self.catalog.read().component(name)?.value);
+        if component.named_node().is_none()
+            && component.volumes.is_empty()
+            && component.image_volumes.is_empty()
+            && !component.is_pinned_by_ports()
+        {
+            return None;
+        }
+        // A release also pins components that it leaves unchanged, such as the reader of a host path
+        // that gets a writer.
+        if component.home.is_none()
+            && let Some(planned) = self.catalog.read().planned_binding(name)
+            && component.needs_binding(planned)
+        {
+            return Some(node_bindings::bind(name.clone(), None, planned.clone()));
+        }
+        let (sharers, placement) = (
+            self.catalog.read().sharers(&component),
+            self.node_bindings.view.placement(),
+        );
+        let binding = self.node_bindings.with(|directory| {
+            let shared = directory.shared_binding(&component, &sharers, &placement);
+            shared
+                .ok()
+                .flatten()
+                .or_else(|| directory.new_binding(&component))
+        })?;
+        let from = component.home.as_ref().map(|binding| binding.node);
+        Some(node_bindings::bind(name.clone(), from, binding))
+    }
+}
+
+impl Controller for BindingController {
+    const NAME: &str = "bindings";
+    type Key = ComponentName;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<ComponentName> {
+        let mut names = BTreeSet::from_iter(self.node_bindings.view.status().loads.keys().cloned());
+        {
+            // Also include unbound components, which may report no load because they cannot start
+            // without a node binding.
+            let (definitions, removed) = (self.catalog.read(), self.node_bindings.removed.borrow());
+            names.extend(
+                definitions
+                    .unbound_components(|node| removed.contains(&node))
+                    .cloned(),
+            );
+            names.extend(definitions.node_bindings.on(&removed));
+        }
+        names.retain(|name| self.resolve_binding(name).is_some());
+        names
+    }
+
+    fn scope(&self, name: &ComponentName) -> Scope {
+        Scope::owner(name)
+    }
+
+    async fn reconcile(&mut self, name: &ComponentName, (): &mut ()) -> Result<(), BoxError> {
+        if let Some(edit) = self.resolve_binding(name) {
+            self.writer.edit(edit).await?;
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,150 @@
+//! Publishes this node's named volumes, so components are placed with their data and a machine that
+//! rejoins with a new ID regains its components.
+//!
+//! Node binding decisions are made elsewhere.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+
+use crate::base::id::NodeId;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::task::{Message, NodeInfoUpdate};
+use crate::daemon::agent::volume_guard::VolumeGuard;
+use crate::daemon::cluster::binding_resolver::BindingResolver;
+use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::node::binding::infer_former_ids;
+use crate::registry::catalog::Catalog;
+use crate::registry::writer::RegistryWriter;
+use crate::runtime::Runtime;
+
+/// Volume listing interval, absent definition changes and node removals. A listing takes Docker a
+/// few milliseconds.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// Minimum interval between listings.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum total bytes of published volume names. They share a status row with the image list.
+const NAMES_MAX: usize = 16 << 10;
+
+pub(crate) struct VolumeController {
+    runtime: Arc<dyn Runtime>,
+    catalog: Arc<Catalog>,
+    changes: watch::Receiver<u64>,
+    node_bindings: BindingResolver,
+    registry: RegistryWriter,
+    messages: mpsc::Sender<Message>,
+    guard: Arc<VolumeGuard>,
+}
+
+impl VolumeController {
+    pub(crate) fn new(services: &Services) -> Self {
+        Self {
+            runtime: Arc::clone(&services.runtime),
+            catalog: Arc::clone(&services.catalog),
+            changes: services.catalog.changes(),
+            node_bindings: services.node_bindings.clone(),
+            registry: services.registry_writer.clone(),
+            messages: services.messages.clone(),
+            guard: Arc::clone(&services.volume_guard),
+        }
+    }
+}
+
+impl Controller for VolumeController {
+    const NAME: &str = "volumes";
+    type Key = SingletonKey;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
+    }
+
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+        let Some(volumes) = self.runtime.volumes().await else {
+            return Ok(());
+        };
+        let volumes = fitting(volumes, |name| {
+            self.catalog.read().node_bindings.has_users(name)
+        });
+        let former =
+            former_nodes(&*self.runtime, &self.catalog, &self.node_bindings, &volumes).await;
+        let report = (volumes.clone(), former);
+        let change = NodeInfoUpdate(Box::new(move |info| (info.volumes, info.formerly) = report));
+        // Ignore a send error: the node task's channel closes only on daemon shutdown.
+        let _ = self.messages.send(Message::UpdateInfo(change)).await;
+        self.guard.reconcile(&volumes, &self.registry).await;
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(MIN_INTERVAL).await;
+        tokio::select! {
+            // `changed` cannot fail, because the watch senders live as long as the catalog.
+            _ = self.changes.changed() => {}
+            _ = self.node_bindings.removed.changed() => {}
+            () = tokio::time::sleep(INTERVAL) => {}
+        }
+    }
+}
+
+/// Infers this machine's previous node IDs from its volumes. Removes the containers left by those
+/// removed nodes before returning, as they may still use the volumes.
+async fn former_nodes(
+    runtime: &dyn Runtime,
+    catalog: &Catalog,
+    node_bindings: &BindingResolver,
+    volumes: &BTreeSet<String>,
+) -> BTreeSet<NodeId> {
+    let met = node_bindings.cluster.members.load().known.met.clone();
+    let found = {
+        let definitions = catalog.read();
+        infer_former_ids(
+            definitions.node_bindings.iter().map(|(_, binding)| binding),
+            &node_bindings.removed.borrow(),
+            &met,
+            volumes,
+        )
+    };
+    if found.is_empty() {
+        return found;
+    }
+    match runtime.remove_left_by(&found).await {
+        Ok(()) => found,
+        Err(error) => {
+            tracing::debug!(%error, "cannot clean up instances that belonged to removed nodes; will retry");
+            BTreeSet::new()
+        }
+    }
+}
+
+/// Truncates the volume names to the size limit. Volumes used by components take priority, since
+/// omitting one could start its component elsewhere without its data.
+fn fitting(volumes: BTreeSet<String>, is_used: impl Fn(&String) -> bool) -> BTreeSet<String> {
+    let (used, others): (Vec<_>, Vec<_>) = volumes.into_iter().partition(is_used);
+    let mut bytes = 0;
+    let fits = |name: &String| {
+        bytes += name.len();
+        bytes <= NAMES_MAX
+    };
+    used.into_iter().chain(others).take_while(fits).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn published_volumes_fit_limit_and_prefer_those_in_use() {
+        let name = |n: usize| format!("{n:0>64}");
+        let names = |count: usize| (0..count).map(name).collect();
+        let is_used = |one: &String| *one == name(999);
+        assert_eq!(fitting(names(100), is_used).len(), 100);
+        let published = fitting(names(1000), is_used);
+        assert_eq!(published.len(), NAMES_MAX / 64);
+        assert!(published.contains(&name(999)) && published.contains(&name(0)));
+    }
+}

@@ -1,0 +1,170 @@
+//! Target side of a volume move. Writes no registry rows; it only reports whether its copy is
+//! durable.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryFutureExt as _};
+use tokio::io::AsyncRead;
+use tokio::sync::mpsc;
+use tokio_util::io::StreamReader;
+
+use super::error::MoveError;
+use super::{POLL_INTERVAL, VolumeMover, read_frame, write_frame};
+use crate::daemon::agent::Services;
+use crate::daemon::cluster::rpc::stream::VolumeOffer;
+use crate::daemon::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
+use crate::daemon::volumes::restore::takeover;
+use crate::daemon::volumes::snapshots;
+use crate::daemon::volumes::snapshots::operation::Progress;
+use crate::model::component::Workload;
+use crate::model::snapshot::Trigger;
+use crate::model::volume_move::VolumeMove;
+use crate::proxy::PeerStream;
+
+/// Timeout for the source's move row to replicate here. Usually milliseconds, or one anti-entropy
+/// round if the push was lost.
+const ROW_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Number of frames buffered for the disk, in addition to the stream's own buffer.
+const FRAME_BUFFER_CAPACITY: usize = 8;
+
+/// Receives the volumes offered by a peer.
+pub(crate) async fn serve(
+    services: &Services,
+    offer: VolumeOffer,
+    mut stream: PeerStream,
+    abandoned: impl Future<Output = ()>,
+) {
+    let moves = &services.moves;
+    let result = match moves.acquire_lock().await {
+        Ok(_lock) => {
+            let result = tokio::select! {
+                result = moves.receive(services, &offer, &mut stream) => result,
+                () = abandoned => Err(MoveError::Abandoned),
+                () = moves.gone(offer.from) => Err(MoveError::SourceGone),
+                () = moves.stop.cancelled() => Err(MoveError::TargetStopping),
+            };
+            moves.clear().await;
+            result
+        }
+        Err(busy) => Err(busy),
+    };
+    let answer = result.err().map(|error| error.to_string());
+    let answer = answer.unwrap_or_default();
+    if let Err(error) = write_frame(&mut stream.send, answer.as_bytes()).await {
+        tracing::info!(answer, %error, "cannot respond to the source node of a volume move");
+    }
+}
+
+impl VolumeMover {
+    async fn receive(
+        &self,
+        services: &Services,
+        offer: &VolumeOffer,
+        stream: &mut PeerStream,
+    ) -> Result<(), MoveError> {
+        let (copier, me) = (self.copier()?, self.view.me());
+        let names: Vec<String> = offer.volumes.keys().cloned().collect();
+        copier.check_access()?;
+        copier.clear().await?;
+        self.until_known(offer, |last, number| last.number == number)
+            .await?;
+        let mut leftovers = Vec::new();
+        for name in &names {
+            // A claim remains where a component was pinned to another node without its data.
+            let is_claimed = self.catalog.read().volume_claims.on(me).contains(name);
+            if (is_claimed || takeover::is_stale(services, name, me)) && copier.has(name).await? {
+                leftovers.push(name.clone());
+            }
+        }
+        self.check_absent(&names, &leftovers).await?;
+        services.check_no_foreign_writer(&leftovers).await?;
+        let group = self.catalog.read().moving_group(names.clone());
+        for component in group.components.values() {
+            if let Workload::Image(image) = &component.workload {
+                let fetch = copier.fetch(image);
+                let fetch = fetch.map_err(|cause| MoveError::Image(component.name.clone(), cause));
+                within(STEP_TIMEOUT, "pulling the images", fetch).await?;
+            }
+        }
+        displace(services, &leftovers).await?;
+        write_frame(&mut stream.send, &[]).await?;
+
+        let first = read_frame(&mut stream.receive);
+        let first = within(STEP_TIMEOUT, "stopping the instances", first).await?;
+        self.until_known(offer, |last, number| last.may_write(me, number))
+            .await?;
+        self.check_absent(&names, &leftovers).await?;
+        let (frames, mut archive) = mpsc::channel(FRAME_BUFFER_CAPACITY);
+        let archive = futures_util::stream::poll_fn(move |task| archive.poll_recv(task));
+        let archive = StreamReader::new(archive.map(std::io::Result::Ok));
+        let import = copier.import(&names, archive).map_err(MoveError::Copy);
+        let (imported, ()) =
+            tokio::try_join!(import, forward_frames(first, &mut stream.receive, frames))?;
+        Ok(copier.keep(imported).await?)
+    }
+
+    /// Waits until `check` holds for the rows of all volumes.
+    async fn until_known(
+        &self,
+        offer: &VolumeOffer,
+        check: impl Fn(&VolumeMove, u64) -> bool,
+    ) -> Result<(), MoveError> {
+        let is_known = || self.catalog.read().volume_moves.all(&offer.volumes, &check);
+        let wait = async {
+            while !is_known() {
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
+            }
+            Ok(())
+        };
+        within(ROW_TIMEOUT, "syncing the cluster state", wait).await
+    }
+
+    /// Fails if one of the volumes exists here, apart from the `leftovers` of the same volumes.
+    async fn check_absent(&self, names: &[String], leftovers: &[String]) -> Result<(), MoveError> {
+        for name in names.iter().filter(|name| !leftovers.contains(name)) {
+            if self.copier()?.has(name).await? {
+                return Err(MoveError::Exists(name.clone()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Saves the stale copies that the move replaces.
+async fn displace(services: &Services, names: &[String]) -> Result<(), MoveError> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    let (lock, progress) = (
+        services.snapshots.lock(names.to_vec()).await,
+        Progress::default(),
+    );
+    let saved = snapshots::create(services, &lock, Trigger::Restore, &progress).await;
+    for name in names {
+        services.moves.copier()?.discard_staging(name).await?;
+    }
+    saved.map(drop).map_err(|cause| MoveError::StaleCopy {
+        name: names.join(" "),
+        node: services.cluster.name(services.me.node),
+        cause: Box::new(cause),
+    })
+}
+
+/// Forwards frames until the empty terminator. Fails if the stream ends before it.
+async fn forward_frames(
+    mut frame: Bytes,
+    receive: &mut (impl AsyncRead + Unpin),
+    frames: mpsc::Sender<Bytes>,
+) -> Result<(), MoveError> {
+    while !frame.is_empty() {
+        let next = async {
+            // Ignore a send error: if the import stops reading, it reports the cause.
+            let _ = frames.send(frame).await;
+            read_frame(receive).await
+        };
+        frame = within(STALL_TIMEOUT, "writing volume data", next).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,250 @@
+//! RPCs about the volumes on a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::status::outage;
+use crate::admin::api::VolumeView;
+use crate::base::disk::on_disk;
+use crate::base::id::ComponentName;
+use crate::daemon::agent::Services;
+use crate::daemon::agent::volume_guard::{MountError, VolumeGuard};
+use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::model::component::VolumeKind;
+use crate::model::volume_move::VolumeAccess;
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::node_bindings;
+use crate::runtime::{ComposeMount, VolumeState};
+
+/// Lists the node's volumes that belong to components. Unmanaged volumes must not be listed or
+/// removed.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListVolumes;
+
+impl Rpc for ListVolumes {
+    const METHOD: &'static str = "list_volumes";
+    /// The timeout allows for a busy container engine, measured at 2 s during a hundred container
+    /// starts.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = Vec<VolumeView>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let found = services.runtime.volume_uses().await;
+        let mut volumes = found.map_err(RpcError::remote)?;
+        let users = volume_users(&services.catalog);
+        let claimed = if services.runtime.copier().is_some() {
+            services.catalog.read().volume_claims.on(services.me.node)
+        } else {
+            Vec::new()
+        };
+        let (mut absent, mut recreated) = (BTreeSet::new(), BTreeSet::new());
+        for name in claimed {
+            match services.volume_guard.check_not_missing(&name).await {
+                Err(MountError::Missing { volume, .. }) => _ = absent.insert(volume),
+                Err(MountError::Recreated { volume, .. }) => _ = recreated.insert(volume),
+                Ok(()) | Err(MountError::InUse { .. } | MountError::Runtime(_)) => {}
+            }
+            volumes.entry(name).or_default();
+        }
+        let mut left_behind = BTreeSet::new();
+        for (name, in_use) in &volumes {
+            if !in_use && is_left_behind(&services, name).await {
+                left_behind.insert(name.clone());
+            }
+        }
+        let definitions = services.catalog.read();
+        let moves = &definitions.volume_moves;
+        let volumes = volumes.into_iter().map(|(name, in_use)| VolumeView {
+            stale: left_behind.contains(&name)
+                || (moves.get(&name))
+                    .is_some_and(|last| last.access(services.me.node) == VolumeAccess::Stale),
+            moving: moves.get(&name).is_some_and(|last| {
+                last.is_in_progress() && [last.from, last.to].contains(&services.me.node)
+            }),
+            missing: absent.contains(&name) || recreated.contains(&name),
+            recreated: recreated.contains(&name),
+            components: users.get(&name).into_iter().flatten().cloned().collect(),
+            node: services.cluster.name(services.me.node),
+            node_id: services.me.node.to_string(),
+            name,
+            in_use,
+            ..VolumeView::default()
+        });
+        Ok(volumes
+            .filter(|volume| users.contains_key(&volume.name))
+            .collect())
+    }
+}
+
+/// Whether a local volume is stale although no move or restore says so: its components were pinned
+/// to another node, or this host got a new node ID. The volume's owner must be live: otherwise this
+/// host could be the owner, with the current data.
+async fn is_left_behind(services: &Services, volume: &str) -> bool {
+    let owner = {
+        let definitions = services.catalog.read();
+        let group = definitions.group([volume.to_owned()]);
+        let [owner] = Vec::from_iter(group.nodes())[..] else {
+            return false;
+        };
+        // An unbound component has a volume of its own on each node.
+        if group.components.values().any(|one| one.home.is_none())
+            || !definitions.volume_claims.claimants(volume).contains(&owner)
+        {
+            return false;
+        }
+        owner
+    };
+    owner != services.me.node
+        && outage(services, owner).is_none()
+        && matches!(
+            services.runtime.volume_state(volume).await,
+            Ok(VolumeState::Marked)
+        )
+}
+
+/// Describes the unmanaged container, if any, whose use of these volumes prevents a component from
+/// writing to them.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FindConflict {
+    pub(crate) component: ComponentName,
+    pub(crate) volumes: Vec<String>,
+}
+
+impl Rpc for FindConflict {
+    const METHOD: &'static str = "find_conflict";
+    /// The timeout allows for a busy container engine, measured at 2 s during a hundred container
+    /// starts.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = Option<String>;
+    type State = VolumeGuard;
+
+    async fn handle(self, guard: Arc<VolumeGuard>) -> RpcResult<Self> {
+        match guard.check_writers(&self.component, &self.volumes).await {
+            Ok(()) => Ok(None),
+            Err(MountError::Runtime(error)) => Err(RpcError::remote(error)),
+            Err(conflict) => Ok(Some(conflict.to_string())),
+        }
+    }
+}
+
+/// Returns those of the given volume names and absolute host paths that exist on the node. An empty
+/// directory does not count, because Docker leaves one behind wherever a container mounted it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FindData(pub(crate) BTreeSet<String>);
+
+impl Rpc for FindData {
+    const METHOD: &'static str = "find_data";
+    const TIMEOUT: Duration = ListVolumes::TIMEOUT;
+    type Response = BTreeSet<String>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        if services.runtime.copier().is_none() {
+            return Ok(BTreeSet::new());
+        }
+        let volumes = services.runtime.volumes().await;
+        let volumes = volumes.ok_or_else(|| RpcError::remote("cannot list the node's volumes"))?;
+        let exists = move |source: &String| {
+            let path = Path::new(source);
+            if path.is_absolute() {
+                path.read_dir()
+                    .map_or_else(|_| path.exists(), |mut entries| entries.next().is_some())
+            } else {
+                volumes.contains(source)
+            }
+        };
+        let found = on_disk(move || self.0.into_iter().filter(exists).collect()).await;
+        found.ok_or_else(|| RpcError::remote("cannot inspect the host paths"))
+    }
+}
+
+/// Lists where the Docker Compose project with this name stores data on the node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FindComposeMounts(pub(crate) String);
+
+impl Rpc for FindComposeMounts {
+    const METHOD: &'static str = "find_compose_mounts";
+    const TIMEOUT: Duration = ListVolumes::TIMEOUT;
+    type Response = Vec<ComposeMount>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let found = services.runtime.compose_mounts(&self.0).await;
+        let mut mounts = found.map_err(RpcError::remote)?;
+        // Compose records `$PWD`, whereas `maelctl` reports its directory without symlinks.
+        let resolved = on_disk(move || {
+            for mount in &mut mounts {
+                if let Ok(path) = std::fs::canonicalize(&mount.directory) {
+                    mount.directory = path.display().to_string();
+                }
+            }
+            mounts
+        });
+        resolved
+            .await
+            .ok_or_else(|| RpcError::remote("cannot inspect the host paths"))
+    }
+}
+
+/// Deletes a volume and its data.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RemoveVolume(pub(crate) String);
+
+impl Rpc for RemoveVolume {
+    const METHOD: &'static str = "remove_volume";
+    /// The timeout exceeds the minute that the handler may wait for the container engine.
+    const TIMEOUT: Duration = Duration::from_secs(65);
+    type Response = ();
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let removed = services.runtime.remove_volume(&self.0).await;
+        removed.map_err(RpcError::remote)
+    }
+}
+
+/// Maps each volume to the components that use it, including removed components. A clone may have
+/// none.
+pub(crate) fn volume_users(catalog: &Catalog) -> BTreeMap<String, BTreeSet<String>> {
+    let definitions = catalog.read();
+    let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let (unattached, bindings): (Vec<_>, Vec<_>) =
+        (definitions.node_bindings.iter()).partition(|(row, _)| node_bindings::is_unattached(row));
+    for volume in unattached.iter().flat_map(|(_, binding)| &binding.volumes) {
+        users.entry(volume.clone()).or_default();
+    }
+    let mut add = |volume: &str, component: &str| {
+        let users = users.entry(volume.to_owned()).or_default();
+        users.insert(component.to_owned());
+    };
+    for (name, volume) in definitions.image_volumes.iter() {
+        add(&volume.source, name.as_str());
+    }
+    for (name, binding) in bindings {
+        for volume in &binding.volumes {
+            add(volume, node_bindings::component_of(name));
+        }
+    }
+    // Include volumes seeded by releases, because a failed release may have seeded one for a
+    // component that never ran.
+    for content in definitions.releases.all() {
+        for (name, wanted) in &content.components {
+            let mounts = wanted.doc["volumes"].as_array().into_iter().flatten();
+            let volumes = mounts.filter_map(|mount| mount["source"].as_str());
+            let filled = volumes.filter(|volume| content.seeds.contains_key(*volume));
+            filled.for_each(|volume| add(volume, name.as_str()));
+        }
+    }
+    for entry in definitions.components() {
+        let volumes = entry.value.volumes.iter();
+        for volume in volumes.filter(|volume| volume.kind == VolumeKind::Volume) {
+            add(&volume.source, entry.value.name.as_str());
+        }
+    }
+    users
+}

@@ -1,0 +1,205 @@
+//! Takes the scheduled snapshots of this node's volumes, one at a time unless one is slow.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::task::AbortOnDropHandle;
+
+use super::SnapshotError;
+use super::operation::Progress;
+use crate::base::clock::Clock;
+use crate::base::telemetry;
+use crate::base::time::{Backoff, Mono};
+use crate::daemon::agent::Services;
+use crate::daemon::context::controller::{BoxError, Controller};
+use crate::daemon::volumes::restore::takeover;
+use crate::daemon::volumes::snapshots;
+use crate::model::snapshot::{SnapshotPolicy, SnapshotSupport, Trigger};
+use crate::registry::rows;
+
+pub(crate) mod repositories;
+pub(crate) mod support;
+
+/// A pass only reads in-memory state, unless work is due.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Interval at which a staging copy is checked for whether it should be released.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Interval at which the size of a volume without snapshots is measured.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// How long a snapshot may delay those of other volumes, which would compete with it for the disk.
+const COPY_WAIT: Duration = Duration::from_mins(15);
+
+pub(crate) struct SnapshotController {
+    services: Arc<Services>,
+    /// The volumes pinned to this node at the start of the pass.
+    owned: BTreeSet<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct VolumeState {
+    /// The policy at the previous pass. Changing it retries a failed snapshot at once.
+    policy: Option<SnapshotPolicy>,
+    next_release: Mono,
+    next_measure: Mono,
+    /// A snapshot that is slow and continues in the background.
+    running: Option<AbortOnDropHandle<Result<String, SnapshotError>>>,
+}
+
+impl SnapshotController {
+    pub(crate) fn new(services: &Arc<Services>) -> Self {
+        Self {
+            services: Arc::clone(services),
+            owned: BTreeSet::new(),
+        }
+    }
+
+    fn is_due(&self, volume: &str, every: Duration, is_reconfigured: bool) -> bool {
+        let services = &*self.services;
+        let (history, is_moving, was_moved) = {
+            let definitions = services.catalog.read();
+            let last_move = definitions.volume_moves.get(volume);
+            (
+                definitions
+                    .snapshots
+                    .get(volume)
+                    .cloned()
+                    .unwrap_or_default(),
+                last_move.is_some_and(|last| last.is_in_progress()),
+                last_move.is_some_and(|last| last.has_moved_to(services.me.node)),
+            )
+        };
+        let Some(status) = history.status.as_ref().filter(|_| !is_moving) else {
+            return false;
+        };
+        let lacks_replica = history
+            .current(status.epoch)
+            .is_some_and(|current| snapshots::is_under_replicated(services, volume, current));
+        // After a move, a replica on this node no longer protects the volume, and the operator is
+        // about to delete the stale copy or shut down its node.
+        let is_first_attempt = status.attempted == status.since;
+        was_moved && is_first_attempt
+            || is_reconfigured && status.error.is_some()
+            || history.is_due(every, lacks_replica, Clock::wall())
+    }
+
+    /// Deletes a staging copy that is no longer needed, or whose space applications need.
+    async fn release_staging(&self, volume: &str, is_needed: bool) -> Result<(), BoxError> {
+        let copier = self.services.moves.copier()?;
+        let Ok(space) = copier.disk_space(volume).await else {
+            // The volume is inaccessible, so it has no staging copy.
+            return Ok(());
+        };
+        let lock = self.services.snapshots.lock([volume.to_owned()]);
+        if (!is_needed || space.spare == 0)
+            && let Ok(_lock) = tokio::time::timeout(INTERVAL, lock).await
+        {
+            copier.discard_staging(volume).await?;
+        }
+        Ok(())
+    }
+
+    async fn measure(&self, volume: &str) -> Result<(), BoxError> {
+        if let Ok(usage) = self.services.moves.copier()?.usage(volume).await {
+            let edit = rows::snapshots::update([volume.to_owned()], move |_, history, _| {
+                if let Some(status) = &mut history.status {
+                    status.bytes = Some(usage.bytes);
+                }
+            });
+            self.services.registry_writer.edit(edit).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Controller for SnapshotController {
+    const NAME: &str = "snapshots";
+    /// Bounds the rate of freezes even if an attempt's result cannot be recorded.
+    const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(600));
+    type Key = String;
+    type State = VolumeState;
+
+    fn keys(&mut self) -> BTreeSet<String> {
+        let (services, me) = (&*self.services, self.services.me.node);
+        let local = services
+            .view
+            .status()
+            .nodes
+            .get(&me)
+            .map(|info| info.volumes.clone());
+        let mut local = local.unwrap_or_default();
+        if local.is_empty() || takeover::is_fenced(services) {
+            return BTreeSet::new();
+        }
+        let definitions = services.catalog.read();
+        let mut owners = snapshots::owners(&definitions);
+        local
+            .retain(|volume| owners.contains_key(volume) && !definitions.has_volume_driver(volume));
+        owners.retain(|_, node| *node == me);
+        self.owned = owners.into_keys().collect();
+        local
+    }
+
+    async fn reconcile(
+        &mut self,
+        volume: &String,
+        state: &mut VolumeState,
+    ) -> Result<(), BoxError> {
+        if let Some(task) = state.running.take_if(|task| task.is_finished()) {
+            task.await??;
+        }
+        if state.running.is_some() {
+            return Ok(());
+        }
+        let services = &*self.services;
+        let policy = services.catalog.read().snapshot_policies.get(volume);
+        let is_owned = self.owned.contains(volume)
+            && match snapshots::observe(services, volume).await {
+                Ok(_) => true,
+                Err(SnapshotError::Stale(_) | SnapshotError::Ambiguous(_)) => false,
+                Err(error) => return Err(error.into()),
+            };
+        let is_supported = support::detect(services).await == SnapshotSupport::Available;
+        let every = policy.every.filter(|_| is_owned && is_supported);
+        let now = services.clock.mono();
+        if now >= state.next_release {
+            state.next_release = now.after(RELEASE_INTERVAL);
+            self.release_staging(volume, every.is_some()).await?;
+        }
+        let previous = state.policy.replace(policy.clone());
+        let is_reconfigured = previous.is_some_and(|previous| previous != policy);
+        let Some(every) = every else {
+            if is_owned && now >= state.next_measure {
+                state.next_measure = now.after(MEASURE_INTERVAL);
+                self.measure(volume).await?;
+            }
+            return Ok(());
+        };
+        if !self.is_due(volume, every, is_reconfigured) {
+            return Ok(());
+        }
+        // Do not let a long operation on one volume delay the others.
+        let volumes = snapshots::with_group(services, [volume.clone()].into());
+        let lock = tokio::time::timeout(INTERVAL, services.snapshots.lock(volumes)).await;
+        if let Ok(lock) = lock
+            && self.is_due(volume, every, is_reconfigured)
+        {
+            let services = Arc::clone(&self.services);
+            let mut task = AbortOnDropHandle::new(telemetry::spawn("snapshot", async move {
+                snapshots::create(&services, &lock, Trigger::Scheduled, &Progress::default()).await
+            }));
+            match tokio::time::timeout(COPY_WAIT, &mut task).await {
+                Ok(result) => drop(result??),
+                Err(_) => state.running = Some(task),
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(INTERVAL).await;
+    }
+}

@@ -1,0 +1,75 @@
+//! RPCs that take and restore volume snapshots, and report the progress of volume operations.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::admin::api::{ApiError, OperationView, RestoreQuery, RestoreStep};
+use crate::daemon::agent::Services;
+use crate::daemon::cluster::rpc::{Rpc, RpcResult};
+use crate::daemon::volumes::snapshots;
+use crate::model::snapshot::Trigger;
+
+/// Starts one snapshot of volumes on the receiving node. Volumes that are mounted together with
+/// them are included, unless their snapshots are turned off.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StartSnapshot {
+    pub(crate) volumes: BTreeSet<String>,
+    pub(crate) trigger: Trigger,
+}
+
+impl Rpc for StartSnapshot {
+    const METHOD: &'static str = "start_snapshot";
+    /// Generous, because a retry would take a second snapshot.
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    type Response = Result<OperationView, ApiError>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        let volumes = snapshots::with_group(&services, self.volumes);
+        let shared = Arc::clone(&services.snapshots);
+        Ok(shared
+            .operations
+            .spawn(volumes.clone(), |progress| async move {
+                let lock = services.snapshots.lock(volumes).await;
+                let created = snapshots::create(&services, &lock, self.trigger, &progress).await;
+                created.map(drop)
+            }))
+    }
+}
+
+/// Starts a restore whose target is the receiving node.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StartRestore {
+    pub(crate) step: RestoreStep,
+    pub(crate) options: RestoreQuery,
+}
+
+impl Rpc for StartRestore {
+    const METHOD: &'static str = "start_restore";
+    const TIMEOUT: Duration = StartSnapshot::TIMEOUT;
+    type Response = Result<OperationView, ApiError>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        Ok(crate::daemon::volumes::restore::start(&services, self))
+    }
+}
+
+/// Returns an operation by its ID. `None` if the daemon has restarted since.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetOperation(pub(crate) String);
+
+impl Rpc for GetOperation {
+    const METHOD: &'static str = "get_operation";
+    /// Allows for a node that is busy with the operation.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = Option<OperationView>;
+    type State = Services;
+
+    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+        Ok(services.snapshots.operations.get(&self.0))
+    }
+}

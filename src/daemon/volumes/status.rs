@@ -1,0 +1,357 @@
+//! Derives the snapshot status of volumes, and their problems, from replicated state. It is
+//! therefore also available while a volume's node is down.
+
+use std::time::Duration;
+
+use super::snapshots;
+use crate::admin::api::{NodeOutage, ProtectionView, SnapshotView, rfc3339};
+use crate::base::clock::Clock;
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+use crate::daemon::agent::Services;
+use crate::model::alert::{LocalProblem, ProblemKind};
+use crate::model::snapshot::{Location, REPLICAS, RETIRED_RETENTION, Replica, Snapshot};
+use crate::model::units::format_duration;
+
+/// The snapshot status of one volume.
+#[derive(Debug)]
+pub(crate) struct VolumeStatus {
+    pub(crate) name: String,
+    pub(crate) node: NodeId,
+    node_name: String,
+    pub(crate) outage: Option<NodeOutage>,
+    /// Allocated size when it was last measured.
+    pub(crate) bytes: Option<u64>,
+    /// Whether automatic snapshots are turned on.
+    pub(crate) is_enabled: bool,
+    /// When the volume last matched a snapshot that is reachable outside its node.
+    pub(crate) backed_up_at: Option<Wall>,
+    error: Option<String>,
+    /// Whether snapshots have stopped, as opposed to missing some destinations for a while.
+    has_stopped: bool,
+    /// The latest snapshot of the current data. During an outage, the latest one stored elsewhere.
+    snapshot: Option<SnapshotView>,
+}
+
+/// Returns the status of every volume that gets snapshots.
+pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
+    let owners = snapshots::owners(&services.catalog.read());
+    let removed = services.node_bindings.removed.borrow().clone();
+    let status = |(name, node): (String, NodeId)| {
+        let outage = outage(services, node);
+        let counts = |replica: &Replica| match replica.location {
+            Location::Node(at) if removed.contains(&at) => false,
+            at @ (Location::Node(_) | Location::Offsite) => {
+                outage.is_none() || at != Location::Node(node) && !replica.is_damaged
+            }
+        };
+        let is_reachable = |location| match location {
+            Location::Node(at) => self::outage(services, at).is_none(),
+            Location::Offsite => services.catalog.read().offsite.config.is_some(),
+        };
+        let (history, every, failure) = {
+            let definitions = services.catalog.read();
+            let every = definitions.snapshot_policies.get(&name).every;
+            (
+                definitions
+                    .snapshots
+                    .get(&name)
+                    .cloned()
+                    .unwrap_or_default(),
+                every.filter(|_| definitions.wants_snapshots(&name)),
+                snapshots::failure(&definitions, &name),
+            )
+        };
+        let points = || history.restore_points().filter(|one| one.retired.is_none());
+        let latest = points().find(|one| one.replicas.iter().any(counts));
+        let backup = points().find(|one| one.locations_outside(node).any(is_reachable));
+        let (node_name, status) = (node_name(services, &name, node), history.status.as_ref());
+        let (error, has_stopped) = match (every, snapshots::unsupported(services, node)) {
+            (None, _) => (None, false),
+            // Without earlier snapshots this is a choice of setup, as on a developer's machine.
+            (Some(_), Some(why)) => (Some(format!("{why} on node {node_name}")), latest.is_some()),
+            (Some(_), None) if failure.is_some() => (failure, true),
+            (Some(every), None) => (
+                status.and_then(|status| status.warning.clone()),
+                history.is_overdue(every, Clock::wall()),
+            ),
+        };
+        VolumeStatus {
+            bytes: status
+                .and_then(|one| one.bytes)
+                .or_else(|| latest.map(|one| one.bytes)),
+            is_enabled: every.is_some(),
+            backed_up_at: backup.map(|one| one.verified),
+            snapshot: latest.map(|one| snapshot_view(services, &name, one)),
+            error,
+            has_stopped,
+            name,
+            node,
+            node_name,
+            outage,
+        }
+    };
+    owners.into_iter().map(status).collect()
+}
+
+/// Whether a node is down or removed.
+pub(crate) fn outage(services: &Services, node: NodeId) -> Option<NodeOutage> {
+    if services.node_bindings.removed.borrow().contains(&node) {
+        return Some(NodeOutage::Removed);
+    }
+    let is_live = node == services.me.node || services.cluster.live_peer(node).is_some();
+    (!is_live).then_some(NodeOutage::Down)
+}
+
+/// The name of a volume's node. The node binding remembers it after the node was removed.
+pub(crate) fn node_name(services: &Services, volume: &str, node: NodeId) -> String {
+    let binding = services
+        .catalog
+        .read()
+        .node_bindings
+        .having(volume)
+        .find(|(_, one)| one.node == node);
+    match binding {
+        Some((_, binding)) => services.node_bindings.with(|nodes| nodes.name_of(&binding)),
+        None => services.cluster.name(node),
+    }
+}
+
+pub(crate) fn snapshot_view(
+    services: &Services,
+    volume: &str,
+    snapshot: &Snapshot,
+) -> SnapshotView {
+    let (mut stored_on, mut unavailable_on, mut damaged_on) = (Vec::new(), Vec::new(), Vec::new());
+    for replica in &snapshot.replicas {
+        let (name, is_down) = match replica.location {
+            Location::Node(node) => match outage(services, node) {
+                Some(NodeOutage::Removed) => continue,
+                Some(_) if services.cluster.is_name_reused(node) => continue,
+                outage => (services.cluster.name(node), outage.is_some()),
+            },
+            Location::Offsite => ("off-site".to_owned(), false),
+        };
+        match (replica.is_damaged, is_down) {
+            (false, false) => stored_on.push(name),
+            (false, true) => unavailable_on.push(name),
+            (true, false) => damaged_on.push(name),
+            // Restoring a cluster marks the replicas on all of its former nodes as damaged.
+            (true, true) => {}
+        }
+    }
+    for names in [&mut stored_on, &mut unavailable_on, &mut damaged_on] {
+        names.sort();
+    }
+    SnapshotView {
+        id: snapshot.id.clone(),
+        volume: volume.to_owned(),
+        taken: rfc3339(snapshot.taken),
+        verified: rfc3339(snapshot.verified),
+        trigger: snapshot.trigger,
+        bytes: snapshot.bytes,
+        freeze_ms: snapshot.freeze_ms,
+        stored_on,
+        unavailable_on,
+        damaged_on,
+        expires: snapshot
+            .retired
+            .map(|at| rfc3339(at.after(RETIRED_RETENTION))),
+    }
+}
+
+impl VolumeStatus {
+    pub(crate) fn view(&self, services: &Services) -> ProtectionView {
+        ProtectionView {
+            backed_up_at: self.backed_up_at.map(rfc3339),
+            error: self.error.clone(),
+            snapshot: self.snapshot.clone(),
+            policy: services
+                .catalog
+                .read()
+                .snapshot_policies
+                .get(&self.name)
+                .into(),
+        }
+    }
+
+    /// The period whose writes a restore could lose. An unchanged volume needs no new snapshot, so
+    /// this counts from the last comparison.
+    pub(crate) fn snapshot_age(&self, now: Wall) -> Option<Duration> {
+        Some(now.since(Wall::parse(&self.snapshot.as_ref()?.verified)?))
+    }
+
+    /// Rounded up to minutes, because every change of a problem's text is written to disk.
+    fn describe_age(&self, now: Wall) -> Option<String> {
+        let minutes = self.snapshot_age(now)?.as_secs().div_ceil(60).max(1);
+        Some(format_duration(Duration::from_secs(minutes * 60)))
+    }
+
+    pub(crate) fn problem(&self, now: Wall) -> Option<LocalProblem> {
+        // The node's own problem covers an outage.
+        if self.outage.is_some() || !self.is_enabled {
+            return None;
+        }
+        let cause = if self.has_stopped {
+            let error = self.error.as_deref();
+            let error = error.unwrap_or("none has completed for three intervals");
+            format!("Snapshots are failing: {error}")
+        } else {
+            let snapshot = self.snapshot.as_ref()?;
+            if snapshot.damaged_on.is_empty() || snapshot.stored_on.len() >= REPLICAS {
+                return None;
+            }
+            let (id, nodes) = (&snapshot.id, snapshot.damaged_on.join(", "));
+            format!("Snapshot {id} is corrupt or missing on {nodes}; check for disk errors")
+        };
+        let text = match self.describe_age(now) {
+            Some(age) => format!("{cause}. The latest snapshot is {age} old."),
+            None => format!("{cause}. The volume has no snapshot."),
+        };
+        Some(LocalProblem {
+            kind: ProblemKind::Snapshot,
+            subject: self.name.clone(),
+            since: now,
+            text,
+        })
+    }
+}
+
+/// The words before a suggested restore command, and its flag. Without a quorum, only the operator
+/// can fence the lost node.
+pub(crate) fn restore_advice(needs_force: bool) -> (&'static str, &'static str) {
+    if needs_force {
+        ("power off the node and run", " --force")
+    } else {
+        ("run", "")
+    }
+}
+
+/// Describes how to recover the volumes of a lost node. Returns the text and, if any volume has a
+/// snapshot, the restore command. The command comes first, because notifications are truncated.
+pub(crate) fn recovery(
+    lost: &[&VolumeStatus],
+    now: Wall,
+    needs_force: bool,
+) -> (String, Option<String>) {
+    let (mut names, mut ages, mut without) = (Vec::new(), Vec::new(), Vec::new());
+    for volume in lost {
+        if let Some(age) = volume.describe_age(now) {
+            names.push(volume.name.as_str());
+            ages.push(format!("{} {age}", volume.name));
+        } else {
+            without.push(volume.name.as_str());
+        }
+    }
+    let (action, flag) = restore_advice(needs_force);
+    let command = lost.first().filter(|_| !names.is_empty()).map(|first| {
+        if without.is_empty() {
+            format!("maelctl volume restore --from {}{flag}", first.node_name)
+        } else {
+            format!("maelctl volume restore {}{flag}", names.join(" "))
+        }
+    });
+    let mut text = String::new();
+    if let Some(command) = &command {
+        let ages = ages.join(", ");
+        text = format!(
+            " If the node is permanently lost, {action} `{command}`. Snapshot age by volume: {ages}."
+        );
+    }
+    if !without.is_empty() {
+        let names = without.join(", ");
+        text.push_str(&format!(" Volumes with no reachable snapshot: {names}."));
+    }
+    (text, command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::snapshot::Trigger;
+
+    const NOW: Wall = Wall(72 * 60_000);
+
+    /// A volume on `n1` that still matched its snapshot 12 minutes ago.
+    fn volume() -> VolumeStatus {
+        let snapshot = SnapshotView {
+            id: "0a1b2c3d".to_owned(),
+            volume: "data".to_owned(),
+            taken: rfc3339(Wall(0)),
+            verified: rfc3339(Wall(60 * 60_000)),
+            trigger: Trigger::Scheduled,
+            bytes: 1,
+            freeze_ms: None,
+            stored_on: vec!["n2".to_owned()],
+            unavailable_on: Vec::new(),
+            damaged_on: Vec::new(),
+            expires: None,
+        };
+        VolumeStatus {
+            name: "data".to_owned(),
+            node: NodeId(1),
+            node_name: "n1".to_owned(),
+            outage: None,
+            bytes: None,
+            is_enabled: true,
+            backed_up_at: Some(Wall(60 * 60_000)),
+            error: None,
+            has_stopped: false,
+            snapshot: Some(snapshot),
+        }
+    }
+
+    fn text(volume: &VolumeStatus) -> String {
+        volume.problem(NOW).expect("a problem").text
+    }
+
+    #[test]
+    fn an_error_is_a_problem_once_snapshots_stop_unless_the_node_is_down() {
+        let mut volume = volume();
+        volume.error = Some("the disk is full".to_owned());
+        assert_eq!(volume.problem(NOW), None);
+        volume.has_stopped = true;
+        assert!(text(&volume).ends_with("the disk is full. The latest snapshot is 12m old."));
+        volume.outage = Some(NodeOutage::Down);
+        assert_eq!(volume.problem(NOW), None);
+    }
+
+    #[test]
+    fn damaged_replica_is_a_problem_until_it_is_replaced() {
+        let mut volume = volume();
+        assert_eq!(volume.problem(NOW), None);
+        volume
+            .snapshot
+            .as_mut()
+            .expect("a snapshot")
+            .damaged_on
+            .push("n3".to_owned());
+        assert!(text(&volume).contains("0a1b2c3d is corrupt or missing on n3"));
+        volume
+            .snapshot
+            .as_mut()
+            .expect("a snapshot")
+            .stored_on
+            .push("n4".to_owned());
+        assert_eq!(volume.problem(NOW), None);
+    }
+
+    #[test]
+    fn restore_command_covers_only_volumes_with_a_snapshot() {
+        let data = volume();
+        let cache = VolumeStatus {
+            name: "cache".to_owned(),
+            snapshot: None,
+            ..volume()
+        };
+        let (text, _) = recovery(&[&data], NOW, false);
+        assert!(
+            text.ends_with("`maelctl volume restore --from n1`. Snapshot age by volume: data 12m.")
+        );
+        let (text, command) = recovery(&[&cache, &data], NOW, false);
+        assert_eq!(command.as_deref(), Some("maelctl volume restore data"));
+        assert!(text.ends_with("with no reachable snapshot: cache."));
+        assert_eq!(recovery(&[&cache], NOW, false).1, None);
+        assert_eq!(recovery(&[], NOW, false), (String::new(), None));
+    }
+}
