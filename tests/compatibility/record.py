@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records the data directory and a backup of a release, for tests/it/compatibility.rs.
+"""Records the data directory and a backup of a release, for tests/it/lifecycle/compatibility.rs.
 
 Usage: tests/compatibility/record.py BINARY-DIRECTORY tests/compatibility/VERSION
 """

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs one project shape in the current directory and prints its observations. tests/it/compose_parity.rs runs each
+# Runs one project shape in the current directory and prints its observations. tests/it/releases/compose_parity.rs runs each
 # shape under both tools and compares the output.
 #
 # Usage: run.sh compose|maelstrom SHAPE

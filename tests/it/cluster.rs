@@ -1,6 +1,14 @@
 //! Several daemons as one cluster: real processes, real QUIC, kill -9, network faults, refused
 //! joins.
 
+mod bootstrap;
+mod cloned_nodes;
+mod drain;
+mod netns;
+mod restarts;
+mod store;
+mod transport;
+
 use std::time::Duration;
 
 use serde_json::json;

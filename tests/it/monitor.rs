@@ -1,6 +1,12 @@
 //! Monitoring on real nodes: metrics and problems from any node, automatic rollback on errors, and
 //! a real Prometheus.
 
+mod alerts;
+pub(crate) mod doctor;
+mod event_log;
+mod logs;
+mod outages;
+
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};

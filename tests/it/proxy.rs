@@ -3,6 +3,7 @@
 
 mod cases;
 pub(crate) mod harness;
+mod hop;
 
 /// The instances run on the node that receives the requests.
 const TOPOLOGY: harness::Topology = harness::Topology::Local;

@@ -1,5 +1,9 @@
 //! Tests shared volumes and volume moves on nodes with separate Docker engines.
 
+mod backup;
+mod placement;
+mod snapshots;
+
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::access::{call, token, with_token};
+use crate::api::access::{call, token, with_token};
 use crate::support::daemon::Daemon;
 use crate::support::image::TestImage;
 use crate::support::maelctl::expect;

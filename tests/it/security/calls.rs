@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::access::{call, token};
+use crate::api::access::{call, token};
 use crate::support::assert_root;
 use crate::support::daemon::Daemon;
 use crate::support::image::TestImage;

@@ -8,7 +8,7 @@ use maelstrom::model::image::ImageRef;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
-use crate::access::{call, token, with_token};
+use crate::api::access::{call, token, with_token};
 use crate::support::daemon::{Daemon, exchange};
 use crate::support::image::{self, TestImage};
 use crate::support::image_registry::ImageRegistry;

@@ -156,7 +156,7 @@ fn default_network_blocks_the_metadata_service_except_dns() {
     }
 
     // A start restores the rule after a firewall reload, even in a container that was parked before.
-    crate::parking::until_parked(&node, "denied", 0);
+    crate::agent::parking::until_parked(&node, "denied", 0);
     let flush = || {
         Command::new("iptables")
             .args(["-t", "mangle", "-F"])

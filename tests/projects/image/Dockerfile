@@ -1,4 +1,4 @@
-# Images of the sample projects: no network needed. tests/it/compose.rs puts the programs beside this file.
+# Images of the sample projects: no network needed. tests/it/releases/compose.rs puts the programs beside this file.
 FROM scratch AS base
 COPY busybox /bin/busybox
 RUN ["/bin/busybox", "--install", "-s", "/bin"]

@@ -10,13 +10,13 @@ macro_rules! test_both_servers {
             #[tokio::test(flavor = "multi_thread")]
             #[ignore = "requires fauxqs"]
             async fn fauxqs() {
-                super::$name(super::Kind::Fauxqs).await;
+                super::$name(crate::Kind::Fauxqs).await;
             }
 
             #[tokio::test(flavor = "multi_thread")]
             #[ignore = "requires moto"]
             async fn moto() {
-                super::$name(super::Kind::Moto).await;
+                super::$name(crate::Kind::Moto).await;
             }
         }
     };

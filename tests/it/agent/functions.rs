@@ -8,7 +8,7 @@ use aws_lambda_events::alb::AlbTargetGroupRequest;
 use aws_lambda_events::apigw::{ApiGatewayProxyRequest, ApiGatewayV2httpRequest};
 use serde_json::{Value, json};
 
-use crate::supervisor::function::sample;
+use crate::runtime::supervisor::function::sample;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, consistently, free_port};
 use crate::support::image::TestImage;

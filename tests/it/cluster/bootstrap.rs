@@ -9,7 +9,7 @@ use maelstrom::proxy::ingress::HEALTH;
 use maelstrom::registry::store::Store;
 use serde_json::json;
 
-use crate::cron;
+use crate::sources::cron;
 use crate::support::cluster::{Cluster, dir};
 use crate::support::daemon::{Daemon, Ports, binary};
 use crate::support::maelctl::code_and_text;

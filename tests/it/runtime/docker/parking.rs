@@ -1,4 +1,4 @@
-//! Claims of parked containers. `tests/it/parking.rs` covers when a node parks them.
+//! Claims of parked containers. `tests/it/agent/parking.rs` covers when a node parks them.
 
 use super::*;
 

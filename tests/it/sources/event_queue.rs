@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use serde_json::{Value, json};
 
-use crate::access::{call, token};
+use crate::api::access::{call, token};
 use crate::support::cluster::{Cluster, count};
 use crate::support::daemon::{Daemon, try_exchange};
 use crate::support::maelctl::expect;

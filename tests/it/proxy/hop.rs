@@ -7,13 +7,13 @@ use maelstrom::base::id::NodeId;
 use maelstrom::proxy::ingress::Options;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::proxy::harness::{self, ProxyHarness, component, eventually, scripted, well_behaved};
+use super::harness::{self, ProxyHarness, component, eventually, scripted, well_behaved};
 
 #[expect(
     clippy::duplicate_mod,
     reason = "the same must hold on one node and over two"
 )]
-#[path = "proxy/cases/mod.rs"]
+#[path = "cases/mod.rs"]
 mod cases;
 
 /// The instances run on a node other than the ingress node.

@@ -137,7 +137,7 @@ fn node_refuses_a_preview_that_shares_anything_with_production() {
 #[ignore = "requires root and dockerd"]
 fn removing_a_preview_deletes_only_its_own_volumes_and_snapshots() {
     let machines = DockerHosts::start("pvol", 1);
-    let (cluster, laptop) = (machines.cluster(), crate::compose::laptop());
+    let (cluster, laptop) = (machines.cluster(), crate::releases::compose::laptop());
     let node = &cluster.nodes[0];
     laptop.write("p/Dockerfile", "FROM sample-web:1\nVOLUME /declared");
     laptop.write(

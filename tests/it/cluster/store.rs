@@ -296,7 +296,7 @@ fn every_acknowledged_put_survives_a_kill() {
         let mut child = Command::new(std::env::current_exe().expect("this test"))
             .args([
                 "--exact",
-                "store::every_acknowledged_put_survives_a_kill",
+                "cluster::store::every_acknowledged_put_survives_a_kill",
                 "--nocapture",
             ])
             .env(CHILD_ENV_VAR, dir.path())

@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::access::{call, token};
+use super::access::{call, token};
 use crate::support::daemon::{Daemon, exchange, request};
 use crate::support::maelctl::{address, command};
 use crate::support::workstation::Workstation;

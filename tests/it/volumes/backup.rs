@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::cron;
+use crate::sources::cron;
 use crate::support::cluster::{Cluster, count};
 use crate::support::daemon::{Daemon, Ports, binary};
 use crate::support::maelctl::{code_and_text, maelctl_with_input};

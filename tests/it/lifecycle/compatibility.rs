@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use crate::support::daemon::{Daemon, binary};
 use crate::support::maelctl::expect;
 
-const RELEASES: &[&str] = &[include_str!("../compatibility/0.1.0/disk.txt")];
+const RELEASES: &[&str] = &[include_str!("../../compatibility/0.1.0/disk.txt")];
 
 /// The inverse of `dump` in `tests/compatibility/record.py`.
 fn unpack(dump: &str) -> TempDir {

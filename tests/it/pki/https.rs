@@ -11,8 +11,8 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::access::{call, token};
-use crate::doctor::until_diagnosed;
+use crate::api::access::{call, token};
+use crate::monitor::doctor::until_diagnosed;
 use crate::proxy::harness::Topology;
 use crate::support::cluster::{Cluster, index_of};
 use crate::support::daemon::{Daemon, NetworkLocation, Ports, free_port};
@@ -23,7 +23,7 @@ use crate::support::sample;
 use crate::support::successor::SuccessorProcess;
 
 #[expect(clippy::duplicate_mod, reason = "the same must hold over TLS")]
-#[path = "proxy/cases/mod.rs"]
+#[path = "../proxy/cases/mod.rs"]
 mod cases;
 
 const TOPOLOGY: Topology = Topology::Tls;
@@ -693,7 +693,7 @@ fn lego_recipe_renews_a_wildcard_with_a_token_for_only_that_name() {
     );
     fs::write(testbed.file("provider"), provider).expect("written");
     fs::set_permissions(testbed.file("provider"), fs::Permissions::from_mode(0o755)).expect("set");
-    let mut blocks = include_str!("../../docs/guides/ingress.md").split("```");
+    let mut blocks = include_str!("../../../docs/guides/ingress.md").split("```");
     let flags = format!(
         "exec --dns.disable-cp --dns.resolvers 127.0.0.1:{dns} --server https://127.0.0.1:{acme}/dir"
     );

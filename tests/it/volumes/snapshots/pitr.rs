@@ -62,7 +62,7 @@ async fn postgres_recovers_its_archived_commits_after_its_node_is_lost() {
         0
     );
 
-    let example = include_str!("../../../examples/postgres-pitr/compose.yaml");
+    let example = include_str!("../../../../examples/postgres-pitr/compose.yaml");
     laptop.write("compose.yaml", example);
     laptop.edit("compose.yaml", "build: .", &format!("image: {IMAGE}"));
     // Docker looks for a user name in the image, not in the mounted /etc/passwd.
@@ -74,7 +74,7 @@ async fn postgres_recovers_its_archived_commits_after_its_node_is_lost() {
     );
     laptop.write(
         "start.sh",
-        include_str!("../../../examples/postgres-pitr/start.sh"),
+        include_str!("../../../../examples/postgres-pitr/start.sh"),
     );
     let credentials = CREDENTIALS
         .map(|(name, value)| format!("{name}={value}\n"))

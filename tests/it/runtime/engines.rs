@@ -143,7 +143,7 @@ fn registry_wins_over_a_local_build_and_its_outage_changes_nothing() {
 fn runtime_contract_holds_with_the_classic_store() {
     let machines = DockerHosts::with_stores("classic", &[Store::Classic]);
     let mut tests = Command::new(std::env::current_exe().expect("own path"));
-    tests.args(["--ignored", "runtime_docker::", "--test-threads=1"]);
+    tests.args(["--ignored", "runtime::docker::", "--test-threads=1"]);
     // The host has no DNS server to say that the registry's name does not exist.
     tests.args(["--skip", "whose_registry_cannot_be_reached"]);
     tests.env("DOCKER_HOST", machines.engines[0].host());

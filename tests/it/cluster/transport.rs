@@ -1109,7 +1109,7 @@ impl PeerProcess {
         let mut process = std::process::Command::new(std::env::current_exe().expect("this test"))
             .args([
                 "--exact",
-                "transport::a_killed_process_is_detected_by_the_next_packet_to_it",
+                "cluster::transport::a_killed_process_is_detected_by_the_next_packet_to_it",
                 "--nocapture",
             ])
             .env(CHILD_ENV_VAR, format!("{port} {number}"))

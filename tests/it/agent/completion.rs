@@ -1,0 +1,188 @@
+//! Completion and readiness of Compose services.
+
+use std::net::TcpStream;
+use std::time::Duration;
+
+use crate::releases::compose::laptop;
+use crate::support::daemon::{Daemon, consistently};
+use crate::support::machines::DockerHosts;
+use crate::support::workstation::assert_has;
+
+fn completed(node: &Daemon, service: &str) -> u64 {
+    let view = node.get_json(&format!("/v1/components/p-{service}"));
+    view["completed"].as_u64().unwrap_or(0)
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn service_that_exits_with_0_runs_once_per_revision() {
+    let machines = DockerHosts::start("completes", 2);
+    let (mut cluster, laptop) = (machines.cluster(), laptop());
+    laptop.write("out/runs", "");
+    let file = format!(
+        "name: p
+x-base: &base {{image: 'sample-web:1', volumes: ['{}:/out']}}
+services:
+  once: {{<<: *base, command: sh -c 'echo once >>/out/runs', ports: ['80:8080'], environment: [TOKEN=one]}}
+  pair: {{<<: *base, command: sh -c 'mkdir /out/first || sleep 2; echo pair >>/out/runs', scale: 2}}
+",
+        laptop.path("out").display()
+    );
+    laptop.write("project/compose.yaml", &file);
+    let runs = || {
+        let text = std::fs::read_to_string(laptop.path("out/runs")).expect("a file");
+        ["once", "pair"].map(|name| text.matches(name).count())
+    };
+    let apply = "deploy -f project/compose.yaml --allow all";
+    let node = &cluster.nodes[0];
+    assert_has(&laptop.expect(0, node, apply), &["completed"]);
+    node.until("both replicas complete", || completed(node, "pair") == 2);
+    assert_has(
+        &laptop.expect(0, node, apply),
+        &["no changes", "p-once has completed"],
+    );
+    assert_eq!(runs(), [1, 2]);
+    laptop.edit("project/compose.yaml", "echo once", "echo newer");
+    laptop.expect(0, node, apply);
+    laptop.expect(0, node, "rollback p --yes");
+    assert_eq!(runs(), [1, 2], "a rollback repeats nothing");
+    laptop.edit("project/compose.yaml", "echo newer", "echo once");
+    laptop.edit("project/compose.yaml", "TOKEN=one", "TOKEN=two");
+    for (command, count) in [
+        (apply, 2),
+        ("start p-once", 3),
+        ("restart p-once --wait", 4),
+    ] {
+        laptop.expect(0, node, command);
+        cluster.until(command, || {
+            runs() == [count, 2]
+                && cluster
+                    .nodes
+                    .iter()
+                    .all(|node| completed(node, "once") == 1)
+        });
+    }
+    for index in 0..2 {
+        let stopped = cluster.kill_9(index);
+        cluster.start_again(index, stopped);
+    }
+    cluster.all_alive();
+    consistently(Duration::from_secs(3), "nothing runs again", || {
+        runs() == [4, 2]
+    });
+    assert_has(
+        &laptop.expect(0, &cluster.nodes[0], "comp ls"),
+        &["completed"],
+    );
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn only_an_exit_without_a_signal_is_a_completion() {
+    let mut machines = DockerHosts::start("signaled", 1);
+    let (mut cluster, laptop) = (machines.cluster(), laptop());
+    laptop.write("out/keep", "");
+    let file = format!(
+        "name: p
+services:
+  web:
+    image: sample-web:1
+    command: sh -c 'trap \"exit 0\" TERM; httpd -p 8080; until test -e /out/end; do sleep 0.1; done; echo >>/out/end'
+    expose: [8080]
+    volumes: ['{}:/out']
+",
+        laptop.path("out").display()
+    );
+    laptop.write("project/compose.yaml", &file);
+    laptop.expect(
+        0,
+        &cluster.nodes[0],
+        "deploy -f project/compose.yaml --allow all",
+    );
+    let mut seen = Vec::new();
+    let mut next_container = |node: &Daemon| {
+        node.until("a new instance is ready", || {
+            let ready = node
+                .instances()
+                .into_iter()
+                .find(|one| one["state"] == "ready");
+            let handle = ready.and_then(|one| Some(one["handle"].as_str()?.to_owned()));
+            let new = handle.filter(|handle| !seen.contains(handle));
+            seen.extend(new.clone());
+            new.is_some()
+        });
+        format!("/containers/{}", seen.last().expect("a container"))
+    };
+    let engine = &mut machines.engines[0];
+
+    engine.call("POST", &(next_container(&cluster.nodes[0]) + "/stop"), None);
+
+    let container = next_container(&cluster.nodes[0]);
+    let stopped = cluster.kill_9(0);
+    engine.call("POST", &(container + "/stop"), None);
+    cluster.start_again(0, stopped);
+
+    next_container(&cluster.nodes[0]);
+    engine.stop();
+    engine.begin().expect("Docker restarts");
+
+    let container = next_container(&cluster.nodes[0]);
+    let stopped = cluster.kill_9(0);
+    laptop.write("out/end", "");
+    engine.call("POST", &(container + "/wait"), None);
+    cluster.start_again(0, stopped);
+    cluster.until("it has completed", || {
+        completed(&cluster.nodes[0], "web") == 1
+    });
+    assert_eq!(
+        std::fs::read(laptop.path("out/end")).expect("a file"),
+        b"\n"
+    );
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn idle_port_fails_a_release_only_if_it_was_open_before() {
+    let machines = DockerHosts::start("idle-port", 1);
+    let (cluster, laptop) = (machines.cluster(), laptop());
+    let node = &cluster.nodes[0];
+    let file = "name: p
+services:
+  web: {image: 'sample-web:1', command: httpd -f -p 8080 -h /etc, ports: ['3000:3000', '8081:8080'], init: true, x-maelstrom: {http: {port: 3000}}}
+";
+    laptop.write("compose.yaml", file);
+    laptop.expect(0, node, "deploy");
+
+    assert!(TcpStream::connect((machines.hosts.site(0).host, 8081)).is_ok());
+    assert_eq!(node.ask("p.localhost", "/passwd").0, 502);
+    laptop.edit("compose.yaml", "-p 8080", "-p 3000");
+    laptop.edit("compose.yaml", "{http:", "{start_timeout: 2s, http:");
+    assert_has(
+        &laptop.expect(1, node, "deploy"),
+        &["nothing is listening on port 8080"],
+    );
+}
+
+#[test]
+#[ignore = "requires root and dockerd"]
+fn release_explains_why_services_are_not_ready() {
+    let machines = DockerHosts::start("not-ready", 1);
+    let (cluster, laptop) = (machines.cluster(), laptop());
+    let node = &cluster.nodes[0];
+    let file = "name: p
+services:
+  check: {image: 'sample-web:1', expose: [8080], healthcheck: {test: 'curl -u ${PASSWORD} localhost'}}
+  port: {image: 'sample-web:1', ports: ['80:80']}
+";
+    laptop.write("compose.yaml", file);
+    laptop.write(".env", "PASSWORD=hunter2hunter2");
+    laptop.expect(0, node, "deploy --detach --host p.test");
+    node.until("both causes are shown", || {
+        let (_, text) = laptop.run(node, "project show p");
+        assert!(
+            !text.contains("hunter2") && !text.contains("--port"),
+            "{text}"
+        );
+        text.contains("curl: not found") && text.contains("8080 as the container port in `ports`")
+    });
+}

@@ -1,0 +1,4 @@
+//! Certificates and keys.
+
+mod https;
+mod rotation;

@@ -1,0 +1,12 @@
+//! Releases of projects and components, and what they are made from.
+
+pub(crate) mod compose;
+mod compose_parity;
+mod deploys;
+mod previews;
+mod projects;
+mod rollout;
+mod shop;
+mod source_deploys;
+mod takeover;
+mod week;

@@ -1,0 +1,6 @@
+//! The runtimes and the supervisor, without a cluster.
+
+mod docker;
+mod engines;
+mod process;
+pub(crate) mod supervisor;
