@@ -23,12 +23,14 @@ use tokio_util::task::TaskTracker;
 
 use crate::base::id::InstanceId;
 use crate::base::time::Mono;
+use crate::model::Component;
 use crate::model::component::Kind;
 use crate::model::failure::Failure;
 use crate::placement::dispatch::{DispatchScope, DispatchState};
 use crate::proxy::admission::Admission;
 use crate::proxy::affinity::StickySession;
 use crate::proxy::body::{Body, Payload};
+use crate::proxy::components::LiveComponent;
 use crate::proxy::deliver::DeliveryOutcome;
 use crate::proxy::headers::{self, ForwardingInfo};
 use crate::proxy::hop::PeerStreamOpener;
@@ -242,21 +244,11 @@ impl Forwarder {
         origin: &Origin,
         limit: Option<Duration>,
     ) -> Result<(Response<Body>, Timing), Failure> {
-        let Some(live) = &target.live else {
-            return Err(Failure::NoComponent(target.component.clone()));
-        };
+        let live = live_component(target, origin)?;
         let component = &live.0;
-        if component.overrides.is_stopped {
-            let failure = Failure::Stopped(component.name.clone());
-            if !origin.is_internal() {
-                outcome::record_failure(&live.1, &failure);
-                outcome::count_failure(&live.1, &failure, Duration::ZERO);
-            }
-            return Err(failure);
-        }
         // Exempt gRPC from the body size limit: streams may have any length, and gRPC servers limit
         // each message instead.
-        let is_grpc = headers::is_grpc(request.headers()) && request.version() == Version::HTTP_2;
+        let is_grpc = request.version() == Version::HTTP_2 && headers::is_grpc(request.headers());
         let max_body = component.max_body.filter(|_| !is_grpc);
         let too_large = |limit| {
             let component = component.name.clone();
@@ -272,48 +264,20 @@ impl Forwarder {
         let (mut parts, payload) = request.into_parts();
         let protocol = headers::upgrade(&parts);
         let upgrade = protocol.is_some().then_some(on_upgrade);
-        let (request_id, trace) = headers::ids(self.admission.random());
-        let info = ForwardingInfo {
-            origin,
-            component: &component.name,
-            request_id: request_id.clone(),
-            upgrade: protocol,
-        };
-        headers::to_instance(&mut parts, &info);
-        headers::set_route(&mut parts, target);
-        if let Some(host) = &target.upstream_tls
-            && let Ok(host) = HeaderValue::from_str(host)
-        {
-            parts.headers.insert(upstream_tls::HEADER, host);
-        }
-        if component.kind == Kind::Function {
-            headers::set_client_ip(&mut parts.headers, &self.options.trusted_proxies);
-        }
-        headers::trace(&mut parts.headers, trace);
+        let request_id = self.rewrite_headers(&mut parts, target, component, origin, protocol);
         let mut sticky = StickySession::of(&mut parts, component);
         // A session must not keep its client on a broken instance.
-        sticky
-            .instance
-            .take_if(|id| live.1.outliers().iter().any(|one| one.instance == *id));
+        sticky.instance.take_if(|id| {
+            let outliers = live.1.outliers();
+            outliers.iter().any(|outlier| outlier.instance == *id)
+        });
         address(&mut parts, target.strip.as_deref(), is_grpc);
-        if !is_grpc && !payload.is_end_stream() && payload.size_hint().exact().is_none() {
-            // Set `Transfer-Encoding: chunked` explicitly, or hyper's client would drop the body of
-            // a GET.
-            parts.headers.insert(
-                http::header::TRANSFER_ENCODING,
-                HeaderValue::from_static("chunked"),
-            );
+        if !is_grpc {
+            declare_chunked(&mut parts.headers, &payload);
         }
         let request = Request::from_parts(parts, payload);
         let limit = limit.unwrap_or(component.request_timeout);
-        let dispatch = &mut if origin.is_call() {
-            // The service mesh names the replica whose address the caller used.
-            let replica = request.extensions().get::<InstanceId>();
-            DispatchState::call(component)
-                .returning_to(replica.or(sticky.instance.as_ref()).cloned())
-        } else {
-            DispatchState::new(DispatchScope::Cluster, sticky.instance.clone())
-        };
+        let dispatch = &mut dispatch_state(component, origin, &request, &sticky);
         let (mut delivery, mut sender) = self.prepare(live, target.port, limit, &request, dispatch);
         let is_client_request =
             component.kind == Kind::Service && !is_grpc && !origin.is_internal();
@@ -351,6 +315,76 @@ impl Forwarder {
             sticky.mark(&mut response, &timing.instance);
         }
         Ok((response, timing))
+    }
+
+    /// Turns the client's headers into those for the instance. Returns the new request ID.
+    fn rewrite_headers(
+        &self,
+        parts: &mut request::Parts,
+        target: &RouteTarget,
+        component: &Component,
+        origin: &Origin,
+        upgrade: Option<HeaderValue>,
+    ) -> HeaderValue {
+        let (request_id, trace) = headers::ids(self.admission.random());
+        let info = ForwardingInfo {
+            origin,
+            component: &component.name,
+            request_id,
+            upgrade,
+        };
+        headers::to_instance(parts, &info);
+        headers::set_route(parts, target);
+        if component.kind == Kind::Function {
+            headers::set_client_ip(&mut parts.headers, &self.options.trusted_proxies);
+        }
+        headers::trace(&mut parts.headers, trace);
+        info.request_id
+    }
+}
+
+/// The target's component, unless it is missing or stopped.
+fn live_component<'a>(
+    target: &'a RouteTarget,
+    origin: &Origin,
+) -> Result<&'a LiveComponent, Failure> {
+    let Some(live) = &target.live else {
+        return Err(Failure::NoComponent(target.component.clone()));
+    };
+    if live.0.overrides.is_stopped {
+        let failure = Failure::Stopped(live.0.name.clone());
+        if !origin.is_internal() {
+            outcome::record_failure(&live.1, &failure);
+            outcome::count_failure(&live.1, &failure, Duration::ZERO);
+        }
+        return Err(failure);
+    }
+    Ok(live)
+}
+
+/// Sets `Transfer-Encoding: chunked` for a body of unknown length, or hyper's client would drop the
+/// body of a GET.
+fn declare_chunked(headers: &mut HeaderMap, payload: &Payload) {
+    if !payload.is_end_stream() && payload.size_hint().exact().is_none() {
+        headers.insert(
+            http::header::TRANSFER_ENCODING,
+            HeaderValue::from_static("chunked"),
+        );
+    }
+}
+
+fn dispatch_state(
+    component: &Component,
+    origin: &Origin,
+    request: &Request<Payload>,
+    sticky: &StickySession,
+) -> DispatchState {
+    if origin.is_call() {
+        // The service mesh names the replica whose address the caller used.
+        let replica = request.extensions().get::<InstanceId>();
+        DispatchState::call(component).returning_to(replica.or(sticky.instance.as_ref()).cloned())
+    } else {
+        DispatchState::new(DispatchScope::Cluster, sticky.instance.clone())
     }
 }
 

@@ -13,6 +13,7 @@ use http::{Method, Version, request, response};
 use crate::base::id::ComponentName;
 use crate::proxy::origin::{HeaderKind, Origin, TrustedProxies, header_kind};
 use crate::proxy::router::RouteTarget;
+use crate::proxy::upstream_tls;
 
 /// The id of the request, sent to the instance and back to the client.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("maelstrom-request-id");
@@ -194,18 +195,20 @@ pub(crate) fn set_client_ip(headers: &mut HeaderMap, proxies: &TrustedProxies) {
     }
 }
 
-/// Sets the headers that describe a template route. Call after [`to_instance`], which removes the
-/// client's.
+/// Sets the headers that describe a route's template and upstream TLS. Call after [`to_instance`],
+/// which removes the client's.
 pub(crate) fn set_route(parts: &mut request::Parts, target: &RouteTarget) {
-    let Some(template) = &target.template else {
-        return;
-    };
-    let route = format!("{} {}", template.method, template.path);
-    let parameters = serde_json::Value::from_iter(template.parameters(parts.uri.path()));
-    for (name, value) in [(ROUTE, route), (PATH_PARAMETERS, parameters.to_string())] {
-        if let Ok(value) = HeaderValue::try_from(value) {
-            parts.headers.insert(name, value);
+    if let Some(template) = &target.template {
+        let route = format!("{} {}", template.method, template.path);
+        let parameters = serde_json::Value::from_iter(template.parameters(parts.uri.path()));
+        for (name, value) in [(ROUTE, route), (PATH_PARAMETERS, parameters.to_string())] {
+            if let Ok(value) = HeaderValue::try_from(value) {
+                parts.headers.insert(name, value);
+            }
         }
+    }
+    if let Some(Ok(host)) = target.upstream_tls.as_ref().map(HeaderValue::try_from) {
+        parts.headers.insert(upstream_tls::HEADER, host);
     }
 }
 

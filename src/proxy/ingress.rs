@@ -268,20 +268,6 @@ impl Routes {
     fn has_exact_route(&self, host: &str, path: &str) -> bool {
         matches!(self, Self::Table(table) if table.load().has_exact_route(host, path))
     }
-
-    /// Delegates to [`Table::other_policies`]. Service mesh routes have no policies.
-    fn other_policies(
-        &self,
-        target: &RouteTarget,
-        method: Option<&str>,
-        host: &str,
-        path: &str,
-    ) -> Vec<Arc<RouteTarget>> {
-        match self {
-            Self::Table(table) => table.load().other_policies(target, method, host, path),
-            Self::Mesh(_) => Vec::new(),
-        }
-    }
 }
 
 #[derive(Debug)]

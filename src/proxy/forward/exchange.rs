@@ -3,7 +3,8 @@
 //!
 //! The caller handles deadlines and retries.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response};
@@ -16,6 +17,7 @@ use crate::model::Component;
 use crate::proxy::admission::{Admission, Permit};
 use crate::proxy::body::{Payload, UploadProgress};
 use crate::proxy::headers;
+use crate::proxy::pool::InstancePool;
 use crate::proxy::retry::AttemptError;
 use crate::proxy::upstream::{ConnectError, Upstream, UpstreamAddress, UpstreamHandle};
 use crate::supervisor::SECRET_HEADER;
@@ -43,11 +45,7 @@ impl HttpSender<'_> {
         if self.is_grpc {
             return Box::pin(self.over_http2(permit, request)).await;
         }
-        let limit = if permit.endpoint().in_flight() > component.nominal_concurrency().get() {
-            OVERLOAD_CONNECT_TIMEOUT
-        } else {
-            self.forwarder.options.connect_timeout
-        };
+        let limit = self.connect_timeout(component, permit);
         let (admission, to) = (&*self.forwarder.admission, self.destination(permit));
         let instance = &permit.endpoint().instance;
         // On the host network, any other port may belong to someone else.
@@ -90,17 +88,11 @@ impl HttpSender<'_> {
                 start,
             };
             let response = {
-                let mut response = pin!(guard.upstream.exchange(request));
+                let response = pin!(guard.upstream.exchange(request));
                 if reused || !pool.may_be_serial() {
                     response.await
                 } else {
-                    match tokio::time::timeout(SERIAL_SERVER_THRESHOLD, response.as_mut()).await {
-                        Ok(response) => response,
-                        Err(_) => {
-                            let _pause_guard = pool.pause();
-                            response.await
-                        }
-                    }
+                    await_maybe_serial(&pool, response).await
                 }
             };
             guard.start = None;
@@ -124,7 +116,6 @@ impl HttpSender<'_> {
                 }
                 Err(error) => error,
             };
-            let reason = with_causes(error.error());
             match error.take_message() {
                 // The instance closed this pooled connection while it was idle. Retry on a new
                 // connection, which shows whether the instance is alive.
@@ -135,23 +126,27 @@ impl HttpSender<'_> {
                     }
                     (request, started) = (unsent, admission.now());
                 }
-                Some(unsent) => {
-                    admission.suspect(instance, &reason);
-                    return Err(AttemptError::Unsent(Box::new(unsent), reason));
-                }
-                None => {
-                    if !reused
-                        && self
-                            .progress
-                            .as_deref()
-                            .is_none_or(|progress| !progress.failed())
-                    {
+                unsent => {
+                    let reason = with_causes(error.error());
+                    if !reused && (unsent.is_some() || !self.has_upload_failed()) {
                         admission.suspect(instance, &reason);
                     }
-                    return Err(AttemptError::Lost(reason));
+                    return Err(unsent_or_lost(unsent, reason));
                 }
             }
         }
+    }
+
+    fn connect_timeout(&self, component: &Component, permit: &Permit) -> Duration {
+        if permit.endpoint().in_flight() > component.nominal_concurrency().get() {
+            OVERLOAD_CONNECT_TIMEOUT
+        } else {
+            self.forwarder.options.connect_timeout
+        }
+    }
+
+    fn has_upload_failed(&self) -> bool {
+        self.progress.as_deref().is_some_and(UploadProgress::failed)
     }
 
     fn destination(&self, permit: &Permit) -> UpstreamAddress {
@@ -193,12 +188,31 @@ impl HttpSender<'_> {
                     "{} (for gRPC, the instance must serve HTTP/2 without TLS, unless the route sets `upstream_tls`)",
                     with_causes(error.error())
                 );
-                Err(match error.take_message() {
-                    Some(unsent) => AttemptError::Unsent(Box::new(unsent), reason),
-                    None => AttemptError::Lost(reason),
-                })
+                Err(unsent_or_lost(error.take_message(), reason))
             }
         }
+    }
+}
+
+/// Awaits the response on a new connection. If it is late, closes the idle connections, for which a
+/// serial server may be waiting.
+async fn await_maybe_serial<F: Future>(
+    pool: &Arc<InstancePool>,
+    mut response: Pin<&mut F>,
+) -> F::Output {
+    match tokio::time::timeout(SERIAL_SERVER_THRESHOLD, response.as_mut()).await {
+        Ok(response) => response,
+        Err(_) => {
+            let _pause_guard = pool.pause();
+            response.await
+        }
+    }
+}
+
+fn unsent_or_lost(unsent: Option<Request<Payload>>, reason: String) -> AttemptError {
+    match unsent {
+        Some(unsent) => AttemptError::Unsent(Box::new(unsent), reason),
+        None => AttemptError::Lost(reason),
     }
 }
 

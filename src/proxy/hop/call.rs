@@ -93,31 +93,8 @@ impl HopRequest<'_> {
                 };
             }
         };
-        let (mut parts, payload) = request.into_parts();
-        if let Some(length) = payload
-            .size_hint()
-            .exact()
-            .filter(|length| *length > 0 && !self.is_grpc)
-        {
-            // Pass the body length in a header, because the peer cannot infer it from the frames.
-            parts
-                .headers
-                .entry(http::header::CONTENT_LENGTH)
-                .or_insert_with(|| length.into());
-        }
-        let head = RequestHead {
-            component: self.component.clone(),
-            instance: self.instance,
-            port: self.port,
-            is_tcp: self.is_tcp,
-            method: parts.method,
-            uri: parts.uri,
-            headers: parts.headers,
-            remaining: self.remaining,
-            is_grpc: self.is_grpc,
-            is_upgrade: self.is_upgrade,
-            has_body: !payload.is_end_stream(),
-        };
+        let is_replayable = self.is_replayable;
+        let (head, payload) = self.split(request);
         let PeerStream { mut send, receive } = stream;
         let mut buf = BytesMut::with_capacity(HEAD_BUFFER_CAPACITY);
         head.put(&mut buf);
@@ -137,7 +114,7 @@ impl HopRequest<'_> {
         loop {
             // A dead peer may appear alive and connected for a few seconds. A retryable request
             // fails over without waiting for that.
-            let may_fail_over = self.is_replayable || (head.has_body && payload.is_some());
+            let may_fail_over = is_replayable || (head.has_body && payload.is_some());
             let frame = tokio::select! {
                 biased;
                 frame = frames.next() => frame,
@@ -196,6 +173,36 @@ impl HopRequest<'_> {
                 Some(_) | None => HopOutcome::Lost(reason),
             };
         }
+    }
+
+    /// Splits a request into the head for the peer and the body.
+    fn split(self, request: Request<Payload>) -> (RequestHead, Payload) {
+        let (mut parts, payload) = request.into_parts();
+        if let Some(length) = payload
+            .size_hint()
+            .exact()
+            .filter(|length| *length > 0 && !self.is_grpc)
+        {
+            // Pass the body length in a header, because the peer cannot infer it from the frames.
+            parts
+                .headers
+                .entry(http::header::CONTENT_LENGTH)
+                .or_insert_with(|| length.into());
+        }
+        let head = RequestHead {
+            component: self.component.clone(),
+            instance: self.instance,
+            port: self.port,
+            is_tcp: self.is_tcp,
+            method: parts.method,
+            uri: parts.uri,
+            headers: parts.headers,
+            remaining: self.remaining,
+            is_grpc: self.is_grpc,
+            is_upgrade: self.is_upgrade,
+            has_body: !payload.is_end_stream(),
+        };
+        (head, payload)
     }
 }
 

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderValue, Request, StatusCode, header};
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::{HttpService, service_fn};
@@ -80,6 +80,18 @@ impl Connection {
             slot
         };
         (count > 0).then(|| (0..count).map(take).collect())
+    }
+
+    /// Marks the last response of an HTTP/1 connection.
+    fn announce_close(&self, response: &mut Response<Body>) {
+        if let Some(head) = &self.head
+            && response.status() != StatusCode::SWITCHING_PROTOCOLS
+            && (self.closing.is_cancelled() || head.should_end())
+        {
+            response
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
     }
 }
 
@@ -174,15 +186,7 @@ pub(super) async fn serve<S: Stream>(
         let slots = connection.acquire_request_slots(&request, &usage);
         async move {
             let mut response = request::handle_request(&connection, request).await;
-            let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-            let is_last = |head: &Arc<ClientStreamState>| {
-                connection.closing.is_cancelled() || head.should_end()
-            };
-            if !switched && connection.head.as_ref().is_some_and(is_last) {
-                response
-                    .headers_mut()
-                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
-            }
+            connection.announce_close(&mut response);
             Ok::<_, Infallible>(response.map(|body| body.keep(active, slots)))
         }
     });

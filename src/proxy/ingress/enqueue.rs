@@ -11,7 +11,7 @@ use super::error_response::RequestRejection;
 use crate::proxy::deferred::{DeferredRequest, EnqueueError, REQUEST_MAX};
 use crate::proxy::headers::{self, ForwardingInfo};
 use crate::proxy::router::RouteTarget;
-use crate::proxy::{Body, Payload, forward, upstream_tls};
+use crate::proxy::{Body, Payload, forward};
 
 /// Enqueues a request that has passed the access policies.
 pub(super) async fn enqueue(
@@ -59,9 +59,6 @@ pub(super) async fn enqueue(
     headers::to_instance(&mut parts, &info);
     headers::set_route(&mut parts, target);
     forward::address(&mut parts, target.strip.as_deref(), false);
-    if let Some(Ok(host)) = target.upstream_tls.as_ref().map(HeaderValue::try_from) {
-        parts.headers.insert(upstream_tls::HEADER, host);
-    }
     let (reserved, ordinary): (Vec<_>, Vec<_>) = parts
         .headers
         .iter()

@@ -98,6 +98,7 @@ fn subrequest(
     headers::join_cookies(head);
     // Another spelling of the host must not select another rule of the auth server.
     let host = host(request)
+        .unwrap_or_default()
         .trim_end_matches('.')
         .replace(".:", ":")
         .to_ascii_lowercase();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use http::uri::Authority;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
 };
@@ -33,86 +34,53 @@ const HOLD_CHECK: Duration = Duration::from_millis(50);
 /// for HTTP/2 (a single chunk).
 const UNBUFFERED_RESPONSE_MAX: (u64, u64) = (64 << 10, 4 << 10);
 
+/// Takes a request through all steps of the ingress. The rare asynchronous steps are boxed, so that
+/// they do not enlarge the future of every request.
 pub(super) async fn handle_request(
     connection: &Connection,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    let (server, head) = (&*connection.server, connection.head.as_ref());
+    let (server, head) = (&*connection.server, connection.head.as_deref());
     let format = ErrorFormat::of(request.headers());
-    let (parts, body) = request.into_parts();
-    let payload = Payload::incoming(body, &parts);
-    let mut request = Request::from_parts(parts, payload);
-    if let Some(activity) = head {
-        let length = request.body().size_hint().exact();
-        let length = length.filter(|_| !headers::expects_continue(request.headers()));
-        activity.uploads(request.body().progress(), length);
-    }
-    if let Err(rejection) = check(&request, head.map(|activity| &**activity)) {
-        return error_response::rejected(rejection, &format, head.is_some());
-    }
-    if let Some(response) = builtin_response(connection, &request) {
+    let mut request = track_upload(request, head);
+    let host = match check(&request, head) {
+        Ok(host) => host,
+        Err(rejection) => return error_response::rejected(rejection, &format, head.is_some()),
+    };
+    if let Some(response) = builtin_response(connection, &request, host, &format) {
         return response;
     }
+
     let client = connection.client(&request);
-    let Some(mut target) = route(server, &request, client) else {
-        return unrouted(server, &request, client, &format);
+    let Some(mut target) = route(server, &request, host, client) else {
+        return unrouted(server, &request, host, client, &format);
     };
-    // The access log entry is boxed, so that it does not enlarge the future of every request.
-    let mut access = None;
-    let component = target.live.as_ref().map(|live| &*live.0);
-    if let Some(format) = component.and_then(|component| component.access_log) {
-        let log = (&target.component, format);
-        let client = server.edge.as_ref().map(|_| client);
-        access = AccessLogEntry::begin(&server.options, log, client, &request, host(&request));
-    }
+    let access = begin_access_log(server, &target, &request, host, client);
+    let others = other_policies(server, &target, &request, host);
+    let negotiated = negotiate(&target, &others, &request);
+
     let is_grpc = format.is_grpc() && head.is_none();
-    let is_buffered = component.is_some_and(|component| component.buffer) && !is_grpc;
-    let edge = server.edge.as_ref().map(|edge| (edge, client));
-    // Holds a response if the ingress answers the request itself.
-    let mut admitted = Ok(None);
-    let (mut origin, mut accepts_gzip, mut is_aliased) = (None, false, false);
-    if let Routes::Mesh(route) = &server.routes
-        && let Some(instance) = &route.instance
-    {
-        request.extensions_mut().insert(instance.clone());
-    }
-    if let Some((edge, client)) = edge {
-        let others = other_policies(server, &target, &request);
-        let has_body = is_buffered && !request.body().is_end_stream();
-        if let Some(options) = &target.options {
-            is_aliased = !others.is_empty();
-            accepts_gzip = options.compress && compression::is_accepted(&request);
-            if others.iter().all(|alias| cors::extends_to(options, alias)) {
-                origin = request.headers().get(header::ORIGIN).cloned();
-            }
+    let is_buffered = target.live.as_ref().is_some_and(|live| live.0.buffer) && !is_grpc;
+    let has_body = is_buffered && !request.body().is_end_stream();
+    let admitted = match &server.edge {
+        Some(edge) if has_policy(&target, &others) || has_body => {
+            let routes = (&mut target, others);
+            let request = &mut request;
+            Box::pin(admit(connection, edge, routes, client, has_body, request)).await
         }
-        if target.guards.is_some() || target.options.is_some() || !others.is_empty() || has_body {
-            let guarded = (&mut target, others);
-            admitted = Box::pin(admit(
-                connection,
-                edge,
-                guarded,
-                client,
-                has_body,
-                &mut request,
-            ))
-            .await;
-        }
-    }
+        Some(_) | None => Ok(None),
+    };
+
     let mut response = match admitted {
         Err(rejection) => reject(rejection, &target, &format, head.is_some()),
         Ok(Some(response)) => *response,
-        Ok(None)
-            if target.options.as_ref().is_some_and(|route| route.is_async)
-                && target.live.is_some() =>
-        {
+        Ok(None) if is_async(&target) => {
             let accepted = Box::pin(enqueue(connection, &target, client, request)).await;
             accepted.unwrap_or_else(|rejection| reject(rejection, &target, &format, head.is_some()))
         }
         Ok(None) => {
-            if let Some(activity) = head.filter(|_| request.version() == Version::HTTP_11) {
-                pass_hints(&mut request, Arc::clone(activity));
-            }
+            name_replica(server, &mut request);
+            pass_hints(connection, &mut request);
             let forwarded = server
                 .forwarder
                 .forward(&target, request, &connection.origin)
@@ -120,16 +88,19 @@ pub(super) async fn handle_request(
             forwarded.unwrap_or_else(|failure| server.failed(&failure, &format))
         }
     };
-    if let (Some(options), Some((edge, _))) = (&target.options, edge) {
+
+    if let (Some(options), Some(edge)) = (&target.options, &server.edge) {
         let headers = response.headers_mut();
-        set_headers(&options.response_headers, is_aliased, headers);
-        cors::apply(options, origin, headers);
+        set_headers(&options.response_headers, negotiated.is_aliased, headers);
+        cors::apply(options, negotiated.origin, headers);
         if options.compress {
-            edge.compressor.apply(accepts_gzip, &mut response);
+            edge.compressor
+                .apply(negotiated.accepts_gzip, &mut response);
         }
     }
-    if let Some((edge, client)) =
-        edge.filter(|_| is_buffered && may_wait_for_client(&response, head))
+    if let Some(edge) = &server.edge
+        && is_buffered
+        && may_wait_for_client(&response, head)
     {
         edge.buffers
             .watch_response(response.body_mut(), client.into());
@@ -141,6 +112,75 @@ pub(super) async fn handle_request(
         access.follow(&mut response);
     }
     response
+}
+
+/// Wraps the body, so that an HTTP/1 connection knows whether all of it was read.
+fn track_upload(request: Request<Incoming>, head: Option<&ClientStreamState>) -> Request<Payload> {
+    let (parts, body) = request.into_parts();
+    let payload = Payload::incoming(body, &parts);
+    if let Some(activity) = head {
+        let length = payload.size_hint().exact();
+        let length = length.filter(|_| !headers::expects_continue(&parts.headers));
+        activity.uploads(payload.progress(), length);
+    }
+    Request::from_parts(parts, payload)
+}
+
+/// The entry is boxed, so that it does not enlarge the future of every request.
+fn begin_access_log(
+    server: &Server,
+    target: &RouteTarget,
+    request: &Request<Payload>,
+    host: &str,
+    client: IpAddr,
+) -> Option<Box<AccessLogEntry>> {
+    let log = (&target.component, target.live.as_ref()?.0.access_log?);
+    let client = server.edge.as_ref().map(|_| client);
+    AccessLogEntry::begin(&server.options, log, client, request, host)
+}
+
+/// What a route's options need from the request in order to change its response.
+#[derive(Default)]
+struct Negotiated {
+    /// The `Origin` header, if the route's CORS policy decides about it.
+    origin: Option<HeaderValue>,
+    accepts_gzip: bool,
+    /// Whether the policy of another route also covers the request.
+    is_aliased: bool,
+}
+
+fn negotiate(
+    target: &RouteTarget,
+    others: &[Arc<RouteTarget>],
+    request: &Request<Payload>,
+) -> Negotiated {
+    let Some(options) = &target.options else {
+        return Negotiated::default();
+    };
+    let has_same_cors = others.iter().all(|alias| cors::extends_to(options, alias));
+    let origin = request.headers().get(header::ORIGIN);
+    Negotiated {
+        origin: origin.filter(|_| has_same_cors).cloned(),
+        accepts_gzip: options.compress && compression::is_accepted(request),
+        is_aliased: !others.is_empty(),
+    }
+}
+
+fn has_policy(target: &RouteTarget, others: &[Arc<RouteTarget>]) -> bool {
+    target.guards.is_some() || target.options.is_some() || !others.is_empty()
+}
+
+fn is_async(target: &RouteTarget) -> bool {
+    target.options.as_ref().is_some_and(|route| route.is_async) && target.live.is_some()
+}
+
+/// Tells the forwarder which replica a service mesh call addressed.
+fn name_replica(server: &Server, request: &mut Request<Payload>) {
+    if let Routes::Mesh(route) = &server.routes
+        && let Some(instance) = &route.instance
+    {
+        request.extensions_mut().insert(instance.clone());
+    }
 }
 
 fn set_hsts(target: &RouteTarget, headers: &mut HeaderMap) {
@@ -170,19 +210,21 @@ fn set_headers(lines: &[String], is_aliased: bool, headers: &mut HeaderMap) {
 
 /// Finds the route of a request. A preflight belongs to the route of the method that it asks about,
 /// if that route has the ingress answer it.
-fn route(server: &Server, request: &Request<Payload>, client: IpAddr) -> Option<Arc<RouteTarget>> {
-    let lookup = |method: &str| {
-        server
-            .routes
-            .lookup(client, method, host(request), request.uri().path())
-    };
+fn route(
+    server: &Server,
+    request: &Request<Payload>,
+    host: &str,
+    client: IpAddr,
+) -> Option<Arc<RouteTarget>> {
+    let path = request.uri().path();
+    let lookup = |method: &str| server.routes.lookup(client, method, host, path);
     cors::requested_method(request)
         .and_then(|method| lookup(method.to_str().ok()?))
         .filter(|target| {
             target
                 .options
                 .as_ref()
-                .is_some_and(|one| !one.cors.is_empty())
+                .is_some_and(|options| !options.cors.is_empty())
         })
         .or_else(|| lookup(request.method().as_str()))
 }
@@ -192,10 +234,11 @@ fn route(server: &Server, request: &Request<Payload>, client: IpAddr) -> Option<
 fn unrouted(
     server: &Server,
     request: &Request<Payload>,
+    host: &str,
     client: IpAddr,
     format: &ErrorFormat,
 ) -> Response<Body> {
-    let (host, path) = (host(request), request.uri().path());
+    let path = request.uri().path();
     let allowed = METHODS
         .into_iter()
         .filter(|method| server.routes.lookup(client, method, host, path).is_some());
@@ -209,11 +252,16 @@ fn unrouted(
     }
 }
 
+/// See `Table::other_policies`. Service mesh routes have no policies.
 fn other_policies(
     server: &Server,
     target: &RouteTarget,
     request: &Request<Payload>,
+    host: &str,
 ) -> Vec<Arc<RouteTarget>> {
+    let Routes::Table(table) = &server.routes else {
+        return Vec::new();
+    };
     // Frameworks take `delete`, or a `POST` with an override header, for `DELETE`.
     let is_overridden = request.headers().keys().any(|name| {
         // CGI servers do not distinguish punctuation in header names.
@@ -221,16 +269,12 @@ fn other_policies(
         name.as_str().starts_with('x')
             && ["xhttpmethodoverride", "xhttpmethod", "xmethodoverride"]
                 .iter()
-                .any(|one| letters().eq(one.bytes()))
+                .any(|known| letters().eq(known.bytes()))
     });
     let method = request.method().as_str();
     let is_certain = !is_overridden && !method.bytes().any(|byte| byte.is_ascii_lowercase());
-    server.routes.other_policies(
-        target,
-        is_certain.then_some(method),
-        host(request),
-        request.uri().path(),
-    )
+    let (method, path) = (is_certain.then_some(method), request.uri().path());
+    table.load().other_policies(target, method, host, path)
 }
 
 impl Connection {
@@ -246,34 +290,25 @@ impl Connection {
 }
 
 /// Handles built-in routes: health check, ACME challenge and HTTPS redirect.
-fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Option<Response<Body>> {
+fn builtin_response(
+    connection: &Connection,
+    request: &Request<Payload>,
+    host: &str,
+    format: &ErrorFormat,
+) -> Option<Response<Body>> {
     let (server, path) = (&connection.server, request.uri().path());
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     if path == HEALTH && is_read {
-        if let (Some("tag"), Some(node)) = (request.uri().query(), server.options.node) {
-            return Some(error_response::text(super::node_tag(node)));
-        }
-        let is_draining = server.connections.closing().is_cancelled();
-        let admission = server.forwarder.admission();
-        let mut parameters = request.uri().query().unwrap_or_default().split('&');
-        let checks_cluster = parameters.any(|one| one.split('=').next() == Some("cluster"));
-        let problem = if is_draining || admission.is_drained() {
-            Some("draining\n")
-        } else if admission.is_joining() {
-            Some("joining\n")
-        } else {
-            (checks_cluster && admission.is_isolated()).then_some("isolated\n")
-        };
-        return Some(error_response::health(problem));
+        return Some(health(server, request.uri().query()));
     }
     let tls = server.options.tls.as_ref()?;
-    if let Some(proof) = tls.challenge(host(request), path).filter(|_| is_read) {
+    if let Some(proof) = tls.challenge(host, path).filter(|_| is_read) {
         return Some(error_response::text(proof));
     }
     // Whoever answers a challenge can obtain a certificate for the host, so it must not fall through
     // to a wildcard or hostless route, which may belong to another project.
-    if path.starts_with(CHALLENGE) && !server.routes.has_exact_route(host(request), path) {
-        return Some(server.failed(&Failure::NoRoute, &ErrorFormat::of(request.headers())));
+    if path.starts_with(CHALLENGE) && !server.routes.has_exact_route(host, path) {
+        return Some(server.failed(&Failure::NoRoute, format));
     }
     if !connection.redirects {
         return None;
@@ -288,7 +323,25 @@ fn builtin_response(connection: &Connection, request: &Request<Payload>) -> Opti
     }
     let target = request.uri().path_and_query().map(|target| target.as_str());
     let target = target.filter(|target| target.starts_with('/'))?;
-    error_response::redirect(&tls.secure_url(host(request), target)?)
+    error_response::redirect(&tls.secure_url(host, target)?)
+}
+
+fn health(server: &Server, query: Option<&str>) -> Response<Body> {
+    if let (Some("tag"), Some(node)) = (query, server.options.node) {
+        return error_response::text(super::node_tag(node));
+    }
+    let is_draining = server.connections.closing().is_cancelled();
+    let admission = server.forwarder.admission();
+    let mut parameters = query.unwrap_or_default().split('&');
+    let checks_cluster = parameters.any(|pair| pair.split('=').next() == Some("cluster"));
+    let problem = if is_draining || admission.is_drained() {
+        Some("draining\n")
+    } else if admission.is_joining() {
+        Some("joining\n")
+    } else {
+        (checks_cluster && admission.is_isolated()).then_some("isolated\n")
+    };
+    error_response::health(problem)
 }
 
 /// Runs the pre-dispatch steps: checks the access policies of `target` and `others`, buffers the
@@ -335,8 +388,8 @@ async fn admit(
     let is_held = |target: &RouteTarget| target.guards.as_ref().is_some_and(|guards| guards.hold);
     if is_held(target) {
         let _permit = edge.buffers.wait(client.into())?;
-        let (host, uri) = (host(request).to_owned(), request.uri().clone());
-        let method = request.method().clone();
+        let host = host(request).unwrap_or_default().to_owned();
+        let (method, uri) = (request.method().clone(), request.uri().clone());
         let released = async {
             while is_held(target) {
                 tokio::time::sleep(HOLD_CHECK).await;
@@ -350,7 +403,7 @@ async fn admit(
         let released = tokio::time::timeout(hold_timeout, released).await;
         released.ok().flatten().ok_or(RequestRejection::Held)?;
         // Check the access policy again, since it may have changed while the request was on hold.
-        let others = other_policies(server, target, request);
+        let others = other_policies(server, target, request, &host);
         let response = intercept(
             connection,
             edge,
@@ -375,7 +428,7 @@ async fn intercept(
     request: &mut Request<Payload>,
 ) -> Result<Option<Response<Body>>, RequestRejection> {
     let (server, options) = (&connection.server, target.options.as_deref());
-    let routes = Vec::from_iter(others.iter().map(|one| &**one).chain([target]));
+    let routes = Vec::from_iter(others.iter().map(|other| &**other).chain([target]));
     for route in &routes {
         policy::check_client(server, rates, route, client)?;
     }
@@ -393,7 +446,8 @@ async fn intercept(
     Ok(options
         .and_then(|options| options.redirect.as_ref())
         .map(|to| {
-            redirect::response(to, host(request), request.uri()).unwrap_or_else(|| {
+            let host = host(request).unwrap_or_default();
+            redirect::response(to, host, request.uri()).unwrap_or_else(|| {
                 server.failed(&Failure::NoRoute, &ErrorFormat::of(request.headers()))
             })
         }))
@@ -422,7 +476,11 @@ fn reject(
 }
 
 /// Sends the client each `103 Early Hints` of the instance.
-fn pass_hints(request: &mut Request<Payload>, activity: Arc<ClientStreamState>) {
+fn pass_hints(connection: &Connection, request: &mut Request<Payload>) {
+    let (Some(head), Version::HTTP_11) = (&connection.head, request.version()) else {
+        return;
+    };
+    let activity = Arc::clone(head);
     hyper::ext::on_informational(request, move |hints| {
         if hints.status() == StatusCode::EARLY_HINTS {
             let mut headers = hints.headers().clone();
@@ -433,7 +491,7 @@ fn pass_hints(request: &mut Request<Payload>, activity: Arc<ClientStreamState>) 
 }
 
 /// Whether a slow client could tie up the instance with this response. SSE streams hold no permit.
-fn may_wait_for_client(response: &Response<Body>, head: Option<&Arc<ClientStreamState>>) -> bool {
+fn may_wait_for_client(response: &Response<Body>, head: Option<&ClientStreamState>) -> bool {
     let limit = match head {
         Some(activity) if activity.is_slow.load(Ordering::Relaxed) => 0,
         Some(_) => UNBUFFERED_RESPONSE_MAX.0,
@@ -453,23 +511,26 @@ fn may_wait_for_client(response: &Response<Body>, head: Option<&Arc<ClientStream
     length.is_none_or(|length| length > limit) && !headers::is_event_stream(response.headers())
 }
 
-/// The host as the client wrote it. The authority in the request target takes precedence over the
-/// `Host` header.
-pub(super) fn host(request: &Request<Payload>) -> &str {
-    let named = request
-        .headers()
-        .get(header::HOST)
-        .and_then(|value| value.to_str().ok());
-    request
-        .uri()
-        .authority()
-        .map_or_else(|| named.unwrap_or_default(), |authority| authority.as_str())
+/// The host as the client wrote it, or `None` if it is invalid. The authority in the request target
+/// takes precedence over the `Host` header.
+pub(super) fn host(request: &Request<Payload>) -> Option<&str> {
+    let mut hosts = request.headers().get_all(header::HOST).iter();
+    let named = match (hosts.next(), hosts.next()) {
+        (Some(host), None) if valid_host(host.as_bytes()) => host.to_str().ok()?,
+        (None, None) if request.version() != Version::HTTP_11 => "",
+        _ => return None,
+    };
+    match request.uri().authority().map(Authority::as_str) {
+        Some(authority) => valid_host(authority.as_bytes()).then_some(authority),
+        None => Some(named),
+    }
 }
 
-fn check(
-    request: &Request<Payload>,
+/// Rejects a malformed or ambiguous request. Returns its [`host`].
+fn check<'a>(
+    request: &'a Request<Payload>,
     head: Option<&ClientStreamState>,
-) -> Result<(), RequestRejection> {
+) -> Result<&'a str, RequestRejection> {
     let headers = request.headers();
     // hyper enforces this limit only for HTTP/1.
     if headers.len() > headers::FIELDS_MAX {
@@ -478,20 +539,18 @@ fn check(
     // Reject transfer codings other than `chunked`, the only one that hyper decodes. The instance
     // would otherwise receive an encoded body without the header that declares the coding.
     let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
-    let is_chunked = codings
-        .next()
-        .is_none_or(|value| value.as_bytes().eq_ignore_ascii_case(b"chunked"));
-    if !is_chunked || codings.next().is_some() {
+    let coding = codings.next();
+    let is_chunked = coding.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"chunked"));
+    if (coding.is_some() && !is_chunked) || codings.next().is_some() {
         return Err(RequestRejection::Coding);
     }
     if headers.get_all(header::CONTENT_LENGTH).iter().count() > 1 {
         return Err(RequestRejection::AmbiguousLength);
     }
-    if let Some(activity) = head {
-        let chunked = headers.contains_key(header::TRANSFER_ENCODING);
-        if activity.take_head(|head| chunked && stream::has_two_lengths(head)) {
-            return Err(RequestRejection::AmbiguousLength);
-        }
+    if let Some(activity) = head
+        && activity.take_head(|head| is_chunked && stream::has_two_lengths(head))
+    {
+        return Err(RequestRejection::AmbiguousLength);
     }
     if *request.method() == Method::CONNECT {
         return Err(RequestRejection::Connect);
@@ -499,20 +558,7 @@ fn check(
     if pattern::has_traversal(request.uri().path()) {
         return Err(RequestRejection::Path);
     }
-    if request
-        .uri()
-        .authority()
-        .is_some_and(|authority| !valid_host(authority.as_str().as_bytes()))
-    {
-        return Err(RequestRejection::Host);
-    }
-    let mut hosts = headers.get_all(header::HOST).iter();
-    match (hosts.next(), hosts.next()) {
-        (_, Some(_)) => Err(RequestRejection::Host),
-        (Some(host), None) if !valid_host(host.as_bytes()) => Err(RequestRejection::Host),
-        (None, None) if request.version() == Version::HTTP_11 => Err(RequestRejection::Host),
-        _ => Ok(()),
-    }
+    host(request).ok_or(RequestRejection::Host)
 }
 
 /// Whether the host is a name or address with an optional port. Anything else could be parsed
