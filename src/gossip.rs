@@ -62,7 +62,7 @@ const LONG_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 const DRAIN_TIME: Duration = Duration::from_millis(100);
 
 /// A member's state in the local view.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
@@ -73,6 +73,7 @@ pub enum State {
     /// alive.
     Suspect,
     /// Declared dead. Only a higher incarnation revives it.
+    #[default]
     Down,
     /// Left gracefully.
     Left,

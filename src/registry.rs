@@ -1,6 +1,7 @@
 //! The local registry: its writer thread, edits and typed row views.
 
 pub(crate) mod access;
+mod api_error;
 pub(crate) mod audit;
 pub(crate) mod cascade;
 pub(crate) mod catalog;

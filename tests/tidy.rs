@@ -21,15 +21,18 @@ const LIBRARY: &[&[&str]] = &[
     &["fuzz"],
 ];
 
-/// Forbidden imports, as pairs of a source path and an import prefix that files under that path
-/// must not use.
-const FORBIDDEN: &[(&str, &str)] = &[
-    ("src/daemon/agent", "daemon::api"),
-    ("src/daemon/cluster", "daemon::agent"),
-    ("src/daemon/cluster", "daemon::api"),
-    ("src/daemon/controllers", "daemon::api"),
-    ("src/daemon/monitor", "daemon::api"),
-    ("src/daemon/rpc", "daemon::api"),
+/// The modules of `src/daemon/`, under the same rule.
+const DAEMON: &[&[&str]] = &[
+    &["config", "deadline", "error", "shutdown"],
+    &["cluster"],
+    &["context"],
+    &["blobs"],
+    &["agent"],
+    &["network", "pki", "sources", "volumes"],
+    &["releases"],
+    &["monitor"],
+    &["api"],
+    &["lifecycle"],
 ];
 
 /// IO APIs in `std`, which are available without any Cargo feature. Clocks are omitted because
@@ -50,27 +53,42 @@ fn paths(text: &str, first: &str) -> Vec<(usize, String)> {
     }
     found
         .into_iter()
-        .map(|one| (one.line, one.path.join("::")))
+        .map(|import| (import.line, import.path.join("::")))
         .collect()
 }
 
-fn may_import(file: &str, path: &str) -> bool {
+fn is_same_or_lower(layers: &[&[&str]], from: &str, to: &str) -> bool {
     let layer = |module| {
-        let position = LIBRARY.iter().position(|layer| layer.contains(&module));
-        position.unwrap_or_else(|| panic!("add `{module}` to LIBRARY"))
+        let position = layers.iter().position(|layer| layer.contains(&module));
+        position.unwrap_or_else(|| panic!("`{module}` is in none of the layers {layers:?}"))
     };
-    let from = file.split(['/', '.']).nth(1).expect("a file in src/");
-    let to = path.split("::").next().expect("a module");
-    let forbids =
-        |(under, target): &(&str, &str)| file.starts_with(under) && path.starts_with(target);
-    (from == to || layer(to) < layer(from)) && !FORBIDDEN.iter().any(forbids)
+    from == to || layer(to) < layer(from)
+}
+
+/// The module path of a file in `src/`.
+fn module_of(file: &str) -> Vec<&str> {
+    file.trim_end_matches(".rs").split('/').skip(1).collect()
+}
+
+fn may_import(file: &str, path: &str) -> bool {
+    match (&module_of(file)[..], &Vec::from_iter(path.split("::"))[..]) {
+        (["daemon", from, ..], ["daemon", to, ..]) => is_same_or_lower(DAEMON, from, to),
+        (from, to) => is_same_or_lower(LIBRARY, from[0], to[0]),
+    }
 }
 
 #[test]
 fn modules_import_only_from_lower_layers() {
     let mut violations = Vec::new();
     for file in rust_files(&["src"]) {
-        for (line, path) in paths(&file.text, "crate") {
+        let mut imports = paths(&file.text, "crate");
+        // In the root of a feature, `super` is the daemon, except in its unit tests.
+        if let ["daemon", _] = module_of(&file.path)[..] {
+            let code = file.text.split("\nmod tests {").next().unwrap_or_default();
+            let siblings = paths(code, "super").into_iter();
+            imports.extend(siblings.map(|(line, path)| (line, format!("daemon::{path}"))));
+        }
+        for (line, path) in imports {
             if !may_import(&file.path, &path) {
                 violations.push(format!("{}:{line}: {path}", file.path));
             }
@@ -86,6 +104,10 @@ fn upward_and_sibling_imports_are_rejected() {
         .iter()
         .map(|(_, path)| may_import("src/gossip.rs", path));
     assert_eq!(Vec::from_iter(allowed), [true, false, false, false]);
+
+    let allowed = ["agent", "volumes::rpc", "sources", "api::access"]
+        .map(|path| may_import("src/daemon/volumes/moves.rs", &format!("daemon::{path}")));
+    assert_eq!(allowed, [true, true, false, false]);
 }
 
 /// Checks that the modules of the `core` feature, which are the code that the simulator
@@ -116,16 +138,20 @@ fn core_modules_are_sans_io() {
     }
 }
 
-/// Checks that `scripts/test` reaches every test: it runs the modules declared in
-/// `tests/it/main.rs`, and runs ignored tests only in that binary.
+/// Checks that `scripts/test` reaches every test: it runs the modules that `tests/it/main.rs` and
+/// its features declare, and runs ignored tests only in that binary.
 #[test]
 fn every_test_runs_in_some_tier() {
-    let main = include_str!("it/main.rs");
     for file in rust_files(&["src", "bin", "simulations", "tests"]) {
         if let Some(path) = file.path.strip_prefix("tests/it/") {
-            let module = path.split(['/', '.']).next().unwrap_or_default();
-            let is_declared = module == "main" || main.contains(&format!("mod {module};"));
-            assert!(is_declared, "tests/it/main.rs lacks `mod {module};`");
+            let mut parent = "main";
+            for module in path.trim_end_matches(".rs").split('/').take(2) {
+                let text = fs::read_to_string(root().join(format!("tests/it/{parent}.rs")));
+                let declaration = format!("mod {module};");
+                let is_declared = module == "main" || text.expect(parent).contains(&declaration);
+                assert!(is_declared, "tests/it/{parent}.rs lacks `{declaration}`");
+                parent = module;
+            }
         } else {
             let is_ignore = |line: &str| line.trim_start().starts_with("#[ignore");
             assert!(

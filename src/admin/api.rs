@@ -14,9 +14,7 @@ mod doctor;
 mod error;
 mod invoke;
 mod offsite;
-mod operation;
 mod overview;
-mod paths;
 mod project;
 mod query;
 mod queue;
@@ -38,14 +36,12 @@ pub(crate) use invoke::{
 };
 pub use invoke::{CallView, EnqueueResponse, InvokeRequest, InvokeTiming, MULTIPLEXED_STREAM};
 pub use offsite::{OffsiteSpec, OffsiteTaskView, OffsiteView, RecoveryFile};
-pub use operation::{OperationState, OperationView};
 pub use overview::{
     ByteUsage, ComponentSummary, EventSummary, HealthView, HistoryPoint, HistoryQuery,
-    InstanceSummary, MetricsHistory, NodeSummary, Overview, ProblemView, ProjectRelease,
-    ProjectSummary, QueueSummary, RecentRates, ReleaseSummary, RequestRates, RunSummary,
-    ScheduleSummary, Verdict,
+    InstanceSummary, MetricsHistory, NodeSummary, Overview, PathMetrics, ProblemView,
+    ProjectRelease, ProjectSummary, QueueSummary, RecentRates, ReleaseSummary, RequestRates,
+    RunSummary, ScheduleSummary, TopPaths, Verdict,
 };
-pub use paths::{PathMetrics, TopPaths};
 pub use project::{
     BlobList, ComponentSpec, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan, ProjectSpec,
     ProjectView, ReleaseQuery, ReleaseState, ReleaseView, restore_advice,
@@ -63,7 +59,10 @@ pub use restore::{
 };
 pub use rollout::{BakeView, NodePlacementView, PlacementPlanView, RolloutNode, RolloutView};
 pub use schedule::RunView;
-pub use snapshot::{NodeOutage, ProtectionView, SnapshotPolicyView, SnapshotQuery, SnapshotView};
+pub use snapshot::{
+    NodeOutage, OperationState, OperationView, ProtectionView, SnapshotPolicyView, SnapshotQuery,
+    SnapshotView,
+};
 pub use view::{
     API_VERSION, ComponentView, ConflictView, ControllerErrorView, DeleteResponse, EventView,
     InstanceView, List, LogLine, NodeBindingView, NodeMemory, NodeView, PollerView, PutOutcome,

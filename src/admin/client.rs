@@ -22,15 +22,11 @@ use crate::model::cfg::CfgKey;
 use crate::model::node_mode::NodeMode;
 use crate::model::session::Exec;
 
-mod access;
-mod alerts;
-mod certificates;
+mod cluster;
 mod connect;
 mod http_client;
-mod offsite;
 mod port_owner;
 mod projects;
-mod restore;
 mod snapshots;
 mod ssh;
 mod stream;
@@ -173,8 +169,7 @@ impl Client {
         if is_stopped {
             self.post(&path, &()).await
         } else {
-            self.edit(Method::DELETE, &path, &(), "", &VersionPrecondition::Any)
-                .await
+            self.remove(&path, &()).await
         }
     }
 
@@ -341,15 +336,7 @@ impl Client {
         node: Option<&str>,
     ) -> Result<VolumeView, ClientError> {
         let node = node.map(str::to_owned);
-        let path = ["volumes", name];
-        self.edit(
-            Method::DELETE,
-            &path,
-            &VolumeQuery { node },
-            "",
-            &VersionPrecondition::Any,
-        )
-        .await
+        self.remove(&["volumes", name], &VolumeQuery { node }).await
     }
 
     /// Accepts a missing or recreated volume in its current state.
@@ -359,27 +346,13 @@ impl Client {
         node: Option<&str>,
     ) -> Result<VolumeView, ClientError> {
         let (path, node) = (["volumes", name, "accept"], node.map(str::to_owned));
-        self.edit(
-            Method::POST,
-            &path,
-            &VolumeQuery { node },
-            "",
-            &VersionPrecondition::Any,
-        )
-        .await
+        self.post(&path, &VolumeQuery { node }).await
     }
 
     /// Starts an asynchronous move of a volume to a node.
     pub async fn move_volume(&self, name: &str, node: &str) -> Result<VolumeMoveView, ClientError> {
         let (path, node) = (["volumes", name, "move"], node.to_owned());
-        self.edit(
-            Method::POST,
-            &path,
-            &MoveQuery { node },
-            "",
-            &VersionPrecondition::Any,
-        )
-        .await
+        self.post(&path, &MoveQuery { node }).await
     }
 
     /// Fetches the status of a volume's most recent move.
@@ -426,9 +399,7 @@ impl Client {
 
     /// Removes a node that is down or has left.
     pub async fn remove_node(&self, name: &str) -> Result<NodeView, ClientError> {
-        let path = ["nodes", name];
-        self.edit(Method::DELETE, &path, &(), "", &VersionPrecondition::Any)
-            .await
+        self.remove(&["nodes", name], &()).await
     }
 
     /// Lets a node use its volumes without having synced with a majority.
@@ -494,9 +465,7 @@ impl Client {
 
     /// Terminates the job started under this client's call id.
     pub async fn end_call(&self) -> Result<CallView, ClientError> {
-        let path = ["calls", self.call_id()?];
-        self.edit(Method::DELETE, &path, &(), "", &VersionPrecondition::Any)
-            .await
+        self.remove(&["calls", self.call_id()?], &()).await
     }
 
     fn call_id(&self) -> Result<&str, ApiError> {

@@ -1,25 +1,208 @@
 //! The node agent: the node task and the workers that execute its decisions.
 
-pub(crate) mod admission;
-mod declared_ports;
+mod admission;
 pub(crate) mod deliveries;
 pub mod fencing;
 pub(crate) mod gc;
-pub(crate) mod host_ports;
-pub(crate) mod instance_worker;
+mod host_ports;
+mod instance_worker;
 pub(crate) mod labels;
 pub(crate) mod memory;
 pub(crate) mod parking;
-mod recently_used;
 pub(crate) mod rpc;
-pub(crate) mod runtime_events;
+mod runtime_events;
 pub(crate) mod seeds;
 pub(crate) mod sessions;
 pub(crate) mod source_logs;
 pub(crate) mod source_workers;
-mod start;
 pub(crate) mod task;
 pub(crate) mod volume_guard;
+pub(crate) mod warm_up;
+
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, mpsc};
+
+use self::admission::AdmissionHandle;
+use self::deliveries::JobSearch;
+use self::fencing::{FencingWatchdogs, WatchdogConfig};
+use self::host_ports::HostPorts;
+use self::parking::RecentlyUsed;
+use self::runtime_events::OpenRuntime;
+use self::source_logs::SourceLogs;
+use self::task::{INBOX_CAPACITY, Inbox, Message, NodeInfoUpdate};
+use self::volume_guard::VolumeGuard;
+use crate::base::clock::Clock;
+use crate::base::id::ComponentName;
+use crate::base::rng::Rng;
+use crate::base::telemetry;
+use crate::daemon::blobs::ClusterBlobs;
+use crate::daemon::cluster::{Cluster, JoinContext};
+use crate::daemon::config::Config;
+use crate::daemon::context::Context;
+use crate::daemon::shutdown::Shutdown;
+use crate::model::event_kind::EventKind;
+use crate::node::status::NodeInfo;
+use crate::node::{Node, NodeParams};
+use crate::proxy::admission::Admission;
+use crate::proxy::{self, Forwarder};
+use crate::registry::catalog::Catalog;
+use crate::runtime::blobs::BlobStore;
+use crate::runtime::docker::VolumeCopier;
+use crate::runtime::logs::LogStore;
+use crate::source::event_sender::EventSender;
 
 pub(crate) use runtime_events::open_runtime;
-pub(crate) use start::{AgentHandle, Services, start};
+
+/// The fraction of the machine's memory that can be allocated to instances unless the operator sets
+/// a limit. The rest is for the system, the container engine and the page cache: some 800 MiB of 4
+/// GiB, about what Debian with Docker needs.
+const ALLOCATABLE_MEMORY_FRACTION: (u64, u64) = (4, 5);
+
+/// What it takes to run instances on this node and to send events to them.
+#[derive(Debug)]
+pub(crate) struct Agent {
+    pub(crate) context: Arc<Context>,
+    pub(crate) blobs: Arc<ClusterBlobs>,
+    /// Messages to the node task.
+    pub(crate) messages: mpsc::Sender<Message>,
+    pub(crate) logs: Arc<LogStore>,
+    pub(crate) admission: Arc<dyn Admission>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    pub(crate) event_sender: EventSender,
+    pub(crate) jobs: Arc<JobSearch>,
+    pub(crate) volume_guard: Arc<VolumeGuard>,
+    /// Copies Docker volumes. `None` with the process runtime.
+    pub(crate) copier: Option<VolumeCopier>,
+    /// Lock that limits this node to one move at a time.
+    pub(crate) move_lock: Arc<Mutex<()>>,
+    pub(crate) host_ports: HostPorts,
+    watchdogs: FencingWatchdogs,
+    recently_used: RecentlyUsed,
+}
+
+impl Agent {
+    /// Sets up the request path and follows the runtime's events. Messages to the node task wait in
+    /// the inbox until [`Self::run`].
+    pub(crate) fn start(
+        config: &Config,
+        context: &Arc<Context>,
+        opened: OpenRuntime,
+        shutdown: &Shutdown,
+    ) -> (Arc<Self>, Inbox) {
+        let (messages, receiver) = mpsc::channel(INBOX_CAPACITY);
+        let inbox = Inbox {
+            messages: receiver,
+            missed: Arc::default(),
+            data_dir: config.data_dir.clone(),
+            stop_serving: shutdown.sources.clone(),
+            is_isolated: config.isolated,
+        };
+        let admission = AdmissionHandle::new(context, messages.clone(), Arc::clone(&inbox.missed));
+        let admission: Arc<dyn Admission> = Arc::new(admission);
+        let options = proxy::Options {
+            trusted_proxies: config.trusted_proxies.clone(),
+            ..proxy::Options::default()
+        };
+        let peers = Arc::new(context.cluster.clone());
+        let forwarder = Arc::new(Forwarder::new(Arc::clone(&admission), peers, options));
+        let jobs = Arc::new(JobSearch(Arc::clone(context)));
+        let event_sender = EventSender::new(
+            Arc::clone(&forwarder),
+            Arc::clone(&context.catalog) as Arc<_>,
+            Arc::clone(&jobs) as Arc<_>,
+            SourceLogs::sink(context, &opened.logs),
+            shutdown.jobs.clone(),
+        );
+        let runtime = &context.runtime;
+        let watchdogs = WatchdogConfig {
+            data_dir: config.data_dir.clone(),
+            runtime: runtime.name().to_owned(),
+            docker_host: config.docker_host.clone().unwrap_or_default(),
+            node: opened.owner.node,
+            cluster: opened.owner.cluster,
+        };
+        let agent = Arc::new(Self {
+            context: Arc::clone(context),
+            blobs: ClusterBlobs::new(context, BlobStore::new(&config.data_dir)),
+            messages,
+            logs: opened.logs,
+            admission,
+            forwarder,
+            event_sender,
+            jobs,
+            volume_guard: Arc::new(VolumeGuard(Arc::clone(context))),
+            copier: runtime.copier(),
+            move_lock: Arc::default(),
+            host_ports: HostPorts::default(),
+            watchdogs: FencingWatchdogs::new(watchdogs, context.clock),
+            recently_used: RecentlyUsed::new(context.clock),
+        });
+
+        let (version, name) = (env!("CARGO_PKG_VERSION"), runtime.name());
+        let text = format!("maelstromd {version} started with runtime {name}");
+        context.note_node_event(EventKind::Up, &text);
+        let follow = runtime_events::follow_runtime(opened.events, Arc::clone(&agent));
+        telemetry::spawn_critical("runtime events", follow);
+        runtime.set_blobs(Arc::<ClusterBlobs>::downgrade(&agent.blobs));
+        (agent, inbox)
+    }
+
+    /// Sends a message to the node task. Waits if the queue is full.
+    pub(crate) async fn send(&self, message: Message) {
+        // Ignore a send error: the node task's channel closes only on daemon shutdown.
+        let _ = self.messages.send(message).await;
+    }
+
+    /// Updates this node's published info.
+    pub(crate) async fn update_info(&self, change: impl FnOnce(&mut NodeInfo) + Send + 'static) {
+        let update = NodeInfoUpdate(Box::new(change));
+        self.send(Message::UpdateInfo(update)).await;
+    }
+}
+
+/// Creates the node state machine, which adopts the instances of the previous daemon.
+pub(crate) fn new_node(
+    config: &Config,
+    cluster: &Cluster,
+    joining: &JoinContext,
+    catalog: &Arc<Catalog>,
+    opened: &mut OpenRuntime,
+    clock: Clock,
+    rng: &mut Rng,
+) -> Node {
+    let runtime = &opened.runtime;
+    let total = || memory::memory(0).map_or(u64::MAX, |memory| memory.total);
+    let share = || total() / ALLOCATABLE_MEMORY_FRACTION.1 * ALLOCATABLE_MEMORY_FRACTION.0;
+    let start = NodeParams {
+        me: joining.me,
+        info: NodeInfo {
+            name: config.name.to_string(),
+            runtime: runtime.name().to_owned(),
+            memory: config.memory.unwrap_or_else(share),
+            labels: runtime
+                .labels()
+                .into_iter()
+                .chain(config.labels.iter().cloned())
+                .collect(),
+            acme_ca: config.acme().map(|acme| acme.id),
+            ports: config.ports().collect(),
+            ..NodeInfo::default()
+        },
+        starts_max: std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
+        known: cluster.members.load().known.clone(),
+        has_peers: joining.has_peers,
+        is_newcomer: joining.is_newcomer,
+        definitions: Arc::clone(catalog) as Arc<_>,
+        endpoint_sets: Arc::clone(&catalog.endpoint_sets),
+        rng: rng.child("node"),
+    };
+    let mut node = Node::new(start, clock.now());
+    let kept: Vec<ComponentName> = catalog.read().kept().cloned().collect();
+    node.handle_changed(kept, clock.now());
+    let shared_until = clock.mono().after(opened.shared_for);
+    let adopted = runtime_events::adopted(std::mem::take(&mut opened.found), shared_until);
+    node.adopt(adopted, clock.now());
+    node
+}

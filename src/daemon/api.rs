@@ -1,7 +1,7 @@
 //! The handlers of the admin API, and the state that they share.
 //!
-//! A new endpoint is a type in `admin::api`, a handler in a module below, a line in [`routes()`], its role
-//! in `access/endpoints.rs` and a method of `admin::client::Client`.
+//! A new endpoint is a type in `admin::api`, a handler in a module below, a line with its role in
+//! [`routes()`] and a method of `admin::client::Client`.
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -10,22 +10,27 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::IntoResponse;
+use axum::routing::{MethodFilter, MethodRouter};
 use axum::{Router, middleware};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Uri};
-use utoipa::OpenApi;
-use utoipa_axum::router::OpenApiRouter;
-#[cfg(test)]
-use utoipa_axum::routes;
+use tokio::sync::RwLock;
+use tokio_util::sync::CancellationToken;
+use utoipa_axum::PathItemExt;
 
-use crate::admin::api::{API_VERSION, ApiError, ErrorCode, List, VersionView};
+use crate::admin::api::{API_VERSION, ApiError, ErrorCode, List, Role, VersionView};
 use crate::admin::server::{Json, Query, deadline};
-use crate::base::id::{ComponentName, NodeId, NodeName};
+use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::millis;
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
+use crate::daemon::agent::sessions::ExecSessions;
 use crate::daemon::agent::task::ComponentStatus;
 use crate::daemon::config::Config;
+use crate::daemon::context::Context;
 use crate::daemon::monitor::Monitor;
+use crate::daemon::network::tcp::BindErrors;
+use crate::daemon::sources::Sources;
+use crate::daemon::volumes::VolumeManager;
 use crate::gossip::State as MemberState;
 use crate::model::suggest::nearest;
 use crate::source::sqs::inspect::SqsClientCache;
@@ -38,9 +43,6 @@ mod calls;
 mod certificates;
 mod change;
 mod components;
-mod doctor;
-mod drain;
-mod event_queue;
 mod events;
 mod exec;
 mod history;
@@ -50,13 +52,7 @@ mod logs;
 mod nodes;
 mod offsite;
 mod overview;
-mod paths;
-mod placement;
-mod pollers;
-mod port_forward;
-mod ports;
 mod projects;
-mod queue_service;
 mod queues;
 mod restore;
 mod rollouts;
@@ -69,12 +65,31 @@ mod tokens;
 mod volume_moves;
 mod volumes;
 
-/// Shared handler state. Dereferences to [`Services`].
-#[derive(Debug)]
+/// The parts of the daemon that the handlers use.
+#[derive(Clone)]
+pub(crate) struct Features {
+    pub(crate) agent: Arc<Agent>,
+    pub(crate) sessions: Arc<ExecSessions>,
+    pub(crate) volumes: Arc<VolumeManager>,
+    pub(crate) sources: Arc<Sources>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) tcp_problems: Arc<BindErrors>,
+    /// Lock held in shared mode by deploys that run a job, and exclusively by a daemon upgrade.
+    pub(crate) deploys: Arc<RwLock<()>>,
+    /// Cancelled when shutdown or an upgrade begins.
+    pub(crate) stopping: CancellationToken,
+}
+
+/// Shared handler state: the [`Features`], and the API's own. Dereferences to [`Context`].
 struct ApiContext {
-    services: Arc<Services>,
-    node: NodeId,
-    name: NodeName,
+    agent: Arc<Agent>,
+    sessions: Arc<ExecSessions>,
+    volumes: Arc<VolumeManager>,
+    sources: Arc<Sources>,
+    monitor: Arc<Monitor>,
+    tcp_problems: Arc<BindErrors>,
+    deploys: Arc<RwLock<()>>,
+    stopping: CancellationToken,
     /// The node's data directory. Mounting this path, `socket` or `engine` (the container engine's
     /// socket) into a container would compromise the cluster.
     data_dir: PathBuf,
@@ -86,14 +101,13 @@ struct ApiContext {
     /// Staging file for backups. The lock allows one backup at a time.
     backup_file: tokio::sync::Mutex<PathBuf>,
     queues: SqsClientCache,
-    monitor: Arc<Monitor>,
 }
 
 impl Deref for ApiContext {
-    type Target = Services;
+    type Target = Context;
 
-    fn deref(&self) -> &Services {
-        &self.services
+    fn deref(&self) -> &Context {
+        &self.agent.context
     }
 }
 
@@ -104,17 +118,10 @@ pub(crate) struct Routers {
     pub(crate) admin_tls: Option<Arc<rustls::ServerConfig>>,
 }
 
-pub(crate) fn routers(
-    config: &Config,
-    services: &Arc<Services>,
-    monitor: &Arc<Monitor>,
-) -> Routers {
+pub(crate) fn routers(config: &Config, features: Features) -> Routers {
     let remote_api = config.api.filter(|api| !api.ip().is_loopback());
     let absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
     let context = Arc::new(ApiContext {
-        services: Arc::clone(services),
-        node: services.me.node,
-        name: config.name.clone(),
         data_dir: absolute(config.data_dir.clone()),
         socket: absolute(config.socket()),
         engine: config
@@ -124,8 +131,15 @@ pub(crate) fn routers(
         https_port: config.https.map(|address| address.port()),
         plain_http_port: config.redirect().unwrap_or(config.http).port(),
         backup_file: tokio::sync::Mutex::new(config.data_dir.join("backup.tmp")),
-        queues: SqsClientCache::new(services.event_sender.clone()),
-        monitor: Arc::clone(monitor),
+        queues: SqsClientCache::new(features.agent.event_sender.clone()),
+        agent: features.agent,
+        sessions: features.sessions,
+        volumes: features.volumes,
+        sources: features.sources,
+        monitor: features.monitor,
+        tcp_problems: features.tcp_problems,
+        deploys: features.deploys,
+        stopping: features.stopping,
     });
     Routers {
         admin_tls: remote_api.map(|_| access::server_config(Arc::clone(&context.catalog))),
@@ -134,7 +148,7 @@ pub(crate) fn routers(
 }
 
 /// The shared state extractor that handlers take as their first argument.
-type Context = State<Arc<ApiContext>>;
+type ApiState = State<Arc<ApiContext>>;
 
 /// The result type of most handlers.
 type ApiResult<T> = Result<Json<T>, ApiError>;
@@ -142,165 +156,194 @@ type ApiResult<T> = Result<Json<T>, ApiError>;
 /// Number of log lines or events buffered for a slow client: at most 16 MiB of log text.
 const STREAM_QUEUE_CAPACITY: usize = 16;
 
-/// The base OpenAPI document. Paths are added when handlers are registered.
-#[derive(OpenApi)]
-#[openapi(
-    info(
-        title = "Maelstrom admin API",
-        version = "v1",
-        description = "Durations are integers in milliseconds, timestamps use RFC 3339 in UTC, and \
-                       memory sizes are in bytes. Names match `[a-z0-9][a-z0-9_-]*` and are at most \
-                       60 bytes long. New versions may add fields but never remove them. Remote \
-                       requests require TLS and an `Authorization: Bearer TOKEN` header. Local \
-                       requests are rejected if the Host header contains a hostname other than \
-                       localhost. Cross-site browser requests are always rejected. The response to a \
-                       write has a `Maelstrom-Unreplicated` header if the node could reach none of \
-                       its peers.",
-        license(name = "Apache-2.0")
-    ),
-    servers((url = "http://127.0.0.1:8374")),
-    components(schemas(ApiError))
-)]
-struct OpenApiDocument;
-
-/// Like `utoipa_axum::routes!`, but without operations and schemas, which take megabytes to
-/// build. Only the tests need them, to generate the `docs/openapi.json` that the daemon serves.
-#[cfg(not(test))]
-macro_rules! routes {
-    ($($($handler:ident)::+),+) => {{
-        let mut paths = utoipa::openapi::Paths::new();
-        let mut router = axum::routing::MethodRouter::new();
-        $(
-            let path = utoipa_axum::routes!(@path [path()] of $($handler)::+);
-            paths.paths.entry(path).or_default();
-            let methods = utoipa_axum::routes!(@path [methods()] of $($handler)::+);
-            for method in &methods {
-                let filter = utoipa_axum::PathItemExt::to_method_filter(method);
-                router = router.on(filter, $($handler)::+);
-            }
-        )+
-        (Vec::new(), paths, router)
-    }};
+/// The kind of resource that a request targets, used to enforce a token's name scope.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ResourceScope {
+    /// An unscoped resource, or a list that `access::filter` restricts.
+    Cluster,
+    Component,
+    Instance,
+    /// The target is a component name or, failing that, an instance ID.
+    Session,
+    Source,
+    /// The target is a setting: scoped to the `component` query parameter if present, otherwise
+    /// shared.
+    Setting,
+    /// The target is the logs of the components in the `components` query parameter.
+    Logs,
+    /// The target is the `component` query parameter if present, otherwise cluster-wide totals.
+    Metrics,
+    Project,
 }
 
-/// Builds the route table.
-fn routes() -> OpenApiRouter<Arc<ApiContext>> {
-    OpenApiRouter::with_openapi(OpenApiDocument::openapi())
-        .routes(routes!(components::list_components))
-        .routes(routes!(placement::get_plan))
-        .routes(routes!(rollouts::get_rollout))
-        .routes(routes!(rollouts::start_component))
-        .routes(routes!(projects::list_projects))
-        .routes(routes!(projects::get_spec))
-        .routes(routes!(projects::list_releases))
-        .routes(routes!(blobs::missing_blobs))
-        .routes(routes!(sources::list_sources))
-        .routes(routes!(
-            sources::get_source,
-            sources::put_source,
-            sources::delete_source
-        ))
-        .routes(routes!(sources::enable_source))
-        .routes(routes!(sources::disable_source))
-        .routes(routes!(schedules::list_runs))
-        .routes(routes!(schedules::start_run))
-        .routes(routes!(settings::list_settings))
-        .routes(routes!(
-            settings::get_setting,
-            settings::put_setting,
-            settings::delete_setting
-        ))
-        .routes(routes!(alerts::list_alerts))
-        .routes(routes!(alerts::put_alert, alerts::delete_alert))
-        .routes(routes!(alerts::test_alert))
-        .routes(routes!(certificates::list_certificates))
-        .routes(routes!(
-            certificates::put_certificate,
-            certificates::delete_certificate
-        ))
-        .routes(routes!(queues::list_queues))
-        .routes(routes!(queues::peek_queue))
-        .routes(routes!(queues::redrive_queue))
-        .routes(routes!(queues::purge_queue))
-        .routes(routes!(
-            components::stop_component,
-            components::unstop_component
-        ))
-        .routes(routes!(volumes::list_volumes))
-        .routes(routes!(snapshots::list_snapshots))
-        .routes(routes!(snapshots::start_snapshot))
-        .routes(routes!(snapshots::set_snapshot_policy))
-        .routes(routes!(snapshots::get_operation))
-        .routes(routes!(restore::plan_restore))
-        .routes(routes!(restore::start_restore))
-        .routes(routes!(volumes::remove_volume))
-        .routes(routes!(volumes::accept_volume))
-        .routes(routes!(volume_moves::get_move, volume_moves::move_volume))
-        .routes(routes!(nodes::list_nodes))
-        .routes(routes!(
-            nodes::get_node,
-            nodes::change_node,
-            nodes::remove_node
-        ))
-        .routes(routes!(nodes::drain_node))
-        .routes(routes!(nodes::cordon_node))
-        .routes(routes!(nodes::uncordon_node))
-        .routes(routes!(nodes::unfence_node))
-        .routes(routes!(instances::list_instances))
-        .routes(routes!(instances::stop_instance))
-        .routes(routes!(exec::exec))
-        .routes(routes!(logs::get_logs))
-        .routes(routes!(logs::get_all_logs))
-        .routes(routes!(events::get_events))
-        .routes(routes!(doctor::diagnose))
-        .routes(routes!(overview::get_overview))
-        .routes(routes!(overview::get_rates))
-        .routes(routes!(overview::get_live))
-        .routes(routes!(history::get_history))
-        .routes(routes!(paths::get_paths))
-        .routes(routes!(tokens::list_tokens))
-        .routes(routes!(tokens::create_token, tokens::revoke_token))
-        .routes(routes!(rotation::get_rotation, rotation::rotate))
-        .routes(routes!(backup::get_backup))
-        .routes(routes!(offsite::run_offsite))
-        .routes(routes!(get_version))
-        .routes(routes!(get_openapi))
-        .layer(middleware::from_fn(deadline))
-        // The routes below may wait indefinitely for a job or a start, so they are exempt from the
-        // deadline.
-        .routes(routes!(
-            components::get_component,
-            components::put_component,
-            components::patch_component,
-            components::delete_component
-        ))
-        .routes(routes!(
-            projects::get_project,
-            projects::put_project,
-            projects::delete_project
-        ))
-        .routes(routes!(
-            offsite::get_offsite,
-            offsite::put_offsite,
-            offsite::delete_offsite
-        ))
-        .routes(routes!(projects::undo_project))
-        .routes(routes!(blobs::put_blob))
-        .routes(routes!(calls::get_call, calls::end_call))
-        .routes(routes!(invoke::invoke))
-        .routes(routes!(port_forward::connect_to_component))
+/// The method and path pattern of a route, with the access that it requires.
+struct Endpoint {
+    method: MethodFilter,
+    path: String,
+    /// The minimum role.
+    role: Role,
+    scope: ResourceScope,
+}
+
+/// A handler with the access that it requires.
+struct Route {
+    endpoint: Endpoint,
+    handler: MethodRouter<Arc<ApiContext>>,
+    /// Operations and schemas take megabytes to build. Only the tests need them, to generate the
+    /// `docs/openapi.json` that the daemon serves.
+    #[cfg(test)]
+    operation: utoipa_axum::router::UtoipaMethodRouter<Arc<ApiContext>>,
+}
+
+/// Builds routes from lines of `handler => minimum role, resource scope;`. The method and path come
+/// from the handler's `utoipa::path` attribute.
+macro_rules! routes {
+    ($($($handler:ident)::+ => $role:ident, $scope:ident;)+) => {
+        vec![$({
+            let methods = utoipa_axum::routes!(@path [methods()] of $($handler)::+);
+            let method = PathItemExt::to_method_filter(&methods[0]);
+            Route {
+                endpoint: Endpoint {
+                    method,
+                    path: utoipa_axum::routes!(@path [path()] of $($handler)::+),
+                    role: Role::$role,
+                    scope: ResourceScope::$scope,
+                },
+                handler: axum::routing::on(method, $($handler)::+),
+                #[cfg(test)]
+                operation: utoipa_axum::routes!($($handler)::+),
+            }
+        }),+]
+    };
+}
+
+/// The routes that must respond before the request deadline.
+fn routes() -> Vec<Route> {
+    routes! {
+        components::list_components => View, Cluster;
+        instances::get_plan => View, Component;
+        rollouts::get_rollout => View, Component;
+        rollouts::start_component => Deploy, Component;
+        projects::list_projects => View, Cluster;
+        projects::get_spec => View, Project;
+        projects::list_releases => View, Project;
+        blobs::missing_blobs => Deploy, Cluster;
+        sources::list_sources => View, Cluster;
+        sources::get_source => View, Source;
+        sources::put_source => Deploy, Source;
+        sources::delete_source => Deploy, Source;
+        sources::enable_source => Deploy, Source;
+        sources::disable_source => Deploy, Source;
+        schedules::list_runs => View, Source;
+        schedules::start_run => Deploy, Source;
+        settings::list_settings => View, Cluster;
+        settings::get_setting => View, Setting;
+        settings::put_setting => Deploy, Setting;
+        settings::delete_setting => Deploy, Setting;
+        alerts::list_alerts => View, Cluster;
+        alerts::put_alert => Admin, Cluster;
+        alerts::delete_alert => Admin, Cluster;
+        alerts::test_alert => Admin, Cluster;
+        certificates::list_certificates => View, Cluster;
+        // The handler checks the name scope, after normalizing the hostname.
+        certificates::put_certificate => Certificates, Cluster;
+        certificates::delete_certificate => Admin, Cluster;
+        queues::list_queues => View, Cluster;
+        // These require `admin`, because queued requests can hold private data.
+        queues::peek_queue => Admin, Cluster;
+        queues::redrive_queue => Admin, Cluster;
+        queues::purge_queue => Admin, Cluster;
+        components::stop_component => Deploy, Component;
+        components::unstop_component => Deploy, Component;
+        volumes::list_volumes => View, Cluster;
+        snapshots::list_snapshots => View, Cluster;
+        snapshots::start_snapshot => Deploy, Cluster;
+        snapshots::set_snapshot_policy => Deploy, Cluster;
+        // Like a call ID, an operation ID is random and acts as a capability.
+        snapshots::get_operation => Deploy, Cluster;
+        // The handlers of restores authorize each volume.
+        restore::plan_restore => Deploy, Cluster;
+        restore::start_restore => Deploy, Cluster;
+        volumes::remove_volume => Admin, Cluster;
+        volumes::accept_volume => Admin, Cluster;
+        volume_moves::get_move => View, Cluster;
+        volume_moves::move_volume => Admin, Cluster;
+        nodes::list_nodes => View, Cluster;
+        nodes::get_node => View, Cluster;
+        nodes::change_node => Admin, Cluster;
+        nodes::remove_node => Admin, Cluster;
+        nodes::drain_node => Admin, Cluster;
+        nodes::cordon_node => Admin, Cluster;
+        nodes::uncordon_node => Admin, Cluster;
+        nodes::unfence_node => Admin, Cluster;
+        instances::list_instances => View, Cluster;
+        instances::stop_instance => Deploy, Instance;
+        exec::exec => Deploy, Session;
+        logs::get_logs => View, Component;
+        logs::get_all_logs => View, Logs;
+        events::get_events => View, Cluster;
+        overview::diagnose => Admin, Cluster;
+        overview::get_overview => View, Cluster;
+        overview::get_rates => View, Cluster;
+        overview::get_live => View, Cluster;
+        history::get_history => View, Metrics;
+        history::get_paths => View, Component;
+        tokens::list_tokens => Admin, Cluster;
+        tokens::create_token => Admin, Cluster;
+        tokens::revoke_token => Admin, Cluster;
+        rotation::get_rotation => Admin, Cluster;
+        rotation::rotate => Admin, Cluster;
+        backup::get_backup => Admin, Cluster;
+        offsite::run_offsite => Admin, Cluster;
+        get_version => View, Cluster;
+        get_openapi => View, Cluster;
+    }
+}
+
+/// The routes that may wait indefinitely for a job or a start, and are exempt from the deadline.
+fn waiting_routes() -> Vec<Route> {
+    routes! {
+        components::get_component => View, Component;
+        components::put_component => Deploy, Component;
+        components::patch_component => Deploy, Component;
+        components::delete_component => Deploy, Component;
+        projects::get_project => View, Project;
+        projects::put_project => Deploy, Project;
+        projects::delete_project => Deploy, Project;
+        offsite::get_offsite => Admin, Cluster;
+        offsite::put_offsite => Admin, Cluster;
+        offsite::delete_offsite => Admin, Cluster;
+        projects::undo_project => Deploy, Project;
+        blobs::put_blob => Deploy, Cluster;
+        // Calls need no name scope check: the call ID is known only to its client and acts as a
+        // capability.
+        calls::get_call => Deploy, Cluster;
+        calls::end_call => Deploy, Cluster;
+        invoke::invoke => Deploy, Component;
+        invoke::connect_to_component => Deploy, Component;
+    }
 }
 
 /// Builds the admin API router, including the dashboard and the authorization middleware.
 fn router(context: Arc<ApiContext>) -> Router {
-    let (router, document) = routes().split_for_parts();
-    let paths: Arc<[String]> = document.paths.paths.into_keys().collect();
+    let mut endpoints = Vec::new();
+    let mut register = |router: Router<Arc<ApiContext>>, route: Route| {
+        let router = router.route(&route.endpoint.path, route.handler);
+        endpoints.push(route.endpoint);
+        router
+    };
+    let router = routes().into_iter().fold(Router::new(), &mut register);
+    let router = router.layer(middleware::from_fn(deadline));
+    let router = waiting_routes().into_iter().fold(router, register);
+    let paths = BTreeSet::from_iter(endpoints.iter().map(|endpoint| endpoint.path.clone()));
+    let paths: Arc<[String]> = paths.into_iter().collect();
+    let endpoints: Arc<[Endpoint]> = endpoints.into();
     router
         .merge(crate::admin::dashboard::router())
         .fallback(move |uri: Uri| std::future::ready(unknown_path(uri.path(), &paths)))
         .layer(middleware::from_fn(change::flag_unreplicated))
         .layer(middleware::from_fn_with_state(
-            Arc::clone(&context),
+            (Arc::clone(&context), endpoints),
             access::check,
         ))
         .with_state(context)
@@ -324,12 +367,12 @@ fn unknown_path(path: &str, known: &[String]) -> ApiError {
 
 /// Returns the version of the node.
 #[utoipa::path(get, path = "/v1/version", responses((status = 200, body = VersionView)))]
-async fn get_version(State(context): Context, _: Query<()>) -> Json<VersionView> {
+async fn get_version(State(context): ApiState, _: Query<()>) -> Json<VersionView> {
     Json(VersionView {
         api_version: API_VERSION.to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         node: context.name.to_string(),
-        node_id: context.node.to_string(),
+        node_id: context.me.node.to_string(),
     })
 }
 
@@ -349,7 +392,7 @@ impl ApiContext {
         &self,
         component: Option<ComponentName>,
     ) -> Result<Vec<ComponentStatus>, ApiError> {
-        let statuses = ComponentStatus::query(&self.messages, component).await;
+        let statuses = ComponentStatus::query(&self.agent.messages, component).await;
         statuses.ok_or_else(stopping)
     }
 
@@ -375,17 +418,6 @@ impl ApiContext {
         let mut list = self.list(items);
         list.0.missing_nodes = self.cluster.names(missing);
         list
-    }
-
-    /// Qualifies a "not found" error if some nodes could not be searched.
-    fn note_missing(&self, error: ApiError, missing: &BTreeSet<NodeId>) -> ApiError {
-        if missing.is_empty() {
-            return error;
-        }
-        let names = self.cluster.names(missing).join(", ");
-        error.hint(format!(
-            "the resource may be on a node that did not respond: {names}"
-        ))
     }
 
     fn unknown_component(&self, name: &ComponentName) -> ApiError {
@@ -416,13 +448,40 @@ fn stopping() -> ApiError {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use utoipa::OpenApi;
+    use utoipa_axum::router::OpenApiRouter;
 
     use super::*;
     use crate::base::reference;
 
+    /// The base OpenAPI document. The routes add the paths.
+    #[derive(OpenApi)]
+    #[openapi(
+        info(
+            title = "Maelstrom admin API",
+            version = "v1",
+            description = "Durations are integers in milliseconds, timestamps use RFC 3339 in UTC, and \
+                           memory sizes are in bytes. Names match `[a-z0-9][a-z0-9_-]*` and are at most \
+                           60 bytes long. New versions may add fields but never remove them. Remote \
+                           requests require TLS and an `Authorization: Bearer TOKEN` header. Local \
+                           requests are rejected if the Host header contains a hostname other than \
+                           localhost. Cross-site browser requests are always rejected. The response to a \
+                           write has a `Maelstrom-Unreplicated` header if the node could reach none of \
+                           its peers.",
+            license(name = "Apache-2.0")
+        ),
+        servers((url = "http://127.0.0.1:8374")),
+        components(schemas(ApiError))
+    )]
+    struct OpenApiDocument;
+
     /// Generates the OpenAPI document, adding what utoipa cannot infer and deduplicating schemas.
     fn document() -> Value {
-        let mut document = serde_json::to_value(routes().into_openapi()).expect("JSON");
+        let mut router = OpenApiRouter::with_openapi(OpenApiDocument::openapi());
+        for route in routes().into_iter().chain(waiting_routes()) {
+            router = router.routes(route.operation);
+        }
+        let mut document = serde_json::to_value(router.into_openapi()).expect("JSON");
         let rejection = json!({
             "description": "An error",
             "content": {"application/json": {"schema": {"$ref": "#/components/schemas/ApiError"}}}

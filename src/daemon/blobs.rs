@@ -4,33 +4,30 @@
 //! Each blob uses its own stream: an 8-byte size, then the content. A node without the blob closes
 //! the stream.
 
+pub(crate) mod repair;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
-use self::rpc::FindBlobs;
 use crate::base::clock::Clock;
 use crate::base::disk::try_on_disk;
-use crate::base::id::ComponentName;
-use crate::base::id::NodeId;
+use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::Wall;
-use crate::daemon::cluster::Cluster;
 use crate::daemon::cluster::rpc::stream::StreamRequest;
+use crate::daemon::cluster::rpc::{Rpc, RpcResult};
+use crate::daemon::context::Context;
 use crate::daemon::deadline::{STALL_TIMEOUT, StepTimeout, within};
 use crate::model::blob::{Artifact, Digest};
 use crate::model::failure::Phase;
-use crate::node::ClusterView;
 use crate::placement::replicas;
 use crate::proxy::PeerStream;
-use crate::registry::catalog::Catalog;
-use crate::runtime::blobs::{BlobError, BlobStore};
+use crate::runtime::blobs::{BLOB_RETENTION_MIN, BlobError, BlobStore};
 use crate::runtime::{BlobFetcher, BoxFuture, Progress, ProgressCallback, RuntimeError};
-
-pub(crate) mod controller;
-pub(crate) mod repair;
-pub(crate) mod rpc;
 
 /// Disk write size in bytes.
 const CHUNK_SIZE: u64 = 1 << 20;
@@ -69,10 +66,8 @@ pub(crate) enum TransferError {
 /// errors are user-facing.
 #[derive(Debug)]
 pub(crate) struct ClusterBlobs {
+    context: Arc<Context>,
     store: BlobStore,
-    cluster: Cluster,
-    catalog: Arc<Catalog>,
-    view: Arc<ClusterView>,
     /// The components with an artifact that no live node has, each with the time since when.
     pub(crate) lost: Mutex<BTreeMap<ComponentName, Wall>>,
     /// Per-blob locks that deduplicate concurrent fetches.
@@ -97,17 +92,10 @@ impl BlobFetcher for ClusterBlobs {
 }
 
 impl ClusterBlobs {
-    pub(crate) fn new(
-        store: BlobStore,
-        cluster: &Cluster,
-        catalog: &Arc<Catalog>,
-        view: &Arc<ClusterView>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(context: &Arc<Context>, store: BlobStore) -> Arc<Self> {
         Arc::new(Self {
+            context: Arc::clone(context),
             store,
-            cluster: cluster.clone(),
-            catalog: Arc::clone(catalog),
-            view: Arc::clone(view),
             lost: Mutex::default(),
             fetching: Mutex::default(),
         })
@@ -122,7 +110,7 @@ impl ClusterBlobs {
     }
 
     /// Returns the subset of `digests` stored locally and refreshes their last-use time.
-    pub(crate) async fn here(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
+    async fn here(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
         let found = self.on_disk(move |store| {
             digests.retain(|digest| store.touch(*digest, Clock::wall()));
             Ok(digests)
@@ -135,14 +123,14 @@ impl ClusterBlobs {
     pub(crate) async fn locate(&self, digests: &[Digest]) -> BTreeMap<NodeId, BTreeSet<Digest>> {
         // Ignoring a missing node is safe: it can only cause a redundant upload or replica.
         let request = FindBlobs(digests.to_vec());
-        self.cluster.gather_all(&request).await.responses
+        self.context.cluster.gather_all(&request).await.responses
     }
 
     /// Ensures `bytes` of free disk space, evicting unreferenced blobs if necessary.
     pub(crate) async fn ensure_free_space(&self, bytes: u64) -> Result<(), TransferError> {
         let check = || self.on_disk(move |store| store.check_free_space(bytes));
         if check().await.is_err() {
-            self.sweep(crate::runtime::blobs::BLOB_RETENTION_MIN).await;
+            self.sweep(BLOB_RETENTION_MIN).await;
         }
         check().await
     }
@@ -212,12 +200,12 @@ impl ClusterBlobs {
             return Ok(());
         }
         let mut problem = TransferError::Unavailable(digest);
-        let peers = self.cluster.live_peers();
+        let peers = self.context.cluster.live_peers();
         let ranked = replicas::ranked(digest, peers.iter().map(|peer| peer.node)).into_iter();
         for peer in ranked.filter_map(|node| peers.iter().find(|peer| peer.node == node)) {
             let offered = async {
                 let request = StreamRequest::Blob(digest);
-                let mut stream = request.send(&self.cluster.transport, *peer).await?;
+                let mut stream = request.send(&self.context.cluster.transport, *peer).await?;
                 let size = stream.receive.read_u64().await?;
                 Ok::<_, TransferError>((size, stream))
             };
@@ -230,7 +218,7 @@ impl ClusterBlobs {
             match received.await {
                 Ok(()) => return Ok(()),
                 Err(cause) => {
-                    let from = self.cluster.name(peer.node);
+                    let from = self.context.cluster.name(peer.node);
                     problem = TransferError::Fetch(from, Box::new(cause));
                 }
             }
@@ -253,5 +241,21 @@ impl ClusterBlobs {
         if let Err(error) = sent.await {
             tracing::debug!(%digest, %error, "failed to send a blob to a peer");
         }
+    }
+}
+
+/// Returns the subset of the given blobs that the node stores.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FindBlobs(Vec<Digest>);
+
+impl Rpc for FindBlobs {
+    const METHOD: &'static str = "find_blobs";
+    /// Longer than the default timeout, because the handler accesses the disk.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = BTreeSet<Digest>;
+    type State = ClusterBlobs;
+
+    async fn handle(self, blobs: Arc<ClusterBlobs>) -> RpcResult<Self> {
+        Ok(blobs.here(self.0).await.into_iter().collect())
     }
 }

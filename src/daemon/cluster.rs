@@ -15,7 +15,6 @@ use crate::gossip::{Member, Peer};
 use crate::node::KnownNodes;
 use crate::transport::{PeerInfo, Transport};
 
-pub(crate) mod binding_resolver;
 pub(crate) mod clone_marker;
 mod discovery;
 pub(crate) mod identity;
@@ -35,7 +34,7 @@ pub(crate) use start::{JoinContext, start};
 pub(crate) const PEERS_KEY: &str = "peers";
 
 /// Metadata key for this node's address.
-pub(crate) const ADDRESS_KEY: &str = "address";
+const ADDRESS_KEY: &str = "address";
 
 /// Metadata key for the known cluster nodes.
 pub(crate) const KNOWN_NODES_KEY: &str = "known";

@@ -1,7 +1,88 @@
 //! What every feature of the daemon uses: the [`Context`], the controller runner and the event log.
 
-pub(crate) mod audit;
+pub(crate) mod binding_resolver;
 pub(crate) mod controller;
 pub(crate) mod event_archive;
 pub(crate) mod event_log;
 pub(crate) mod http_client;
+
+use std::sync::Arc;
+
+use crate::base::clock::Clock;
+use crate::base::id::NodeName;
+use crate::daemon::cluster::Cluster;
+use crate::gossip::Peer;
+use crate::model::event_kind::EventKind;
+use crate::node::ClusterView;
+use crate::observe::events::Subject;
+use crate::registry::audit::{AuditEntry, fingerprint};
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::registry::rows::revisions;
+use crate::registry::writer::RegistryWriter;
+use crate::runtime::Runtime;
+use binding_resolver::BindingResolver;
+use event_log::EventLog;
+
+/// The handles that all features share. State that belongs to one feature stays in its folder.
+#[derive(Debug)]
+pub(crate) struct Context {
+    pub(crate) me: Peer,
+    /// The name with which this node started.
+    pub(crate) name: NodeName,
+    pub(crate) clock: Clock,
+    pub(crate) cluster: Cluster,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) view: Arc<ClusterView>,
+    /// Edits that users should see in the event log go through [`Self::audited_edit`].
+    pub(crate) registry_writer: RegistryWriter,
+    pub(crate) event_log: Arc<EventLog>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+}
+
+impl Context {
+    pub(crate) fn node_bindings(&self) -> BindingResolver<'_> {
+        BindingResolver {
+            view: &self.view,
+            members: &self.cluster.members,
+            catalog: &self.catalog,
+        }
+    }
+
+    /// Records an event about this node.
+    pub(crate) fn note_node_event(&self, what: EventKind, text: &str) {
+        let subject = Subject::Node(self.name.to_string());
+        self.event_log.note(what, subject, None, text);
+    }
+
+    /// Applies an edit and records it in this node's event log.
+    ///
+    /// # Errors
+    /// The edit was rejected.
+    pub(crate) async fn audited_edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
+        let mut edited = self.registry_writer.edit(edit).await?;
+        for entry in edited.audit.drain(..).filter(|_| edited.changed) {
+            self.audit(entry);
+        }
+        Ok(edited)
+    }
+
+    fn audit(&self, entry: AuditEntry) {
+        let (log, subject, component) = (&self.event_log, entry.subject, entry.component.as_ref());
+        log.note(entry.what, subject.clone(), component, &entry.text);
+        let Some((name, before)) = component.zip(entry.before) else {
+            return;
+        };
+        let started = {
+            let definitions = self.catalog.read();
+            let is_replaced = fingerprint(&definitions, name).is_some_and(|now| now != before);
+            let revision = is_replaced.then(|| revisions::current_revision(&definitions, name));
+            (revision.flatten())
+                .map(|revision| revisions::label(&definitions, name, revision.number))
+        };
+        if let Some(label) = started {
+            let text = format!("updating instances to {label}");
+            log.note(EventKind::Rollout, subject, component, &text);
+        }
+    }
+}

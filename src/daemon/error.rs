@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 
-use crate::daemon::cluster::identity::IdentityError;
+use crate::base::id::ClusterId;
 use crate::registry::store::StoreError;
 use crate::runtime::RuntimeError;
+use crate::transport::join::JoinError;
 
 /// A daemon startup or shutdown error.
 #[derive(Debug, thiserror::Error)]
@@ -89,4 +90,53 @@ impl DaemonError {
         let because = because.to_string();
         Self::Peer { address, because }
     }
+}
+
+/// Hint for a failed join. A node still waiting for the secret cannot respond, so other new nodes
+/// see it as down.
+pub(crate) const JOIN_FAILURE_HINT: &str = "Check that a cluster node is running and that its UDP \
+    port is open. If all nodes have lost their data, run \
+    `maelstromd restore` on one host. To create a new \
+    cluster instead, run `maelstromd token --new` once, \
+    copy the output to every host's token file, and \
+    restart each daemon with all hosts in --join";
+
+/// An error from establishing this node's cluster identity at startup. Nothing was sent or changed.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    /// The token is for another cluster.
+    #[error(
+        "the data directory belongs to cluster {own}, but the token is for cluster {other}; use a \
+         token for cluster {own}, or an empty data directory to join cluster {other}"
+    )]
+    OtherCluster { own: ClusterId, other: ClusterId },
+    /// The cluster secret could not be obtained from any node.
+    #[error("cannot join the cluster: {0}")]
+    Join(#[from] JoinError),
+    /// No seed responded to the join request.
+    #[error("cannot join the cluster: {0}. {JOIN_FAILURE_HINT}")]
+    NoMember(String),
+    /// Seeds were given without a token at the first start.
+    #[error(
+        "--join requires a join token on first start; set --token-file or the MAEL_JOIN_TOKEN \
+         environment variable. To create a token, run `maelstromd token` on a cluster node, or \
+         `maelstromd token --new` for a new cluster"
+    )]
+    NoToken,
+    /// The advertised address cannot be used.
+    #[error(
+        "cannot use advertise address {address:?}: {problem}; expected this host's address or its NAT address as HOST:PORT"
+    )]
+    Advertise { address: String, problem: String },
+    /// The stored secret has a wrong length.
+    #[error(
+        "the cluster key in the data directory is corrupt: {0}; restore the directory from a backup, or rejoin the cluster with an empty data directory"
+    )]
+    Damaged(String),
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The system random number generator is unavailable.
+    #[error("cannot generate a cluster key: {0}")]
+    Random(String),
 }

@@ -4,19 +4,18 @@
 //! their history.
 
 pub(crate) mod alerts;
+pub(crate) mod cluster_logs;
 pub(crate) mod disk_pressure;
-pub(crate) mod disks;
+mod disks;
 pub(crate) mod doctor;
-mod fencing;
 pub(crate) mod files;
 mod health;
-pub(crate) mod local;
+mod local;
 pub(crate) mod logs;
-pub(crate) mod metrics;
 pub(crate) mod nodes;
 pub(crate) mod overview;
 mod problems;
-mod prometheus;
+pub(crate) mod prometheus;
 pub(crate) mod rpc;
 mod summaries;
 
@@ -32,19 +31,17 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::api::{ByteUsage, ProblemView, QueueSummary};
 use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
-use crate::base::id::{ComponentName, NodeName};
+use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::base::time::Wall;
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
 use crate::daemon::agent::memory::memory;
-use crate::daemon::agent::task::{ComponentStatus, Message};
-use crate::daemon::cluster::Cluster;
+use crate::daemon::agent::task::ComponentStatus;
 use crate::daemon::config::Config;
-use crate::daemon::context::event_log::EventLog;
-use crate::node::ClusterView;
+use crate::daemon::context::Context;
+use crate::daemon::network::tcp::BindErrors;
 use crate::observe::metrics::blocks::{MetricsBlock, MetricsRange};
 use crate::observe::metrics::{MetricCounters, MetricsWindow, Recorder};
-use crate::registry::catalog::Catalog;
 use crate::source::sqs::status::QueueStatuses;
 use disks::Disks;
 use files::MetricsStore;
@@ -61,16 +58,12 @@ const PENDING_BLOCKS_MAX: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Monitor {
-    name: NodeName,
-    pub(crate) started: Wall,
-    clock: Clock,
-    services: Arc<Services>,
-    cluster: Cluster,
-    catalog: Arc<Catalog>,
-    view: Arc<ClusterView>,
-    event_log: Arc<EventLog>,
-    messages: mpsc::Sender<Message>,
+    context: Arc<Context>,
+    agent: Arc<Agent>,
+    started: Wall,
     queue_statuses: Arc<QueueStatuses>,
+    tcp_problems: Arc<BindErrors>,
+    /// The cluster's open and recently resolved problems.
     problems: watch::Sender<Arc<Vec<ProblemView>>>,
     recorder: Mutex<Recorder>,
     summaries: Mutex<SummaryCache>,
@@ -78,7 +71,7 @@ pub(crate) struct Monitor {
     faults: Mutex<health::Faults>,
     /// The problems that a dead node explains, by key, with the node and when that last held.
     symptoms: Mutex<BTreeMap<String, (String, Wall)>>,
-    pub(crate) disks: watch::Receiver<Disks>,
+    disks: watch::Receiver<Disks>,
     files: Arc<MetricsStore>,
     minutes: mpsc::Sender<MetricsBlock>,
     cores: u32,
@@ -103,28 +96,25 @@ impl Monitor {
     /// because it may hang.
     pub(crate) fn start(
         config: &Config,
-        services: &Arc<Services>,
+        agent: &Arc<Agent>,
+        queue_statuses: &Arc<QueueStatuses>,
+        tcp_problems: &Arc<BindErrors>,
         stop: &CancellationToken,
     ) -> Arc<Self> {
         let (minutes, ended) = mpsc::channel(PENDING_BLOCKS_MAX);
         let monitor = Arc::new(Self {
-            name: config.name.clone(),
+            context: Arc::clone(&agent.context),
+            agent: Arc::clone(agent),
             started: Clock::wall(),
-            clock: services.clock,
-            services: Arc::clone(services),
-            cluster: services.cluster.clone(),
-            catalog: Arc::clone(&services.catalog),
-            view: Arc::clone(&services.view),
-            event_log: Arc::clone(&services.event_log),
-            messages: services.messages.clone(),
-            queue_statuses: Arc::clone(&services.queue_statuses),
+            queue_statuses: Arc::clone(queue_statuses),
+            tcp_problems: Arc::clone(tcp_problems),
             problems: watch::Sender::default(),
             recorder: Mutex::default(),
             summaries: Mutex::default(),
             local: Mutex::default(),
             faults: Mutex::default(),
             symptoms: Mutex::default(),
-            disks: Disks::watch(&config.data_dir, services.runtime.storage_dirs()),
+            disks: Disks::watch(&config.data_dir, agent.context.runtime.storage_dirs()),
             files: Arc::new(MetricsStore::new(config.data_dir.join(files::DIRECTORY))),
             minutes,
             cores: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
@@ -136,12 +126,7 @@ impl Monitor {
         monitor
     }
 
-    /// Watches the cluster's open and recently resolved problems.
-    pub(crate) fn problems(&self) -> watch::Receiver<Arc<Vec<ProblemView>>> {
-        self.problems.subscribe()
-    }
-
-    pub(crate) fn disks(&self) -> Disks {
+    fn disks(&self) -> Disks {
         *self.disks.borrow()
     }
 }
@@ -192,7 +177,7 @@ async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<MetricsBlock>)
 impl Monitor {
     /// Drains all meters into the recorder and publishes locally detected problems.
     async fn measure(&self) -> Vec<ComponentStatus> {
-        let statuses = ComponentStatus::query(&self.messages, None)
+        let statuses = ComponentStatus::query(&self.agent.messages, None)
             .await
             .unwrap_or_default();
         self.record(&statuses);
@@ -202,7 +187,7 @@ impl Monitor {
 
     fn record(&self, statuses: &[ComponentStatus]) {
         let mut samples: BTreeMap<ComponentName, MetricCounters> = BTreeMap::new();
-        self.catalog.endpoint_sets.for_each(|endpoints| {
+        self.context.catalog.endpoint_sets.for_each(|endpoints| {
             let counters = endpoints.take_counters();
             if !counters.is_empty() {
                 samples.insert(endpoints.component.clone(), counters);
@@ -222,17 +207,17 @@ impl Monitor {
             }
         }
         let mut summaries = self.summaries.lock();
-        let definitions = self.catalog.read();
+        let definitions = self.context.catalog.read();
         summaries.forget_removed(&definitions);
         let mut recorder = self.recorder.lock();
-        if let Some(minute) = recorder.record(samples, self.clock.now()) {
+        if let Some(minute) = recorder.record(samples, self.context.clock.now()) {
             let _ = self.minutes.try_send(minute);
         }
         recorder.retain(|name| definitions.versions(name).is_some());
     }
 
     /// Takes a snapshot of this node's metrics.
-    pub(crate) async fn sample(&self, span: MetricsWindow) -> NodeSample {
+    async fn sample(&self, span: MetricsWindow) -> NodeSample {
         if span == MetricsWindow::TenSeconds {
             self.queue_statuses.request_backlog_refresh();
         }
@@ -240,10 +225,10 @@ impl Monitor {
         let instances = statuses
             .iter()
             .flat_map(|status| &status.instances)
-            .map(|one| {
-                let busy =
-                    f64::from(one.in_flight) / f64::from(one.permits.max(one.in_flight).max(1));
-                (one.id.to_string(), (one.memory, busy))
+            .map(|instance| {
+                let busy = f64::from(instance.in_flight)
+                    / f64::from(instance.permits.max(instance.in_flight).max(1));
+                (instance.id.to_string(), (instance.memory, busy))
             });
         let recent = self.recorder.lock().recent(span);
         NodeSample {
@@ -264,7 +249,7 @@ impl Monitor {
     /// Returns the name and summary of each queue that this node polls. A queue appears once per
     /// local poller.
     fn own_queues(&self) -> Vec<(String, QueueSummary)> {
-        let definitions = self.catalog.read();
+        let definitions = self.context.catalog.read();
         let queues = self
             .queue_statuses
             .all()
@@ -292,7 +277,7 @@ impl Monitor {
     }
 
     /// Returns this node's metrics history for a time range, omitting empty steps.
-    pub(crate) async fn own_history(&self, range: MetricsRange) -> Vec<(Wall, MetricCounters)> {
+    async fn own_history(&self, range: MetricsRange) -> Vec<(Wall, MetricCounters)> {
         let (files, requested) = (Arc::clone(&self.files), range.clone());
         let read = move || files.steps(&requested);
         let mut steps = on_disk(read).await.unwrap_or_default();
@@ -302,7 +287,7 @@ impl Monitor {
 }
 
 /// The 1-minute load average.
-pub(crate) fn load() -> Option<f64> {
+fn load() -> Option<f64> {
     std::fs::read_to_string("/proc/loadavg")
         .ok()?
         .split(' ')

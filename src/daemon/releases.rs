@@ -1,7 +1,13 @@
 //! Plans and executes releases, watches rollouts and removes expired previews.
 
 pub(crate) mod controller;
+pub(crate) mod locks;
+pub(crate) mod planner;
 pub(crate) mod previews;
 pub(crate) mod project_nodes;
 pub(crate) mod rollout;
 pub(crate) mod rpc;
+pub(crate) mod seeds;
+pub(crate) mod target;
+pub(crate) mod volume_checks;
+pub(crate) mod waiting;

@@ -2,13 +2,74 @@
 
 pub(crate) mod backup;
 pub(crate) mod binding;
-pub(crate) mod boot_gate;
 pub(crate) mod controller;
+pub(crate) mod drain;
 pub(crate) mod fencing;
 pub(crate) mod moves;
 pub(crate) mod offsite;
+pub(crate) mod removal;
 pub(crate) mod restore;
 pub(crate) mod rpc;
 pub(crate) mod seeds;
 pub(crate) mod snapshots;
 pub(crate) mod status;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use self::snapshots::Snapshots;
+use crate::admin::api::{ApiError, ErrorCode};
+use crate::base::id::NodeId;
+use crate::daemon::agent::Agent;
+use crate::daemon::config::Config;
+use crate::daemon::context::Context;
+use crate::daemon::shutdown::Shutdown;
+use crate::model::event_kind::EventKind;
+use crate::model::volume_move::VolumeAccess;
+use crate::observe::events::Subject;
+use crate::registry::rows::Definitions;
+
+/// The state that this node's volume moves, snapshots and restores share.
+#[derive(Debug)]
+pub(crate) struct VolumeManager {
+    pub(crate) context: Arc<Context>,
+    pub(crate) agent: Arc<Agent>,
+    pub(crate) snapshots: Snapshots,
+    /// The volumes that this node is moving away, and how many bytes it has sent.
+    sending: watch::Sender<(BTreeSet<String>, u64)>,
+    stop: CancellationToken,
+}
+
+impl VolumeManager {
+    pub(crate) fn new(config: &Config, agent: &Arc<Agent>, shutdown: &Shutdown) -> Arc<Self> {
+        Arc::new(Self {
+            context: Arc::clone(&agent.context),
+            agent: Arc::clone(agent),
+            snapshots: Snapshots::new(config, &agent.context, shutdown),
+            sending: watch::Sender::default(),
+            stop: shutdown.sources.clone(),
+        })
+    }
+}
+
+/// Whether a move or a restore has made any copy of `volume` on `node` stale.
+pub(crate) fn is_stale(definitions: &Definitions, volume: &str, node: NodeId) -> bool {
+    let last = definitions.volume_moves.get(volume);
+    last.is_some_and(|last| last.access(node) == VolumeAccess::Stale)
+}
+
+pub(crate) fn conflict(message: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorCode::Conflict, message)
+}
+
+/// Records an event of a volume, which also appears under a component that uses it.
+fn note(context: &Context, volume: &str, kind: EventKind, text: &str) {
+    let component = context.catalog.read().users(volume).pop_first();
+    let subject = Subject::Volume(volume.to_owned());
+    context
+        .event_log
+        .note(kind, subject, component.as_ref(), text);
+}

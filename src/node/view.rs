@@ -43,6 +43,21 @@ impl ClusterView {
         }
     }
 
+    /// The view of node 1 in a cluster of idle nodes, which are numbered from 1.
+    #[cfg(all(test, feature = "daemon"))]
+    pub(crate) fn of_idle_nodes(nodes: impl IntoIterator<Item = NodeInfo>) -> Self {
+        use crate::placement::{Planner, PlannerInput};
+
+        let (view, mut planner) = (Self::new(NodeId(1)), Planner::of(&PlannerInput::default()));
+        for (id, info) in (1..).map(NodeId).zip(nodes) {
+            planner.handle_node(id, super::status::node_of(id, &info));
+            view.status_mut().nodes.insert(id, info);
+        }
+        planner.settle();
+        view.set_placement(PlacementSnapshot::of(&planner));
+        view
+    }
+
     /// Returns the local node's ID.
     pub fn me(&self) -> NodeId {
         self.me

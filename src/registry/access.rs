@@ -23,7 +23,7 @@ mod references;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use calls::{check_invoke, visible_names};
+pub(crate) use calls::{Caller, visible_names};
 pub(crate) use change::Change;
 
 /// On whose behalf an edit is made.

@@ -12,13 +12,14 @@ use super::edit::EditError;
 use super::rows::nodes::NodeModes;
 use super::rows::settings::{Setting, SettingRows};
 use super::rows::{self, Definitions, Rows as _};
-use super::secrets::{ClusterKey, SecretError};
+use super::secrets::{self, ClusterKey, SecretError};
 use crate::activation::endpoints::{EndpointSet, EndpointSets};
+use crate::admin::api::{ApiError, ErrorCode};
 use crate::base::id::{ComponentName, InstanceId, NodeId, SourceName};
-use crate::crdt::Key;
+use crate::crdt::{Key, Row};
 use crate::model::Component;
 use crate::model::blob::Artifact;
-use crate::model::cfg::{CfgKey, CfgName, NotTextError, SettingValue};
+use crate::model::cfg::{CfgKey, CfgName, NotTextError, SettingValue, VALUE_MAX};
 use crate::model::node_mode::NodeMode;
 use crate::node::ComponentDefinitions;
 use crate::proxy::components::ComponentLookup;
@@ -155,6 +156,41 @@ impl Catalog {
     /// Subscribes to definition changes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
+    }
+
+    /// Encodes the value of a setting as a row. Returns a warning if a plain value is stored as a
+    /// secret because the setting already is one.
+    pub(crate) fn setting_row(
+        &self,
+        key: &CfgKey,
+        value: &[u8],
+        is_secret: bool,
+    ) -> Result<(Row, Option<String>), ApiError> {
+        if value.len() > VALUE_MAX {
+            let size = value.len();
+            let message =
+                format!("{key} is {size} bytes; the limit for a setting is {VALUE_MAX} bytes");
+            return Err(ApiError::new(ErrorCode::TooLarge, message)
+                .hint("use a volume, or add the file to the image"));
+        }
+        let was_secret = self
+            .read()
+            .settings
+            .get(key)
+            .is_some_and(Setting::is_secret);
+        if !is_secret && !was_secret {
+            return Ok((secrets::plain(value), None));
+        }
+        let row_key = SettingRows::key(&key.row_name())?;
+        let sealed = self.cluster_key.encrypt(&row_key, value);
+        let row =
+            sealed.map_err(|error| ApiError::new(ErrorCode::Internal, format!("{key} {error}")))?;
+        let stays = || {
+            format!(
+                "{key} remains a secret; to store a plaintext value, first remove the secret with `maelctl cfg rm`"
+            )
+        };
+        Ok((row, (!is_secret).then(stays)))
     }
 
     /// Decrypts a component's settings for a starting instance.

@@ -221,7 +221,7 @@ impl Simulation {
     }
 
     /// The peers without a direct route that agree with a gated node on the owners of all volumes,
-    /// as in `src/daemon/volumes/boot_gate.rs`.
+    /// as in `src/daemon/volumes/fencing.rs`.
     pub fn synced_via_relay(&self, host: Host) -> BTreeSet<NodeId> {
         let own = self.machines[host].process.as_ref();
         let Some(own) = own.filter(|own| own.node.view().boot_gate() != BootGate::Open) else {

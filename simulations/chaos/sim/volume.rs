@@ -2,7 +2,7 @@
 //! of the same name. Instances write to the local copy on start and exit; writing to a stale copy
 //! fails the run. Each restore epoch has its own history of writes; see `restore`.
 //!
-//! The stages follow `src/daemon/node/moves/`. The stream is not simulated: data flows whenever
+//! The stages follow `src/daemon/volumes/moves/`. The stream is not simulated: data flows whenever
 //! both nodes are up and connected.
 
 use std::collections::BTreeMap;

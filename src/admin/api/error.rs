@@ -1,8 +1,6 @@
 //! Error responses of the admin API.
 
-use std::fmt;
-
-use serde::{Deserialize, Serialize, de};
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::model::{FieldError, ValidationErrors};
@@ -57,7 +55,8 @@ impl ErrorCode {
 
 /// An error response. Nothing was changed, except with `timeout` or `internal`, where the outcome
 /// is unknown.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema, thiserror::Error)]
+#[error("{message}")]
 pub struct ApiError {
     pub code: ErrorCode,
     /// A human-readable description of the error.
@@ -93,6 +92,11 @@ impl ApiError {
     /// Creates an invalid-request error.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Invalid, message)
+    }
+
+    /// Creates an internal error.
+    pub fn internal(error: impl ToString) -> Self {
+        Self::new(ErrorCode::Internal, error.to_string())
     }
 
     /// Creates a validation error for the definition of `what`, such as `component api`.
@@ -137,20 +141,17 @@ impl ApiError {
         self.hint = Some(hint.into());
         self
     }
-}
 
-impl fmt::Display for ApiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for ApiError {}
-
-/// Maps deserialization failures to invalid-request errors.
-impl de::Error for ApiError {
-    fn custom<T: fmt::Display>(message: T) -> Self {
-        Self::invalid(message.to_string())
+    /// Qualifies a "not found" error if the nodes with these names could not be searched.
+    #[must_use]
+    pub fn note_missing(self, missing: &[String]) -> Self {
+        if missing.is_empty() {
+            return self;
+        }
+        let names = missing.join(", ");
+        self.hint(format!(
+            "the resource may be on a node that did not respond: {names}"
+        ))
     }
 }
 

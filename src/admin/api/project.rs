@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
+use super::query::flag;
 use crate::admin::api::{ComponentDefinition, OperationView, SourceDefinition};
 use crate::model::seed::OnConflict;
 use crate::model::snapshot::PolicyUpdate;
@@ -71,11 +72,13 @@ impl std::fmt::Debug for ComponentSpec {
 /// Query parameters for starting a release.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct ReleaseQuery {
     /// Return the plan without applying it.
+    #[serde(deserialize_with = "flag")]
     pub dry_run: bool,
     /// Remove components that the project created but no longer defines. Their volumes are kept.
+    #[serde(deserialize_with = "flag")]
     pub prune: bool,
     /// The `base` of a previously fetched plan. The request fails with 409 if the plan has changed.
     pub base: Option<String>,
@@ -86,7 +89,7 @@ pub struct ReleaseQuery {
     /// The client's project directory, which is compared with that of Docker Compose on the nodes.
     pub directory: Option<String>,
     /// Skip the volume snapshots that precede a migration or an image change.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
     pub no_snapshot: bool,
     /// What happens to mounted files that have changed both locally and in their volume. By default,
     /// a release fails with 409, and an undo keeps the volume's version.

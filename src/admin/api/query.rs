@@ -1,6 +1,7 @@
 //! Query parameter types of the admin API.
 //!
-//! Shared by the client, the server and the OpenAPI document.
+//! Shared by the client, the server and the OpenAPI document. Each type needs
+//! `#[serde(default, deny_unknown_fields)]`, which the server's `Query` extractor relies on.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::IntoParams;
@@ -24,22 +25,23 @@ pub const INVOKE_TIMEOUT_MAX: u32 = 3_600_000;
 /// Query parameters for writing a definition.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct PutQuery {
     /// Validate the definition and return the result without applying it.
+    #[serde(deserialize_with = "flag")]
     pub dry_run: bool,
     /// Terminate the running instances. Later events start new ones. Components only.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
     pub end_instances: bool,
     /// Skip the volume snapshots that precede a migration or an image change.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "flag")]
     pub no_snapshot: bool,
 }
 
 /// Query parameters for opening a tunnel to a component.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct PortQuery {
     /// The component's port. Defaults to the one that serves its requests.
     #[param(minimum = 1, maximum = 65535)]
@@ -49,7 +51,7 @@ pub struct PortQuery {
 /// Query parameters for selecting a volume.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct VolumeQuery {
     /// Node name or ID. Only required if several nodes have a volume with this name.
     pub node: Option<String>,
@@ -58,7 +60,7 @@ pub struct VolumeQuery {
 /// Query parameters for selecting one component's settings or instances.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct ComponentQuery {
     /// The component name. If omitted, selects all instances or the global setting.
     #[param(value_type = Option<String>)]
@@ -68,45 +70,50 @@ pub struct ComponentQuery {
 /// Query parameters for writing a setting.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct PutSettingQuery {
     /// The component that the setting is scoped to. Global if omitted.
     #[param(value_type = Option<String>)]
     pub component: Option<ComponentName>,
     /// Encrypt the value and never return it. The setting stays secret until it is removed.
+    #[serde(deserialize_with = "flag")]
     pub secret: bool,
     /// Validate the setting and return the result without applying it.
+    #[serde(deserialize_with = "flag")]
     pub dry_run: bool,
 }
 
 /// Query parameters for deleting a setting.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct DeleteSettingQuery {
     /// The component that the setting is scoped to. Global if omitted.
     #[param(value_type = Option<String>)]
     pub component: Option<ComponentName>,
     /// Force removal even if it prevents components from starting.
+    #[serde(deserialize_with = "flag")]
     pub force: bool,
 }
 
 /// Query parameters for changing a node's mode.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct ModeQuery {
     /// Change the mode even if no other node is active. When draining, also stop instances that no
     /// other node can run.
+    #[serde(deserialize_with = "flag")]
     pub force: bool,
 }
 
 /// Query parameters for peeking at a queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct PeekQuery {
     /// Peek at the queue's dead-letter queue instead.
+    #[serde(deserialize_with = "flag")]
     pub dlq: bool,
     /// Number of messages to return. Defaults to 10.
     #[param(maximum = 100)]
@@ -117,7 +124,7 @@ pub struct PeekQuery {
 /// Query parameters for redriving a dead-letter queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct RedriveQuery {
     /// Maximum number of messages to move. Defaults to all.
     pub max: Option<u64>,
@@ -126,16 +133,17 @@ pub struct RedriveQuery {
 /// Query parameters for purging a queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct PurgeQuery {
     /// Purge the queue's dead-letter queue instead.
+    #[serde(deserialize_with = "flag")]
     pub dlq: bool,
 }
 
 /// Query parameters for logs. Empty strings and timestamps are treated as absent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct LogQuery {
     /// Comma-separated component names. Defaults to all. Only for `/v1/logs`.
     #[serde(deserialize_with = "text")]
@@ -159,6 +167,7 @@ pub struct LogQuery {
     #[serde(deserialize_with = "at_most::<TAIL_MAX, _>")]
     pub tail: Option<u32>,
     /// Keep the stream open and send new lines as they are written.
+    #[serde(deserialize_with = "flag")]
     pub follow: bool,
     /// Send only lines of this instance, which may be gone already.
     #[param(value_type = Option<String>)]
@@ -176,7 +185,7 @@ pub fn error_line(id: &str) -> String {
 /// Query parameters for the event log.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct EventQuery {
     /// Send only events that concern this component.
     #[param(value_type = Option<String>)]
@@ -199,13 +208,14 @@ pub struct EventQuery {
     #[serde(deserialize_with = "at_most::<EVENTS_MAX, _>")]
     pub tail: Option<u32>,
     /// Keep the stream open and send new events as they happen.
+    #[serde(deserialize_with = "flag")]
     pub follow: bool,
 }
 
 /// Query parameters for invoking a component.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct InvokeQuery {
     /// The HTTP method of the event, `POST` by default.
     pub method: Option<String>,
@@ -216,7 +226,7 @@ pub struct InvokeQuery {
     #[serde(deserialize_with = "at_most::<INVOKE_TIMEOUT_MAX, _>")]
     pub timeout_ms: Option<u32>,
     /// Stores the event in the component's embedded queue instead of waiting for the response.
-    #[serde(rename = "async")]
+    #[serde(rename = "async", deserialize_with = "flag")]
     pub is_async: bool,
     /// Number of retries of an asynchronous event, 10 by default.
     #[param(maximum = 100)]
@@ -228,12 +238,21 @@ pub struct InvokeQuery {
     pub at: Option<Wall>,
 }
 
+/// Reads a boolean parameter. One without a value, such as `?follow`, is true.
+pub(super) fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    match String::deserialize(deserializer)?.as_str() {
+        "" | "true" | "1" => Ok(true),
+        "false" | "0" => Ok(false),
+        _ => Err(de::Error::custom("expected `true` or `false`")),
+    }
+}
+
 fn at_most<'de, const MAX: u32, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u32>, D::Error> {
     let number = u64::deserialize(deserializer).ok();
     let number = number.and_then(|number| u32::try_from(number).ok());
-    let invalid = || format!("is invalid; use an integer from 0 to {MAX}");
+    let invalid = || format!("expected an integer from 0 to {MAX}");
     let number = number.filter(|number| *number <= MAX);
     number.map(Some).ok_or_else(|| de::Error::custom(invalid()))
 }
@@ -245,7 +264,7 @@ fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D:
 fn time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Wall>, D::Error> {
     let invalid = || {
         de::Error::custom(
-            "is invalid; use an RFC 3339 timestamp such as 2026-01-31T14:05:00Z (encode + as %2B)",
+            "expected an RFC 3339 timestamp such as 2026-01-31T14:05:00Z (encode + as %2B)",
         )
     };
     text(deserializer)?
@@ -262,7 +281,7 @@ fn log_stream<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Strin
     match stream.as_str() {
         "stdout" | "stderr" | "system" | "access" => Ok(Some(stream)),
         _ => Err(de::Error::custom(
-            "is invalid; use `stdout`, `stderr`, `system` or `access`",
+            "expected `stdout`, `stderr`, `system` or `access`",
         )),
     }
 }

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::query::flag;
+
 /// Selects the volumes and snapshots of a restore. Exactly one of `volumes`, `project`, `from` and
 /// `all` is required. A volume is *lost* if it is missing or its node is unavailable.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
@@ -82,10 +84,12 @@ pub enum VolumeContent {
 /// Query parameters for starting a restore.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct RestoreQuery {
     /// Proceeds without a quorum. Requires the admin role.
+    #[serde(deserialize_with = "flag")]
     pub force: bool,
     /// Replaces existing data without taking a snapshot of it first.
+    #[serde(deserialize_with = "flag")]
     pub no_snapshot: bool,
 }

@@ -358,7 +358,7 @@ pub struct InstanceView {
 }
 
 /// A node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {
     /// The node ID, as 16 hexadecimal digits.
     pub id: String,

@@ -6,7 +6,7 @@ use utoipa::{IntoParams, ToSchema};
 /// Query parameters for moving a volume.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct MoveQuery {
     /// The name or ID of the destination node.
     pub node: String,

@@ -154,6 +154,28 @@ impl Client {
         self.request_json(request, RESPONSE_TIMEOUT).await
     }
 
+    /// Sends a `DELETE` without a version precondition.
+    pub(super) async fn remove<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        query: &impl Serialize,
+    ) -> Result<T, ClientError> {
+        let request = self.request(Method::DELETE, path, query, "")?;
+        self.request_json(request, RESPONSE_TIMEOUT).await
+    }
+
+    /// Sends `body` as JSON, without a version precondition.
+    pub(super) async fn submit<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &[&str],
+        query: &impl Serialize,
+        body: &impl Serialize,
+    ) -> Result<T, ClientError> {
+        let request = self.request(method, path, query, serde_json::json!(body).to_string())?;
+        self.request_json(request, RESPONSE_TIMEOUT).await
+    }
+
     /// Sends a write with the version precondition `precondition`.
     pub(super) async fn edit<T: DeserializeOwned>(
         &self,

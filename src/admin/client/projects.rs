@@ -60,27 +60,13 @@ impl Client {
 
     /// Deletes a project and the resources it created, and returns the deleted project.
     pub async fn remove_project(&self, name: &str) -> Result<ProjectView, ClientError> {
-        self.edit(
-            Method::DELETE,
-            &["projects", name],
-            &(),
-            "",
-            &VersionPrecondition::Any,
-        )
-        .await
+        self.remove(&["projects", name], &()).await
     }
 
     /// Returns the subset of `blobs` that the cluster lacks.
     pub async fn missing_blobs(&self, blobs: &BlobList) -> Result<BlobList, ClientError> {
-        let body = serde_json::json!(blobs).to_string();
-        self.edit(
-            Method::POST,
-            &["blobs", "missing"],
-            &(),
-            body,
-            &VersionPrecondition::Any,
-        )
-        .await
+        self.submit(Method::POST, &["blobs", "missing"], &(), blobs)
+            .await
     }
 
     /// Uploads the next `size` bytes of `from` as a blob, calling `progress` with the bytes sent so

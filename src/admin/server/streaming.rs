@@ -88,8 +88,7 @@ impl<S: Sync> FromRequestParts<S> for StreamPermit {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let limit = parts.extensions.get::<StreamLimit>().cloned();
         let limit = limit.ok_or_else(|| {
-            ApiError::new(
-                ErrorCode::Internal,
+            ApiError::internal(
                 "internal error: no concurrency limit is configured for streaming requests",
             )
         })?;

@@ -19,7 +19,7 @@ use crate::activation::queue::Waiter;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::time::Mono;
-use crate::daemon::cluster::Cluster;
+use crate::daemon::context::Context;
 use crate::model::Component;
 use crate::model::failure::Failure;
 use crate::model::node_mode::NodeMode;
@@ -29,8 +29,6 @@ use crate::proxy::admission::{
     Admission, Destination, OutstandingRequest, PermitRequest, WaitResult,
 };
 use crate::proxy::components::ComponentLookup as _;
-use crate::registry::catalog::Catalog;
-use crate::runtime::Runtime;
 
 /// Maximum number of events that wait for restarting nodes and volume handovers.
 const RESTART_WAITERS_MAX: usize = 4096;
@@ -38,38 +36,31 @@ const RESTART_WAITERS_MAX: usize = 4096;
 /// The data plane's handle to the node task.
 #[derive(Debug)]
 pub(crate) struct AdmissionHandle {
+    context: Arc<Context>,
+    // Copied from the context, because every request uses them.
+    clock: Clock,
+    view: Arc<ClusterView>,
     messages: mpsc::Sender<Message>,
     /// Set when a message is dropped because the node task's queue is full. It may have been a
     /// permit release, so the node task then rechecks every component with queued events.
     missed: Arc<AtomicBool>,
-    clock: Clock,
     tickets: AtomicU64,
-    view: Arc<ClusterView>,
-    catalog: Arc<Catalog>,
-    cluster: Cluster,
-    runtime: Arc<dyn Runtime>,
     restart_waiters: Semaphore,
 }
 
 impl AdmissionHandle {
     pub(crate) fn new(
+        context: &Arc<Context>,
         messages: mpsc::Sender<Message>,
         missed: Arc<AtomicBool>,
-        clock: Clock,
-        view: Arc<ClusterView>,
-        catalog: Arc<Catalog>,
-        cluster: Cluster,
-        runtime: Arc<dyn Runtime>,
     ) -> Self {
         Self {
+            context: Arc::clone(context),
+            clock: context.clock,
+            view: Arc::clone(&context.view),
             messages,
             missed,
-            clock,
             tickets: AtomicU64::new(1),
-            view,
-            catalog,
-            cluster,
-            runtime,
             restart_waiters: Semaphore::new(RESTART_WAITERS_MAX),
         }
     }
@@ -80,7 +71,7 @@ impl AdmissionHandle {
         // Also check the latest definition, because the component's volume may have moved to this
         // node since the event arrived.
         let can_now = || {
-            let live = self.catalog.live(&component.name);
+            let live = self.context.catalog.live(&component.name);
             live.is_some_and(|(current, _)| self.view.can_wait(&current))
         };
         if self.view.can_wait(component) || can_now() {
@@ -161,7 +152,11 @@ impl Admission for AdmissionHandle {
     }
 
     fn supervisor_secret(&self, instance: &InstanceId) -> Option<HeaderValue> {
-        self.runtime.supervisor_secret(instance).try_into().ok()
+        self.context
+            .runtime
+            .supervisor_secret(instance)
+            .try_into()
+            .ok()
     }
 
     fn wait(
@@ -231,22 +226,23 @@ impl Admission for AdmissionHandle {
     }
 
     fn is_joining(&self) -> bool {
-        self.cluster.members.load().known.is_joining
+        self.context.cluster.members.load().known.is_joining
     }
 
     fn is_isolated(&self) -> bool {
-        self.cluster.members.load().is_isolated()
+        self.context.cluster.members.load().is_isolated()
     }
 
     fn restart_slot(&self, component: &Component) -> Option<SemaphorePermit<'_>> {
-        let restarting = self.cluster.restarting(self.now());
+        let restarting = self.context.cluster.restarting(self.now());
         let is_affected = match &component.home {
             Some(binding) => restarting.contains_key(&binding.node),
             None => !restarting.is_empty(),
         };
-        let is_affected = is_affected || self.cluster.may_have_missed_restart(self.now());
+        let is_affected = is_affected || self.context.cluster.may_have_missed_restart(self.now());
         let now = self.clock.now().wall;
         let owner = self
+            .context
             .catalog
             .read()
             .volume_moves
@@ -266,7 +262,7 @@ impl Admission for AdmissionHandle {
     }
 
     fn restarting_host(&self, component: &ComponentName) -> Option<NodeId> {
-        let mut restarting = self.cluster.restarting(self.now()).into_keys();
+        let mut restarting = self.context.cluster.restarting(self.now()).into_keys();
         let status = self.view.status();
         restarting.find(|node| {
             status
@@ -282,7 +278,7 @@ impl Admission for AdmissionHandle {
     }
 
     fn destination(&self, component: &ComponentName, avoid: &[NodeId]) -> Destination {
-        let Some((definition, _)) = self.catalog.live(component) else {
+        let Some((definition, _)) = self.context.catalog.live(component) else {
             return Destination::Local;
         };
         self.view

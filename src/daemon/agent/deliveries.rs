@@ -10,15 +10,12 @@ use http::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use super::rpc::FindJob;
-use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
-use crate::daemon::cluster::Cluster;
+use crate::daemon::context::Context;
 use crate::model::component::Kind;
 use crate::proxy::Timing;
 use crate::proxy::components::ComponentLookup as _;
-use crate::registry::catalog::Catalog;
-use crate::runtime::Runtime;
 use crate::runtime::delivery::{self, JobState, TerminationSignal};
 use crate::source::delivery::{DeliveryLookup, DeliveryStatus, SEARCH_TIMEOUT};
 use crate::source::event_sender::EventResponse;
@@ -45,12 +42,7 @@ impl JobLocation {
 
 /// Looks up job instances by delivery id.
 #[derive(Debug)]
-pub(crate) struct JobSearch {
-    pub(crate) clock: Clock,
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) cluster: Cluster,
-    pub(crate) runtime: Arc<dyn Runtime>,
-}
+pub(crate) struct JobSearch(pub(super) Arc<Context>);
 
 impl JobSearch {
     /// Searches this node's jobs.
@@ -58,19 +50,19 @@ impl JobSearch {
         let names: Vec<ComponentName> = match &call.component {
             Some(name) => vec![name.clone()],
             None => {
-                let definitions = self.catalog.read();
+                let definitions = self.0.catalog.read();
                 let all = definitions.components().map(|entry| &entry.value);
                 let jobs = all.filter(|component| component.kind == Kind::Job);
                 jobs.map(|component| component.name.clone()).collect()
             }
         };
-        let live = names.iter().filter_map(|name| self.catalog.live(name));
+        let live = names.iter().filter_map(|name| self.0.catalog.live(name));
         let endpoints: Vec<_> = live.map(|(_, endpoints)| endpoints.live()).collect();
         let queries: Vec<_> = endpoints
             .iter()
             .flat_map(|list| list.iter())
             .map(|endpoint| async move {
-                let secret = self.runtime.supervisor_secret(&endpoint.instance);
+                let secret = self.0.runtime.supervisor_secret(&endpoint.instance);
                 let state =
                     delivery::query_job(endpoint.address, &secret, &call.id, call.end).await?;
                 Some(JobLocation {
@@ -92,7 +84,7 @@ impl JobSearch {
         if here.is_some() {
             return (here, false);
         }
-        let (members, now) = (self.cluster.members.load_full(), self.clock.mono());
+        let (members, now) = (self.0.cluster.members.load_full(), self.0.clock.mono());
         let peers = BTreeSet::from_iter(members.all.iter().map(|member| member.peer.node));
         // Shortly after startup, treat the result as inconclusive if some known nodes are not
         // connected yet.
@@ -101,8 +93,8 @@ impl JobSearch {
                 .known
                 .others
                 .difference(&peers)
-                .any(|node| *node != self.cluster.me);
-        let mut results = self.cluster.broadcast(peers, call).await;
+                .any(|node| *node != self.0.cluster.me);
+        let mut results = self.0.cluster.broadcast(peers, call).await;
         for member in &members.all {
             match results.remove(&member.peer.node) {
                 Some(Ok(Some(found))) => return (Some(found), false),

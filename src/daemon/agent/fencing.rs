@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use crate::base::clock::Clock;
 use crate::base::id::{ClusterId, ComponentName, InstanceId, NodeId};
 use crate::base::time::Mono;
-use crate::daemon::DaemonError;
+use crate::daemon::error::DaemonError;
 use crate::placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::logs::LogStore;
@@ -77,12 +77,12 @@ struct WatchdogTable {
 }
 
 impl FencingWatchdogs {
-    pub(crate) fn new(config: WatchdogConfig, clock: Clock) -> Arc<Self> {
-        Arc::new(Self {
+    pub(crate) fn new(config: WatchdogConfig, clock: Clock) -> Self {
+        Self {
             config,
             clock,
             state: Mutex::default(),
-        })
+        }
     }
 
     /// Spawns the watchdog for an instance that is about to start.

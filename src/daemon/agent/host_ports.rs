@@ -11,8 +11,7 @@ use std::net::SocketAddr;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::instance_worker::WorkerContext;
-use super::task::{Message, NodeInfoUpdate};
+use super::Agent;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::model::Component;
 use crate::model::component::Kind;
@@ -58,7 +57,7 @@ impl HostPorts {
 
 /// Inspects the listening sockets of a newly ready instance and publishes any change in exposure.
 pub(crate) async fn inspect(
-    context: &WorkerContext,
+    agent: &Agent,
     id: &InstanceId,
     component: &Component,
     address: SocketAddr,
@@ -66,6 +65,7 @@ pub(crate) async fn inspect(
     if !component.uses_host_network() || !matches!(component.kind, Kind::Service | Kind::Worker) {
         return;
     }
+    let context = &agent.context;
     if component.named_port().is_none() {
         context.runtime.restrict_port(id).await;
     }
@@ -82,7 +82,7 @@ pub(crate) async fn inspect(
     }
     let open = listening.iter().filter(|at| at.ip().is_unspecified());
     let open = open.copied().min_by_key(|at| at.port() != address.port());
-    let (ports, name) = (&context.host_ports, &component.name);
+    let (ports, name) = (&agent.host_ports, &component.name);
     if open.is_some() && open.map(|at| at.port()) == component.host_port().map(u16::from) {
         ports.wildcard_binders.lock().insert(name.clone());
     } else {
@@ -106,9 +106,7 @@ pub(crate) async fn inspect(
             .event_log
             .record_instance_event(EventKind::Exposed, id, &text);
     }
-    let change = NodeInfoUpdate(Box::new(|info| info.exposed = exposed));
-    // Ignore a send error: the node task's channel closes only on daemon shutdown.
-    let _ = context.messages.send(Message::UpdateInfo(change)).await;
+    agent.update_info(move |info| info.exposed = exposed).await;
 }
 
 /// Warning suffix for a process that binds the wildcard address.

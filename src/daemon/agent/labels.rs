@@ -3,30 +3,23 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
-use super::Services;
-use super::task::{Message, NodeInfoUpdate};
+use super::Agent;
 use crate::admin::api::NodeChange;
-use crate::base::id::NodeId;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
-use crate::registry::catalog::Catalog;
 
 pub(crate) struct LabelController {
-    node: NodeId,
-    catalog: Arc<Catalog>,
+    agent: Arc<Agent>,
     changes: watch::Receiver<u64>,
-    messages: mpsc::Sender<Message>,
     applied: Option<NodeChange>,
 }
 
 impl LabelController {
-    pub(crate) fn new(services: &Services) -> Self {
+    pub(crate) fn new(agent: &Arc<Agent>) -> Self {
         Self {
-            node: services.me.node,
-            catalog: Arc::clone(&services.catalog),
-            changes: services.catalog.changes(),
-            messages: services.messages.clone(),
+            agent: Arc::clone(agent),
+            changes: agent.context.catalog.changes(),
             applied: None,
         }
     }
@@ -42,13 +35,19 @@ impl Controller for LabelController {
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
-        let change = self.catalog.read().node_labels.0.get(&self.node).cloned();
+        let context = &self.agent.context;
+        let change = context
+            .catalog
+            .read()
+            .node_labels
+            .0
+            .get(&context.me.node)
+            .cloned();
         if let Some(change) = change.filter(|change| self.applied.as_ref() != Some(change)) {
             self.applied = Some(change.clone());
-            let apply = NodeInfoUpdate(Box::new(move |info| {
-                change.apply(&mut info.name, &mut info.labels)
-            }));
-            let _ = self.messages.send(Message::UpdateInfo(apply)).await;
+            self.agent
+                .update_info(move |info| change.apply(&mut info.name, &mut info.labels))
+                .await;
         }
         Ok(())
     }

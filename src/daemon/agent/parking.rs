@@ -7,14 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
 
 use super::task::Message;
-use super::{Services, memory};
+use super::{Agent, memory};
 use crate::activation::ActivationInput;
+use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
 use crate::daemon::config::Config;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
 use crate::model::component::Kind;
 use crate::placement::forwarding::Destination;
@@ -37,8 +40,14 @@ const DEBOUNCE: Duration = Duration::from_millis(50);
 /// After a failure, uses of the component within this time do not cause another attempt.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 
+/// Maximum number of recently used components. A Linux bridge has no more ports than this.
+const COMPONENTS_MAX: usize = 1024;
+
+/// How long a use counts as recent. Covers daily schedules.
+const RETENTION: Duration = Duration::from_secs(25 * 3600);
+
 pub(crate) struct ParkingController {
-    services: Arc<Services>,
+    agent: Arc<Agent>,
     pool: ParkedContainers,
     capacity: usize,
     changes: watch::Receiver<u64>,
@@ -50,18 +59,18 @@ pub(crate) struct ParkingController {
 
 impl ParkingController {
     /// Returns `None` if parking is disabled or the runtime does not support it.
-    pub(crate) fn new(services: &Arc<Services>, config: &Config) -> Option<Self> {
-        let pool = services.runtime.parked()?;
+    pub(crate) fn new(agent: &Arc<Agent>, config: &Config) -> Option<Self> {
+        let pool = agent.context.runtime.parked()?;
         let total = memory::memory(0)?
             .total
             .min(config.memory.unwrap_or(u64::MAX));
         let affordable = usize::try_from(total / 100 * MEMORY_PERCENT / CONTAINER_MEMORY).ok()?;
         let capacity = affordable.min(config.parked_containers.into());
         (capacity > 0).then(|| Self {
-            services: Arc::clone(services),
+            agent: Arc::clone(agent),
             pool,
             capacity,
-            changes: services.catalog.changes(),
+            changes: agent.context.catalog.changes(),
             parked: BTreeMap::new(),
             suspended: BTreeMap::new(),
         })
@@ -69,9 +78,12 @@ impl ParkingController {
 
     /// The components that should have a parked container, most recently used first.
     fn wanted(&mut self) -> Vec<ComponentName> {
-        let recent = self.services.recently_used.list();
-        self.suspended
-            .retain(|name, until| recent.iter().any(|(at, one)| one == name && *at <= *until));
+        let recent = self.agent.recently_used.list();
+        self.suspended.retain(|name, until| {
+            recent
+                .iter()
+                .any(|(at, used)| used == name && *at <= *until)
+        });
         let names = recent.into_iter().map(|(_, name)| name);
         names
             .filter(|name| !self.suspended.contains_key(name) && self.would_cold_start(name))
@@ -81,12 +93,12 @@ impl ParkingController {
 
     /// Whether a component's next event would cause a cold start on this node.
     fn would_cold_start(&self, name: &ComponentName) -> bool {
-        let Services {
+        let Context {
             catalog,
             view,
             clock,
             ..
-        } = &*self.services;
+        } = &*self.agent.context;
         let Some((component, _)) = catalog.live(name) else {
             return false;
         };
@@ -95,7 +107,7 @@ impl ParkingController {
         let is_at_zero = view
             .status()
             .instance_reports(name)
-            .all(|one| Some(one.id) == parked);
+            .all(|report| Some(report.id) == parked);
         let is_next_start_local = if is_at_zero {
             matches!(
                 view.destination(&component, &[], clock.mono(), 0),
@@ -114,7 +126,7 @@ impl ParkingController {
     }
 
     fn spec(&self, id: &InstanceId) -> Option<InstanceSpec> {
-        let catalog = &self.services.catalog;
+        let catalog = &self.agent.context.catalog;
         let (component, _) = catalog.live(&id.component())?;
         let fingerprint = catalog.read().fingerprint(&component);
         catalog
@@ -145,7 +157,7 @@ impl ParkingController {
         let spec = self
             .spec(&id)
             .ok_or("cannot load the component's settings")?;
-        let (fingerprint, since) = (spec.version.clone(), self.services.clock.mono());
+        let (fingerprint, since) = (spec.version.clone(), self.agent.context.clock.mono());
         self.pool.park(spec).await?;
         self.parked.insert(name.clone(), (id.clone(), since));
         self.reserve(name, Some((id.clone(), fingerprint))).await;
@@ -155,8 +167,7 @@ impl ParkingController {
 
     async fn reserve(&self, name: ComponentName, next: Option<(InstanceId, String)>) {
         let message = Message::Input(name, ActivationInput::ReserveId(next));
-        // Ignore a send error: the node task's channel closes only on daemon shutdown.
-        let _ = self.services.messages.send(message).await;
+        self.agent.send(message).await;
     }
 }
 
@@ -183,7 +194,7 @@ impl Controller for ParkingController {
             if let Err(error) = self.park(name.clone()).await {
                 tracing::info!(component = %name, %error, "cannot prewarm (park) a container; the next cold start will be slower");
                 self.suspended
-                    .insert(name, self.services.clock.mono().after(FAILURE_BACKOFF));
+                    .insert(name, self.agent.context.clock.mono().after(FAILURE_BACKOFF));
             }
         }
     }
@@ -192,10 +203,54 @@ impl Controller for ParkingController {
         // A clone, so that the next pass still sees the change.
         let mut changes = self.changes.clone();
         tokio::select! {
-            () = self.services.recently_used.stopped.notified() => {}
+            () = self.agent.recently_used.stopped.notified() => {}
             _ = changes.changed() => {}
             () = tokio::time::sleep(INTERVAL) => return,
         }
         tokio::time::sleep(DEBOUNCE).await;
+    }
+}
+
+/// The components that recently ran on this node, which are the candidates for parking.
+#[derive(Debug)]
+pub(super) struct RecentlyUsed {
+    clock: Clock,
+    last_used: Mutex<BTreeMap<ComponentName, Mono>>,
+    /// Notified when an instance of a tracked component is gone.
+    stopped: Notify,
+}
+
+impl RecentlyUsed {
+    pub(super) fn new(clock: Clock) -> Self {
+        Self {
+            clock,
+            last_used: Mutex::default(),
+            stopped: Notify::new(),
+        }
+    }
+
+    pub(super) fn record_ready(&self, name: ComponentName) {
+        let mut all = self.last_used.lock();
+        all.insert(name, self.clock.mono());
+        if all.len() > COMPONENTS_MAX {
+            let oldest = all.values().min().copied();
+            all.retain(|_, at| Some(*at) != oldest);
+        }
+    }
+
+    pub(super) fn record_stop(&self, name: &ComponentName) {
+        if let Some(at) = self.last_used.lock().get_mut(name) {
+            *at = self.clock.mono();
+            self.stopped.notify_one();
+        }
+    }
+
+    /// Lists the components with the time of their last use, most recent first.
+    fn list(&self) -> Vec<(Mono, ComponentName)> {
+        let (mut all, now) = (self.last_used.lock(), self.clock.mono());
+        all.retain(|_, at| now.since(*at) < RETENTION);
+        let mut list = Vec::from_iter(all.iter().map(|(name, at)| (*at, name.clone())));
+        list.sort_unstable_by(|left, right| right.cmp(left));
+        list
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Services;
+use super::Agent;
 use super::deliveries::{JobLocation, JobSearch};
 use super::task::{ComponentStatus, Message};
 use crate::activation::{self, ActivationInput};
@@ -24,13 +24,14 @@ pub(crate) struct ListInstances(pub(crate) Option<ComponentName>);
 impl Rpc for ListInstances {
     const METHOD: &'static str = "list_instances";
     type Response = Vec<InstanceView>;
-    type State = Services;
+    type State = Agent;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        let statuses = ComponentStatus::query(&services.messages, self.0).await;
+    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
+        let statuses = ComponentStatus::query(&agent.messages, self.0).await;
         let statuses = statuses.ok_or(RpcError::Stopping)?;
-        let now = services.clock.mono();
-        let node = services.view.status().node_name(services.me.node);
+        let context = &agent.context;
+        let now = context.clock.mono();
+        let node = context.view.status().node_name(context.me.node);
         let instances = statuses.iter().flat_map(|status| {
             let component = &status.component;
             status
@@ -48,7 +49,7 @@ impl Rpc for ListInstances {
                 node: node.clone(),
                 address: instance.address.map(|address| address.to_string()),
                 handle: (!instance.handle.is_empty()).then(|| instance.handle.clone()),
-                runtime: services.runtime.name().to_owned(),
+                runtime: context.runtime.name().to_owned(),
                 started_at: rfc3339(instance.started_at),
                 in_flight: instance.in_flight,
                 connections: instance.connections,
@@ -68,11 +69,11 @@ pub(crate) struct StopInstance(pub(crate) InstanceId);
 impl Rpc for StopInstance {
     const METHOD: &'static str = "stop_instance";
     type Response = ();
-    type State = Services;
+    type State = Agent;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
         let message = Message::Input(self.0.component(), ActivationInput::Terminate(self.0));
-        let sent = services.messages.send(message).await;
+        let sent = agent.messages.send(message).await;
         sent.map_err(|_| RpcError::Stopping)
     }
 }

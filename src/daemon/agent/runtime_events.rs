@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use super::instance_worker::WorkerContext;
-use super::sessions;
-use super::task::{Message, NodeInfoUpdate};
+use super::task::Message;
+use super::{Agent, sessions};
 use crate::activation::ActivationInput;
 use crate::base::clock::Clock;
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
 use crate::base::time::Mono;
-use crate::daemon::DaemonError;
 use crate::daemon::config::{Config, RuntimeChoice};
-use crate::daemon::lifecycle::standalone;
+use crate::daemon::context::Context;
+use crate::daemon::error::DaemonError;
 use crate::deploy::Outcome;
 use crate::model::component::RestartPolicy;
 use crate::model::event_kind::EventKind;
@@ -44,9 +43,9 @@ const OOM_EVENT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An opened runtime and the instances left by the previous daemon.
 pub(crate) struct OpenRuntime {
-    pub(super) runtime: Arc<dyn Runtime>,
+    pub(crate) runtime: Arc<dyn Runtime>,
     pub(super) owner: InstanceOwner,
-    pub(super) logs: Arc<LogStore>,
+    pub(crate) logs: Arc<LogStore>,
     pub(super) events: mpsc::Receiver<RuntimeEvent>,
     pub(super) found: Vec<AdoptedInstance>,
     /// Time for which the previous daemon may still send requests to these instances.
@@ -91,12 +90,19 @@ pub(crate) async fn open_runtime(
     if let Some(networks) = runtime.networks() {
         networks.set_pool(config.subnet_pool);
     }
+    let name = runtime.name();
+    let failed = move |source| DaemonError::Runtime { name, source };
     if config.isolated {
-        standalone::check_machine(&*runtime).await?;
+        // The original of a standalone node must not run on this machine, because both would write
+        // to the same volumes.
+        let others = runtime.run_by_other_nodes().await.map_err(failed)?;
+        if !others.is_empty() {
+            return Err(DaemonError::Shared(others.join(", ")));
+        }
     }
-    let (name, found) = (runtime.name(), sessions::adopt(&runtime).await);
+    let found = sessions::adopt(&runtime).await.map_err(failed)?;
     Ok(OpenRuntime {
-        found: found.map_err(|source| DaemonError::Runtime { name, source })?,
+        found,
         shared_for: config.drain_timeout * u32::from(has_predecessor),
         runtime,
         owner,
@@ -147,33 +153,33 @@ pub(crate) fn adopted(
 }
 
 /// Reports the events of the runtime to the node task.
-pub(crate) async fn follow_runtime(
-    mut events: mpsc::Receiver<RuntimeEvent>,
-    worker_context: Arc<WorkerContext>,
-) {
+pub(crate) async fn follow_runtime(mut events: mpsc::Receiver<RuntimeEvent>, agent: Arc<Agent>) {
     let clock = Clock::new();
     let mut oom_events: BTreeMap<InstanceId, Mono> = BTreeMap::new();
     while let Some(event) = events.recv().await {
         match event {
             RuntimeEvent::Exited(id, exit) => {
                 if !exit.is_graceful_stop
-                    && (exit.code).is_some_and(|code| is_final(&worker_context.catalog, &id, code))
+                    && (exit.code).is_some_and(|code| is_final(&agent.context.catalog, &id, code))
                 {
                     // Waiting for Docker and the disk must not delay other events.
-                    let context = Arc::clone(&worker_context);
-                    telemetry::spawn("completion", report_final_exit(context, id, exit));
+                    telemetry::spawn(
+                        "completion",
+                        report_final_exit(Arc::clone(&agent), id, exit),
+                    );
                 } else {
-                    report_exit(&worker_context, id, &exit).await;
+                    report_exit(&agent, id, &exit).await;
                 }
             }
             RuntimeEvent::ChildOomKilled(id) => {
                 let text = "a child process ran out of memory and was killed (increase `memory.limit`, or `mem_limit` in Compose)";
-                worker_context.logs.system(Clock::wall(), &id, text);
+                agent.logs.system(Clock::wall(), &id, text);
                 let now = clock.mono();
                 oom_events.retain(|_, at| now.since(*at) < OOM_EVENT_INTERVAL);
                 oom_events.entry(id).or_insert_with_key(|id| {
                     tracing::warn!(instance = %id, "a child process was OOM-killed");
-                    worker_context
+                    agent
+                        .context
                         .event_log
                         .record_instance_event(EventKind::OomKilled, id, text);
                     now
@@ -184,58 +190,57 @@ pub(crate) async fn follow_runtime(
                     reason,
                     "the runtime (such as Docker) is not responding; instances may still be running"
                 );
-                set_lost(&worker_context, true).await;
+                agent.update_info(|info| info.is_runtime_lost = true).await;
             }
             RuntimeEvent::Reconnected => {
                 tracing::info!("the runtime (such as Docker) is responding again");
-                set_lost(&worker_context, false).await;
-                telemetry::spawn("adopt again", adopt_again(Arc::clone(&worker_context)));
+                agent.update_info(|info| info.is_runtime_lost = false).await;
+                telemetry::spawn("adopt again", adopt_again(Arc::clone(&agent)));
             }
         }
     }
 }
 
-async fn report_exit(context: &WorkerContext, id: InstanceId, exit: &InstanceExit) {
-    let log = context.last_lines(&id).await;
-    if let Some((component, _)) = context.catalog.live(&id.component()) {
-        context.host_ports.exited(&component, &log);
+async fn report_exit(agent: &Agent, id: InstanceId, exit: &InstanceExit) {
+    let log = agent.last_lines(&id).await;
+    if let Some((component, _)) = agent.context.catalog.live(&id.component()) {
+        agent.host_ports.exited(&component, &log);
     }
     let input = ActivationInput::Exited {
         id: id.clone(),
         how: exit.to_string(),
         // An instance that could have completed, but did not, was interrupted.
-        is_success: exit.code == Some(0) && !can_complete(&context.catalog, &id),
+        is_success: exit.code == Some(0) && !can_complete(&agent.context.catalog, &id),
         log,
     };
-    context.report(&id, input).await;
+    agent.report(&id, input).await;
 }
 
 /// Reports an exit as a completion, if the runtime confirms that nobody stopped the instance.
-async fn report_final_exit(context: Arc<WorkerContext>, id: InstanceId, exit: InstanceExit) {
+async fn report_final_exit(agent: Arc<Agent>, id: InstanceId, exit: InstanceExit) {
+    let context = &agent.context;
     let (name, own_exit) = (id.component(), context.runtime.own_exit(&id).await);
     let Some((version, code)) =
         own_exit.filter(|(version, _)| context.catalog.read().awaits_completion(&name, version))
     else {
-        return report_exit(&context, id, &exit).await;
+        return report_exit(&agent, id, &exit).await;
     };
     if code != 0 {
-        report_final_failure(&context, &id, &exit).await;
+        report_final_failure(context, &id, &exit).await;
     }
     if let Some((component, _)) = context.catalog.live(&name) {
         // A quick exit cancels the claim that follows the start.
-        let claim = context
-            .volume_guard
-            .claim(component.writable_volumes(), &context.registry_writer);
+        let claim = agent.volume_guard.claim(component.writable_volumes());
         _ = tokio::time::timeout(RECORD_TIMEOUT, claim).await;
     }
-    context
+    agent
         .report(&id, ActivationInput::Completed(id.clone()))
         .await;
     record_completion(&context.registry_writer, &id, version).await;
 }
 
 /// Raises a crash for an instance that is not restarted, and fails its release if that is in progress.
-async fn report_final_failure(context: &WorkerContext, id: &InstanceId, exit: &InstanceExit) {
+async fn report_final_failure(context: &Context, id: &InstanceId, exit: &InstanceExit) {
     let text = format!("{exit}, and is not restarted because of `restart: \"no\"`");
     context
         .event_log
@@ -246,7 +251,7 @@ async fn report_final_failure(context: &WorkerContext, id: &InstanceId, exit: &I
         let problem = format!("the instance {text}");
         let edit =
             components::record_outcome(name, revision.number, Outcome::Failed { problem }, None);
-        if let Err(error) = context.audited_writer.edit(edit).await {
+        if let Err(error) = context.audited_edit(edit).await {
             tracing::warn!(instance = %id, %error, "cannot record that a revision failed");
         }
     }
@@ -276,27 +281,12 @@ async fn record_completion(writer: &RegistryWriter, id: &InstanceId, version: St
     }
 }
 
-/// Publishes whether this node's runtime is unavailable.
-async fn set_lost(worker_context: &WorkerContext, is_lost: bool) {
-    let change = NodeInfoUpdate(Box::new(move |info| info.is_runtime_lost = is_lost));
-    // Ignore a send error: the node task's channel closes only on daemon shutdown.
-    let _ = worker_context
-        .messages
-        .send(Message::UpdateInfo(change))
-        .await;
-}
-
 /// Adopts the runtime's instances after a reconnect, retrying if they cannot be listed yet.
-async fn adopt_again(worker_context: Arc<WorkerContext>) {
+async fn adopt_again(agent: Arc<Agent>) {
     // Retries are bounded because this task is respawned whenever the runtime reconnects.
     for _ in 0..30 {
-        match sessions::adopt(&worker_context.runtime).await {
-            Ok(found) => {
-                let found = Message::Adopt(adopted(found, Mono(0)));
-                // Ignore a send error: the node task's channel closes only on daemon shutdown.
-                let _ = worker_context.messages.send(found).await;
-                return;
-            }
+        match sessions::adopt(&agent.context.runtime).await {
+            Ok(found) => return agent.send(Message::Adopt(adopted(found, Mono(0)))).await,
             Err(error) => {
                 tracing::warn!(%error, "cannot get the instance list from the runtime; will retry")
             }

@@ -1,22 +1,62 @@
-//! Brings the local files of a release to this node's volumes.
+//! Brings the local files of a release to this node's volumes, with the copier and the lock that
+//! volume moves also use.
 
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::daemon::blobs::ClusterBlobs;
-use crate::daemon::volumes::moves::VolumeMover;
-use crate::daemon::volumes::moves::error::MoveError;
+use tokio::sync::OwnedMutexGuard;
+
+use super::Agent;
 use crate::model::Component;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::failure::Phase;
 use crate::model::volume_move::VolumeAccess;
+use crate::runtime::docker::{CopyError, VolumeCopier};
 use crate::runtime::{BlobFetcher as _, ProgressCallback, RuntimeError};
 
-impl VolumeMover {
+/// Timeout for acquiring the move lock, whose holder may just be cleaning up.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An error from accessing the files of a volume.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VolumeError {
+    #[error("another volume move is in progress; try again when it finishes")]
+    Busy,
+    #[error("the process runtime does not support volumes")]
+    Unsupported,
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl Agent {
+    pub(crate) async fn acquire_move_lock(&self) -> Result<OwnedMutexGuard<()>, VolumeError> {
+        let move_lock =
+            tokio::time::timeout(LOCK_TIMEOUT, Arc::clone(&self.move_lock).lock_owned());
+        move_lock.await.map_err(|_| VolumeError::Busy)
+    }
+
+    pub(crate) fn copier(&self) -> Result<&VolumeCopier, VolumeError> {
+        self.copier.as_ref().ok_or(VolumeError::Unsupported)
+    }
+
+    /// Removes a move's temporary Docker resources. On failure, the next move retries.
+    pub(crate) async fn clear_copier(&self) {
+        if let Some(copier) = &self.copier
+            && let Err(error) = copier.clear().await
+        {
+            tracing::info!(%error, "cannot remove temporary Docker resources after a volume move");
+        }
+    }
+
     /// Prepares the volumes of a container that is about to start.
-    pub(crate) async fn sync_seeds(
+    pub(super) async fn sync_seeds(
         &self,
         component: &Component,
-        blobs: &ClusterBlobs,
         progress: &ProgressCallback,
     ) -> Result<(), RuntimeError> {
         for name in component.named_volumes().map(|volume| &volume.source) {
@@ -26,9 +66,7 @@ impl VolumeMover {
                     format!("cannot populate volume {name}: {cause}"),
                 )
             };
-            self.sync_seed(name, blobs, progress)
-                .await
-                .map_err(failed)?;
+            self.sync_seed(name, progress).await.map_err(failed)?;
         }
         Ok(())
     }
@@ -37,10 +75,9 @@ impl VolumeMover {
     pub(crate) async fn sync_seed(
         &self,
         name: &str,
-        blobs: &ClusterBlobs,
         progress: &ProgressCallback,
-    ) -> Result<(), MoveError> {
-        let Some(desired) = self.catalog.read().seed(name) else {
+    ) -> Result<(), VolumeError> {
+        let Some(desired) = self.context.catalog.read().seed(name) else {
             return Ok(());
         };
         let (copier, seed) = (self.copier()?, desired.seed);
@@ -51,38 +88,38 @@ impl VolumeMover {
         {
             return Ok(());
         }
-        blobs
+        self.blobs
             .fetch(Artifact::Archive(seed.archive), Arc::clone(progress))
             .await?;
         // The lock also prevents two instances from seeding a shared volume concurrently.
         let _lock = self.move_lock.lock().await;
-        if !self.is_open(name) {
-            return Err(MoveError::Busy);
+        if !self.is_volume_open(name) {
+            return Err(VolumeError::Busy);
         }
         copier.clear().await?;
         if !copier.has(name).await? {
-            let archive = tokio::fs::File::open(blobs.store().path(seed.archive)).await?;
+            let archive = tokio::fs::File::open(self.blobs.store().path(seed.archive)).await?;
             let seeded = copier.seed(name, archive).await;
-            self.clear().await;
+            self.clear_copier().await;
             seeded?;
             if has_access {
                 copier.set_merge_base(name, seed.index).await?;
             }
         } else if has_access && !copier.has_seen(name, seed.index).await? {
-            self.fetch_indexes(name, seed.index, blobs).await?;
-            copier.merge(name, blobs.store().clone(), desired).await?;
+            self.fetch_indexes(name, seed.index).await?;
+            copier
+                .merge(name, self.blobs.store().clone(), desired)
+                .await?;
         }
         Ok(())
     }
 
     /// Fetches `index` and, if a node still has it, the volume's merge base.
-    pub(crate) async fn fetch_indexes(
-        &self,
-        name: &str,
-        index: Digest,
-        blobs: &ClusterBlobs,
-    ) -> Result<(), MoveError> {
-        let fetch = |digest| blobs.fetch(Artifact::Archive(digest), Arc::new(|_| {}));
+    pub(crate) async fn fetch_indexes(&self, name: &str, index: Digest) -> Result<(), VolumeError> {
+        let fetch = |digest| {
+            self.blobs
+                .fetch(Artifact::Archive(digest), Arc::new(|_| {}))
+        };
         if let Some(base) = self.copier()?.merge_base(name).await?
             && let Err(error) = fetch(base).await
         {
@@ -92,9 +129,9 @@ impl VolumeMover {
     }
 
     /// Whether this node's copy of a volume is neither stale nor being moved.
-    pub(crate) fn is_open(&self, name: &str) -> bool {
-        let definitions = self.catalog.read();
+    pub(crate) fn is_volume_open(&self, name: &str) -> bool {
+        let definitions = self.context.catalog.read();
         let last = definitions.volume_moves.get(name);
-        last.is_none_or(|last| last.access(self.view.me()) == VolumeAccess::Open)
+        last.is_none_or(|last| last.access(self.context.view.me()) == VolumeAccess::Open)
     }
 }

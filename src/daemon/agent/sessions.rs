@@ -8,20 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::task::Message;
-use super::volume_guard::{MountError, VolumeGuard};
+use super::Agent;
+use super::task::ComponentStatus;
+use super::volume_guard::MountError;
 use crate::activation::InstanceView;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::telemetry;
-use crate::daemon::blobs::ClusterBlobs;
 use crate::daemon::cluster::rpc::stream::ExecRequest;
-use crate::daemon::context::event_log::EventLog;
-use crate::daemon::volumes::moves::VolumeMover;
 use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
 use crate::model::failure::Failure;
@@ -31,9 +28,9 @@ use crate::model::session::{
 };
 use crate::model::volume_move::VolumeAccess;
 use crate::model::volume_restore::BootGate;
-use crate::proxy::admission::{Admission, AdmissionOutcome, Permit, PermitRequest};
-use crate::proxy::components::ComponentLookup as _;
-use crate::registry::catalog::{Catalog, SettingError};
+use crate::proxy::admission::{AdmissionOutcome, Permit, PermitRequest};
+use crate::proxy::components::{ComponentLookup as _, LiveComponent};
+use crate::registry::catalog::SettingError;
 use crate::runtime::exec::Pipes;
 use crate::runtime::{
     AdoptedInstance, ExecError, InstanceSpec, ProgressCallback, Runtime, RuntimeError,
@@ -94,14 +91,7 @@ enum SessionError {
 /// Manages this node's exec sessions.
 #[derive(Debug)]
 pub(crate) struct ExecSessions {
-    runtime: Arc<dyn Runtime>,
-    catalog: Arc<Catalog>,
-    admission: Arc<dyn Admission>,
-    messages: mpsc::Sender<Message>,
-    event_log: Arc<EventLog>,
-    volume_guard: Arc<VolumeGuard>,
-    moves: Arc<VolumeMover>,
-    blobs: Arc<ClusterBlobs>,
+    agent: Arc<Agent>,
     /// Cancelled on daemon shutdown or handover.
     closed: CancellationToken,
     tasks: TaskTracker,
@@ -116,24 +106,9 @@ struct RunningCommand {
 }
 
 impl ExecSessions {
-    pub(crate) fn new(
-        runtime: &Arc<dyn Runtime>,
-        catalog: &Arc<Catalog>,
-        admission: &Arc<dyn Admission>,
-        messages: &mpsc::Sender<Message>,
-        event_log: &Arc<EventLog>,
-        volume_guard: &Arc<VolumeGuard>,
-        (moves, blobs): (&Arc<VolumeMover>, &Arc<ClusterBlobs>),
-    ) -> Arc<Self> {
+    pub(crate) fn new(agent: &Arc<Agent>) -> Arc<Self> {
         Arc::new(Self {
-            runtime: Arc::clone(runtime),
-            catalog: Arc::clone(catalog),
-            admission: Arc::clone(admission),
-            messages: messages.clone(),
-            event_log: Arc::clone(event_log),
-            volume_guard: Arc::clone(volume_guard),
-            moves: Arc::clone(moves),
-            blobs: Arc::clone(blobs),
+            agent: Arc::clone(agent),
             closed: CancellationToken::new(),
             tasks: TaskTracker::new(),
         })
@@ -155,7 +130,7 @@ impl ExecSessions {
     }
 
     async fn run(self: Arc<Self>, request: ExecRequest, mut client: Pipes) {
-        let new = || InstanceId::new(&request.component, self.admission.random());
+        let new = || InstanceId::new(&request.component, self.agent.admission.random());
         let temporary = request.exec.new.then(new);
         let started = tokio::select! {
             biased;
@@ -182,7 +157,7 @@ impl ExecSessions {
             Err(reason) => reject(&mut client, &request.component, &reason.to_string()).await,
         }
         if let Some(id) = temporary {
-            remove(&*self.runtime, &id).await;
+            remove(&*self.agent.context.runtime, &id).await;
         }
         // Close the stream only after cleanup. The client waits for EOF, so cleanup is complete
         // when `maelctl` exits.
@@ -196,18 +171,15 @@ impl ExecSessions {
     ) -> Result<RunningCommand, SessionError> {
         let (spec, address, permit) = if let Some(id) = temporary {
             let spec = self.spec(id)?.into_temporary()?;
-            if self.volume_guard.is_fenced(&spec.component).await {
+            if self.agent.volume_guard.is_fenced(&spec.component).await {
                 return Err(SessionError::Fenced);
             }
             self.check_volumes(&request.component)?;
-            self.volume_guard.check(&spec.component).await?;
+            self.agent.volume_guard.check(&spec.component).await?;
             let progress: ProgressCallback = Arc::new(|_| {});
-            let synced = self
-                .moves
-                .sync_seeds(&spec.component, &self.blobs, &progress)
-                .await;
+            let synced = self.agent.sync_seeds(&spec.component, &progress).await;
             synced.map_err(MountError::Runtime)?;
-            let started = self.runtime.start(&spec, progress).await;
+            let started = self.agent.context.runtime.start(&spec, progress).await;
             let started = started.map_err(|error| explain(error, &request.component))?;
             // Recheck for a volume move that began during the start. Any later move sees the
             // container and does not copy.
@@ -221,10 +193,17 @@ impl ExecSessions {
             let (address, permit) = self.enter(&id).await?;
             (self.spec(&id)?, address, permit)
         };
-        let supervisor = self.runtime.exec(&spec, address, &request.exec).await?;
+        let supervisor = self
+            .agent
+            .context
+            .runtime
+            .exec(&spec, address, &request.exec)
+            .await?;
         let supervisor = until_started(supervisor).await?;
         let text = describe(&request.exec);
-        self.event_log
+        self.agent
+            .context
+            .event_log
             .record_instance_event(EventKind::Exec, &spec.id, &text);
         Ok(RunningCommand {
             instance: spec.id,
@@ -233,26 +212,26 @@ impl ExecSessions {
         })
     }
 
+    fn live(&self, name: &ComponentName) -> Result<LiveComponent, SessionError> {
+        let live = self.agent.context.catalog.live(name);
+        live.ok_or(SessionError::UnknownComponent)
+    }
+
     /// Rejects a temporary instance whose volumes are moving or have moved away.
     fn check_volumes(&self, name: &ComponentName) -> Result<(), SessionError> {
-        let (component, _) = self
-            .catalog
-            .live(name)
-            .ok_or(SessionError::UnknownComponent)?;
-        match self.admission.node().map(|node| component.access(node)) {
-            Some(VolumeAccess::Open) | None => Ok(()),
-            Some(VolumeAccess::Paused | VolumeAccess::Stale) => Err(SessionError::VolumeMoving),
+        let (component, _) = self.live(name)?;
+        match component.access(self.agent.context.me.node) {
+            VolumeAccess::Open => Ok(()),
+            VolumeAccess::Paused | VolumeAccess::Stale => Err(SessionError::VolumeMoving),
         }
     }
 
     /// Builds a spec from the current definition, which determines the command's user and settings.
     fn spec(&self, id: &InstanceId) -> Result<InstanceSpec, SessionError> {
-        let (component, _) = self
-            .catalog
-            .live(&id.component())
-            .ok_or(SessionError::UnknownComponent)?;
-        let version = self.catalog.read().fingerprint(&component);
-        Ok(self.catalog.instance_spec(id.clone(), component, version)?)
+        let (component, _) = self.live(&id.component())?;
+        let catalog = &self.agent.context.catalog;
+        let version = catalog.read().fingerprint(&component);
+        Ok(catalog.instance_spec(id.clone(), component, version)?)
     }
 
     /// Goes through admission like an event to start or thaw an instance, and returns its id.
@@ -262,14 +241,11 @@ impl ExecSessions {
         instance: Option<&InstanceId>,
         limit: Duration,
     ) -> Result<InstanceId, SessionError> {
-        let (component, endpoints) = self
-            .catalog
-            .live(name)
-            .ok_or(SessionError::UnknownComponent)?;
+        let (component, endpoints) = self.live(name)?;
         let request = PermitRequest {
             endpoints,
             component,
-            deadline: self.admission.now().after(limit),
+            deadline: self.agent.admission.now().after(limit),
             bytes: 0,
             must_not_forward: true,
             waits_for_memory: false,
@@ -277,7 +253,7 @@ impl ExecSessions {
             client: None,
             instance: instance.cloned(),
         };
-        match Permit::acquire(&self.admission, request).await {
+        match Permit::acquire(&self.agent.admission, request).await {
             Ok(AdmissionOutcome::Permit(permit)) => Ok(permit.endpoint().instance.clone()),
             Ok(AdmissionOutcome::Redirect(_)) => Err(SessionError::Moved),
             Err(failure) => Err(failure.into()),
@@ -290,10 +266,7 @@ impl ExecSessions {
     async fn enter(&self, id: &InstanceId) -> Result<(SocketAddr, Option<Permit>), SessionError> {
         let name = id.component();
         loop {
-            let (component, endpoints) = self
-                .catalog
-                .live(&name)
-                .ok_or(SessionError::UnknownComponent)?;
+            let (component, endpoints) = self.live(&name)?;
             let instance = self.instance_view(id).await;
             match instance.map(|instance| (instance.state, instance.address)) {
                 None | Some((InstanceState::Stopping, _)) => {
@@ -308,7 +281,9 @@ impl ExecSessions {
                 }
                 Some((InstanceState::Ready, Some(address))) if component.kind != Kind::Job => {
                     let any = Some(u32::MAX);
-                    if let Some(permit) = Permit::try_return(&self.admission, &endpoints, id, any) {
+                    if let Some(permit) =
+                        Permit::try_return(&self.agent.admission, &endpoints, id, any)
+                    {
                         return Ok((address, Some(permit)));
                     }
                 }
@@ -319,17 +294,8 @@ impl ExecSessions {
     }
 
     async fn instance_view(&self, id: &InstanceId) -> Option<InstanceView> {
-        let ((reply, response), component) = (oneshot::channel(), Some(id.component()));
-        let sent = self
-            .messages
-            .send(Message::GetStatus { component, reply })
-            .await;
-        sent.ok()?;
-        let mut instances = response
-            .await
-            .ok()?
-            .into_iter()
-            .flat_map(|one| one.instances);
+        let statuses = ComponentStatus::query(&self.agent.messages, Some(id.component())).await?;
+        let mut instances = statuses.into_iter().flat_map(|status| status.instances);
         instances.find(|instance| instance.id == *id)
     }
 

@@ -9,22 +9,19 @@ use parking_lot::Mutex;
 use crate::admin::api::error_line;
 use crate::base::clock::Clock;
 use crate::base::connections::ClientKey;
-use crate::base::id::{ComponentName, InstanceId, NodeName};
+use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::{Mono, Now, Wall};
-use crate::daemon::context::event_log::EventLog;
+use crate::daemon::context::Context;
 use crate::model::event_kind::EventKind;
 use crate::model::units::{format_duration, parse_duration};
-use crate::observe::events::Subject;
 use crate::proxy::ingress::log_sink::LogSink;
 use crate::runtime::logs::{LogKind, LogStore};
 
 /// The log sink used by event sources.
 #[derive(Debug)]
 pub(crate) struct SourceLogs {
+    context: Arc<Context>,
     logs: Arc<LogStore>,
-    event_log: Arc<EventLog>,
-    node: NodeName,
-    clock: Clock,
     /// Error IDs by failure reason in the current window, and the window's start.
     failures: Mutex<(BTreeMap<String, String>, Mono)>,
     /// The last time each limit violation was logged.
@@ -40,17 +37,10 @@ const FAILURES_MAX: usize = 100;
 const LIMIT_PERIOD: Duration = Duration::from_secs(60);
 
 impl SourceLogs {
-    pub(crate) fn sink(
-        logs: &Arc<LogStore>,
-        event_log: &Arc<EventLog>,
-        node: &NodeName,
-        clock: Clock,
-    ) -> Arc<dyn LogSink> {
+    pub(crate) fn sink(context: &Arc<Context>, logs: &Arc<LogStore>) -> Arc<dyn LogSink> {
         Arc::new(Self {
+            context: Arc::clone(context),
             logs: Arc::clone(logs),
-            event_log: Arc::clone(event_log),
-            node: node.clone(),
-            clock,
             failures: Mutex::default(),
             limits: Mutex::default(),
         })
@@ -59,7 +49,7 @@ impl SourceLogs {
 
 impl LogSink for SourceLogs {
     fn now(&self) -> Now {
-        self.clock.now()
+        self.context.clock.now()
     }
 
     fn access(&self, component: &ComponentName, at: Wall, line: String) {
@@ -68,7 +58,7 @@ impl LogSink for SourceLogs {
 
     fn failed(&self, component: &ComponentName, reason: String) -> Option<String> {
         let mut failures = self.failures.lock();
-        let now = self.clock.now();
+        let now = self.context.clock.now();
         if now.mono.since(failures.1) > FAILURE_PERIOD {
             *failures = (BTreeMap::new(), now.mono);
         }
@@ -86,18 +76,15 @@ impl LogSink for SourceLogs {
 
     fn limited(&self, client: ClientKey, what: &'static str) {
         let mut reported = self.limits.lock();
-        let now = self.clock.mono();
+        let now = self.context.clock.mono();
         if reported
             .get(what)
             .is_none_or(|at| now.since(*at) > LIMIT_PERIOD)
         {
             reported.insert(what, now);
             tracing::warn!(%client, "a client {what}");
-            let (node, text) = (
-                Subject::Node(self.node.to_string()),
-                format!("client {client} {what}"),
-            );
-            self.event_log.note(EventKind::Refused, node, None, &text);
+            let text = format!("client {client} {what}");
+            self.context.note_node_event(EventKind::Refused, &text);
         }
     }
 

@@ -15,11 +15,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::base::id::SourceName;
 use crate::base::telemetry;
-use crate::daemon::context::event_log::EventLog;
+use crate::daemon::context::Context;
 use crate::model::Source;
 use crate::observe::events::Subject;
 use crate::placement::assignments::HANDOVER_TIMEOUT;
-use crate::registry::catalog::Catalog;
 use crate::source::worker::{EventLogReporter, Partition, SourceWorker};
 
 /// Capacity of the report channel. Each worker has at most two reports in flight.
@@ -46,8 +45,7 @@ struct RunningPartition {
 
 /// Starts and stops the source workers of this node.
 pub(crate) struct SourceWorkers {
-    catalog: Arc<Catalog>,
-    event_log: Arc<EventLog>,
+    context: Arc<Context>,
     workers: Vec<Arc<dyn SourceWorker>>,
     running: BTreeMap<(SourceName, u32), RunningPartition>,
     partition_counts: BTreeMap<SourceName, u32>,
@@ -61,8 +59,7 @@ pub(crate) struct SourceWorkers {
 
 impl SourceWorkers {
     pub(crate) fn new(
-        catalog: Arc<Catalog>,
-        event_log: Arc<EventLog>,
+        context: &Arc<Context>,
         workers: Vec<Arc<dyn SourceWorker>>,
         background: TaskTracker,
     ) -> (Self, SourceDrainHandle) {
@@ -72,8 +69,7 @@ impl SourceWorkers {
             background: background.clone(),
         };
         let workers = Self {
-            catalog,
-            event_log,
+            context: Arc::clone(context),
             workers,
             running: BTreeMap::new(),
             partition_counts: BTreeMap::new(),
@@ -97,7 +93,7 @@ impl SourceWorkers {
     /// Reloads the event sources from the catalog, notifies running workers of changes, and returns
     /// the sources that should run.
     pub(crate) fn update_sources(&mut self) -> BTreeSet<SourceName> {
-        let definitions = self.catalog.read();
+        let definitions = self.context.catalog.read();
         let sources = definitions.sources.values().filter_map(|entry| {
             let source = &entry.value;
             let kind = self
@@ -180,7 +176,7 @@ impl SourceWorkers {
         let (partitions, partitions_seen) =
             watch::channel(self.partition_counts.get(&name).copied().unwrap_or(1));
         let (wanted, wanted_seen) = watch::channel(1);
-        let (event_log, seen) = (Arc::clone(&self.event_log), source_seen.clone());
+        let (event_log, seen) = (Arc::clone(&self.context.event_log), source_seen.clone());
         let reporter = EventLogReporter::new(move |what, text| {
             let source = Arc::clone(&seen.borrow());
             let subject = Subject::Source(source.name.to_string());

@@ -3,6 +3,10 @@
 //! Feeds it messages, packets and registry changes, and executes its outputs in order. It never
 //! blocks on an output: slow work runs in a separate task that reports back by message.
 
+mod components;
+mod metadata;
+mod peers;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::path::PathBuf;
@@ -11,20 +15,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::fencing::FencingWatchdogs;
-use super::instance_worker::{InstanceWorker, WorkerContext};
+use self::metadata::PeerMetadata;
+use super::Agent;
+use super::instance_worker::InstanceWorker;
 use super::source_workers::SourceWorkers;
 use crate::activation::queue::Waiter;
 use crate::activation::{Activation, ActivationInput, InstanceView, StartFailureDetails, WaiterId};
-use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
+use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::crdt::PeerChange;
-use crate::daemon::cluster::{Cluster, Discovery};
-use crate::daemon::context::event_log::EventLog;
+use crate::daemon::cluster::{Discovery, JoinContext};
+use crate::daemon::context::Context;
 use crate::model::event_kind::EventKind;
 use crate::model::node_mode::NodeMode;
 use crate::model::volume_restore::BootGate;
@@ -35,16 +41,8 @@ use crate::observe::events::Subject;
 use crate::pki::keyring::LockoutDetector;
 use crate::placement::Explanation;
 use crate::proxy::admission::WaitResult;
-use crate::registry::catalog::Catalog;
 use crate::registry::rows::nodes::NodeModes;
-use crate::registry::writer::RegistryWriter;
 use crate::transport::{PeerInfo, TransportEvent};
-
-mod components;
-mod metadata;
-mod peers;
-
-use metadata::PeerMetadata;
 
 /// Capacity of the node task's inbox. At a few microseconds per message this is tens of
 /// milliseconds of work, and four times a component's default queue.
@@ -72,7 +70,7 @@ pub(crate) enum Message {
     Wait {
         component: ComponentName,
         waiter: Waiter,
-        reply: AdmissionReplySender,
+        reply: oneshot::Sender<WaitResult>,
     },
     /// A peer's response to the request with this id.
     PeerResponse(u64, Option<NodeResponse>),
@@ -122,8 +120,6 @@ pub(crate) enum StopScope {
     StrictSingletons,
     Component(ComponentName),
 }
-
-pub(crate) type AdmissionReplySender = oneshot::Sender<WaitResult>;
 
 /// An update to this node's published info.
 pub(crate) struct NodeInfoUpdate(pub(crate) Box<dyn FnOnce(&mut NodeInfo) + Send>);
@@ -177,53 +173,57 @@ pub(crate) struct PlacementPlan {
 }
 
 /// Change notifications from the registry writer.
-#[derive(Debug)]
-pub(crate) struct RegistryWatch {
+struct RegistryWatch {
     /// Bumped on every definition change.
-    pub(crate) definitions: watch::Receiver<u64>,
+    definitions: watch::Receiver<u64>,
     /// The nodes that were removed for good.
-    pub(crate) removed: watch::Receiver<BTreeSet<NodeId>>,
-    pub(crate) modes: watch::Receiver<NodeModes>,
+    removed: watch::Receiver<BTreeSet<NodeId>>,
+    modes: watch::Receiver<NodeModes>,
     /// The peers whose rows this node has fetched since it started.
-    pub(crate) synced: watch::Receiver<BTreeSet<NodeId>>,
+    synced: watch::Receiver<BTreeSet<NodeId>>,
     /// Whether the last write to disk succeeded.
-    pub(crate) disk: watch::Receiver<bool>,
+    disk: watch::Receiver<bool>,
 }
 
-/// The node task's dependencies.
-pub(crate) struct NodeContext {
-    pub(crate) clock: Clock,
-    pub(crate) data_dir: PathBuf,
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) registry_writer: RegistryWriter,
-    pub(crate) registry_watch: RegistryWatch,
-    pub(crate) event_log: Arc<EventLog>,
-    pub(crate) cluster: Cluster,
-    pub(crate) incoming: mpsc::Receiver<TransportEvent>,
-    pub(crate) discovery: Discovery,
-    /// The names of the nodes that belong to the cluster.
-    pub(crate) names: BTreeMap<NodeId, String>,
-    pub(crate) worker_context: Arc<WorkerContext>,
-    pub(crate) watchdogs: Arc<FencingWatchdogs>,
-    pub(crate) source_workers: SourceWorkers,
-    pub(crate) messages: mpsc::Receiver<Message>,
+/// The node task's message queue and settings, which [`Agent::start`] passes to [`Agent::run`].
+pub(crate) struct Inbox {
+    pub(super) messages: mpsc::Receiver<Message>,
     /// Set when a message, possibly a permit release, was dropped because the inbox was full.
-    pub(crate) missed: Arc<AtomicBool>,
+    pub(super) missed: Arc<AtomicBool>,
+    pub(super) data_dir: PathBuf,
     /// Cancelled when this node stops.
-    pub(crate) stop_serving: CancellationToken,
-    /// Signals a fatal error that requires shutdown.
-    pub(crate) fatal: watch::Sender<Option<String>>,
+    pub(super) stop_serving: CancellationToken,
     /// Whether the node is in standalone mode for inspecting data, in which it runs no event
     /// sources.
-    pub(crate) is_isolated: bool,
+    pub(super) is_isolated: bool,
+}
+
+/// Handle to the running node task, used to await its startup and its exit.
+#[derive(Debug)]
+pub(crate) struct NodeHandle {
+    pub(crate) task: JoinHandle<()>,
+    /// Resolves once the first placement plan is computed.
+    pub(crate) is_planned: oneshot::Receiver<()>,
+    /// Set to the reason when a fatal error requires shutdown.
+    pub(crate) fatal: watch::Receiver<Option<String>>,
 }
 
 /// The event loop that feeds inputs to the `Node` state machine and executes its outputs.
-pub(crate) struct NodeTask {
+struct NodeTask {
     node: Node,
-    context: NodeContext,
+    context: Arc<Context>,
+    agent: Arc<Agent>,
+    inbox: Inbox,
+    registry_watch: RegistryWatch,
+    incoming: mpsc::Receiver<TransportEvent>,
+    discovery: Discovery,
+    /// The names of the nodes that belong to the cluster.
+    names: BTreeMap<NodeId, String>,
+    source_workers: SourceWorkers,
+    /// Signals a fatal error that requires shutdown.
+    fatal: watch::Sender<Option<String>>,
     workers: BTreeMap<InstanceId, InstanceWorker>,
-    replies: BTreeMap<WaiterId, AdmissionReplySender>,
+    replies: BTreeMap<WaiterId, oneshot::Sender<WaitResult>>,
     /// Handshake info of each peer.
     peers: BTreeMap<NodeId, PeerInfo>,
     /// Peer changes not yet delivered to the registry writer.
@@ -238,37 +238,64 @@ pub(crate) struct NodeTask {
     planned: Option<oneshot::Sender<()>>,
 }
 
-impl NodeTask {
-    /// Creates the node task. `planned` is signalled once requests can be served.
-    pub(crate) fn new(node: Node, context: NodeContext, planned: oneshot::Sender<()>) -> Self {
+impl Agent {
+    /// Starts the node task.
+    pub(crate) fn run(
+        self: &Arc<Self>,
+        node: Node,
+        joining: JoinContext,
+        inbox: Inbox,
+        disk: watch::Receiver<bool>,
+        source_workers: SourceWorkers,
+    ) -> NodeHandle {
+        let context = &self.context;
+        let (planned, is_planned) = oneshot::channel();
+        let fatal = joining.fatal.subscribe();
+        let names = context.cluster.members.load().names.clone();
         let peer_metadata = PeerMetadata {
             known: node.known().clone(),
-            names: context.names.clone(),
+            names: names.clone(),
             ..PeerMetadata::default()
         };
-        let messages = context.worker_context.messages.clone();
-        Self {
+        let task = NodeTask {
             node,
-            peer_metadata: peer_metadata.start(
-                context.registry_writer.clone(),
-                messages,
-                context.data_dir.clone(),
-            ),
+            context: Arc::clone(context),
+            agent: Arc::clone(self),
+            registry_watch: RegistryWatch {
+                definitions: context.catalog.changes(),
+                removed: context.catalog.removed.subscribe(),
+                modes: context.catalog.modes.subscribe(),
+                synced: context.catalog.synced.subscribe(),
+                disk,
+            },
+            incoming: joining.incoming,
+            discovery: joining.discovery,
+            names,
+            source_workers,
+            fatal: joining.fatal,
+            peer_metadata: peer_metadata.start(Arc::clone(self), inbox.data_dir.clone()),
+            inbox,
             workers: BTreeMap::new(),
             replies: BTreeMap::new(),
             peers: BTreeMap::new(),
             registry_changes: VecDeque::new(),
-            timers: peers::MaintenanceTimers::new(&context),
+            timers: peers::MaintenanceTimers::new(context.clock.mono()),
             lockout: LockoutDetector::default(),
             has_disk_pressure: false,
             sources_due: Some(context.clock.mono()),
             planned: Some(planned),
-            context,
+        };
+        NodeHandle {
+            task: telemetry::spawn_critical("node", task.run()),
+            is_planned,
+            fatal,
         }
     }
+}
 
+impl NodeTask {
     /// Runs until [`Message::Leave`].
-    pub(crate) async fn run(mut self) {
+    async fn run(mut self) {
         let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
         maintenance.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.ban_removed();
@@ -281,19 +308,18 @@ impl NodeTask {
     /// Runs one event loop iteration. Returns false on shutdown.
     async fn tick(&mut self, maintenance: &mut Interval) -> bool {
         self.settle();
-        let context = &mut self.context;
         let due = self.node.poll_timeout().into_iter().chain(self.sources_due);
-        let timer = context.clock.sleep_until(due.min());
-        let registry_watch = &mut context.registry_watch;
+        let timer = self.context.clock.sleep_until(due.min());
+        let registry_watch = &mut self.registry_watch;
         tokio::select! {
-            message = context.messages.recv() => return self.handle_batch(message),
-            incoming = context.incoming.recv() => match incoming {
+            message = self.inbox.messages.recv() => return self.handle_batch(message),
+            incoming = self.incoming.recv() => match incoming {
                 Some(incoming) => self.receive_batch(incoming),
                 None => return false,
             },
-            () = context.catalog.has_changed() => {}
-            report = context.source_workers.next_report() => self.handle_report(report),
-            () = context.event_log.has_rows() => {}
+            () = self.context.catalog.has_changed() => {}
+            report = self.source_workers.next_report() => self.handle_report(report),
+            () = self.context.event_log.has_rows() => {}
             Ok(()) = registry_watch.definitions.changed() => {
                 let due = self.context.clock.mono().after(SOURCE_BATCH_TIME);
                 self.sources_due.get_or_insert(due);
@@ -319,7 +345,7 @@ impl NodeTask {
             if !is_datagram(&incoming) {
                 break;
             }
-            let Ok(next) = self.context.incoming.try_recv() else {
+            let Ok(next) = self.incoming.try_recv() else {
                 break;
             };
             self.receive(std::mem::replace(&mut incoming, next));
@@ -336,7 +362,7 @@ impl NodeTask {
     fn handle_batch(&mut self, first: Option<Message>) -> bool {
         let mut keep_running = first.is_some_and(|first| self.handle(first));
         for _ in 1..BATCH_MAX {
-            let Ok(next) = self.context.messages.try_recv() else {
+            let Ok(next) = self.inbox.messages.try_recv() else {
                 break;
             };
             keep_running &= self.handle(next);
@@ -353,15 +379,15 @@ impl NodeTask {
             self.node.handle_changed(changed, now);
         }
         if self.sources_due.take_if(|due| *due <= now.mono).is_some() {
-            let sources = self.context.source_workers.update_sources();
-            if !self.context.is_isolated {
+            let sources = self.source_workers.update_sources();
+            if !self.inbox.is_isolated {
                 self.node.handle_sources(sources);
             }
         }
         for (key, row) in self.context.event_log.take_rows() {
             self.node.publish_row(key, row);
         }
-        if self.context.missed.swap(false, Ordering::AcqRel) {
+        if self.inbox.missed.swap(false, Ordering::AcqRel) {
             self.node.recheck_waiting(now);
         }
         let mut must_publish = false;
@@ -382,7 +408,7 @@ impl NodeTask {
         self.stop_if_locked_out(self.context.clock.now());
         self.flush_peer_changes();
         let is_idle = self.node.is_without_sources();
-        self.context.source_workers.set_idle(is_idle);
+        self.source_workers.set_idle(is_idle);
     }
 
     /// Handles one message. Returns false if the node task must exit.
@@ -452,14 +478,14 @@ impl NodeTask {
     /// Applies the operator-set node mode, or a drain under disk pressure. Ignored during shutdown,
     /// when the node has already announced that it is draining.
     fn set_mode(&mut self) {
-        let modes = self.context.registry_watch.modes.borrow_and_update();
+        let modes = self.registry_watch.modes.borrow_and_update();
         let me = self.node.view().me();
         let mut set = modes.get(&me).copied().unwrap_or_default();
         drop(modes);
         if self.has_disk_pressure && set.mode != NodeMode::Draining {
             (set.mode, set.keeps_bound) = (NodeMode::Draining, true);
         }
-        if self.context.stop_serving.is_cancelled() {
+        if self.inbox.stop_serving.is_cancelled() {
             return;
         }
         if self.node.set_mode(set.mode, set.keeps_bound) {
@@ -468,7 +494,7 @@ impl NodeTask {
     }
 
     fn handle_synced(&mut self) {
-        let synced = &mut self.context.registry_watch.synced;
+        let synced = &mut self.registry_watch.synced;
         self.node.handle_synced(synced.borrow_and_update().clone());
         if self.node.view().boot_gate() == BootGate::Open {
             // Unsubscribe, which saves the registry writer a pass over all peers per batch.
@@ -477,7 +503,7 @@ impl NodeTask {
     }
 
     fn handle_disk(&mut self) {
-        let works = *self.context.registry_watch.disk.borrow_and_update();
+        let works = *self.registry_watch.disk.borrow_and_update();
         self.node.handle_disk(works);
         if !works {
             tracing::error!(
@@ -488,7 +514,7 @@ impl NodeTask {
 
     /// Reports that a joining node cannot find its cluster.
     fn report_join_failure(&self) {
-        let unreachable = self.context.discovery.probe.unreachable().join(", ");
+        let unreachable = self.discovery.probe.unreachable().join(", ");
         let remedy = if unreachable.is_empty() {
             "Set the same seed nodes on every node with --join HOST:PORT. Start or remove the \
              nodes that `maelctl node ls` shows as down"

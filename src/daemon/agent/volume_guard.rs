@@ -7,15 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::{ComponentName, NodeId};
+use crate::base::id::ComponentName;
+use crate::daemon::context::Context;
 use crate::model::Component;
 use crate::model::failure::Phase;
 use crate::model::volume_restore::BootGate;
-use crate::node::ClusterView;
-use crate::registry::catalog::Catalog;
 use crate::registry::rows::volume_claims;
-use crate::registry::writer::RegistryWriter;
-use crate::runtime::{Runtime, RuntimeError, VolumeState};
+use crate::runtime::{RuntimeError, VolumeState};
 
 /// Poll interval for the boot gate.
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -57,39 +55,18 @@ impl From<MountError> for RuntimeError {
 
 /// Performs pre-mount safety checks on this node's volumes.
 #[derive(Debug)]
-pub(crate) struct VolumeGuard {
-    node: NodeId,
-    node_name: String,
-    view: Arc<ClusterView>,
-    runtime: Arc<dyn Runtime>,
-    catalog: Arc<Catalog>,
-}
+pub(crate) struct VolumeGuard(pub(super) Arc<Context>);
 
 impl VolumeGuard {
-    pub(super) fn new(
-        view: &Arc<ClusterView>,
-        node_name: &str,
-        runtime: &Arc<dyn Runtime>,
-        catalog: &Arc<Catalog>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            node: view.me(),
-            view: Arc::clone(view),
-            node_name: node_name.to_owned(),
-            runtime: Arc::clone(runtime),
-            catalog: Arc::clone(catalog),
-        })
-    }
-
     /// Whether the boot gate denies a start that bypasses the node task. Waits while the node syncs.
     pub(super) async fn is_fenced(&self, component: &Component) -> bool {
         if !component.has_pinned_volume() {
             return false;
         }
-        while self.view.boot_gate() == BootGate::Syncing {
+        while self.0.view.boot_gate() == BootGate::Syncing {
             tokio::time::sleep(GATE_POLL_INTERVAL).await;
         }
-        self.view.boot_gate() == BootGate::Fenced
+        self.0.view.boot_gate() == BootGate::Fenced
     }
 
     /// Checks the volumes of a component before an instance starts.
@@ -116,14 +93,14 @@ impl VolumeGuard {
         component: &ComponentName,
         volumes: &[String],
     ) -> Result<(), MountError> {
-        for writer in self.runtime.volume_writers(volumes).await? {
+        for writer in self.0.runtime.volume_writers(volumes).await? {
             let is_duplicate = writer
                 .compose_service
                 .is_some_and(|service| is_same_service(component, &service));
             if writer.is_foreign && (is_duplicate || !self.is_bound(&writer.volume)) {
                 return Err(MountError::InUse {
                     volume: writer.volume,
-                    node: self.node_name.clone(),
+                    node: self.0.name.to_string(),
                     container: writer.container,
                 });
             }
@@ -139,11 +116,11 @@ impl VolumeGuard {
         if expected == VolumeState::Absent {
             return Ok(());
         }
-        let found = self.runtime.volume_state(volume).await?;
+        let found = self.0.runtime.volume_state(volume).await?;
         if found >= expected {
             return Ok(());
         }
-        let (volume, node) = (volume.to_owned(), self.node_name.clone());
+        let (volume, node) = (volume.to_owned(), self.0.name.to_string());
         Err(if found == VolumeState::Absent {
             MountError::Missing { volume, node }
         } else {
@@ -153,10 +130,10 @@ impl VolumeGuard {
 
     /// Marks and claims volumes that an instance has mounted. [`Self::reconcile`] retries after a
     /// failure.
-    pub(super) async fn claim(&self, mounted: Vec<String>, registry: &RegistryWriter) {
+    pub(super) async fn claim(&self, mounted: Vec<String>) {
         let mut volumes = BTreeMap::new();
         for volume in mounted {
-            match self.runtime.mark_volume(&volume).await {
+            match self.0.runtime.mark_volume(&volume).await {
                 Ok(state) if self.is_bound(&volume) && state <= self.expected(&volume) => {}
                 Ok(state) => _ = volumes.insert(volume, state),
                 Err(error) => {
@@ -165,8 +142,10 @@ impl VolumeGuard {
             }
         }
         if !volumes.is_empty()
-            && let Err(error) = registry
-                .edit(volume_claims::claim(self.node, volumes))
+            && let Err(error) = self
+                .0
+                .registry_writer
+                .edit(volume_claims::claim(self.0.me.node, volumes))
                 .await
         {
             tracing::warn!(%error, "cannot save volume ownership to the cluster state; will retry");
@@ -178,41 +157,43 @@ impl VolumeGuard {
     ///
     /// Also marks volumes that an operator accepted with `maelctl volume accept`, since their
     /// components may stay scaled to zero for a long time.
-    pub(crate) async fn reconcile(&self, volumes: &BTreeSet<String>, registry: &RegistryWriter) {
+    pub(crate) async fn reconcile(&self, volumes: &BTreeSet<String>) {
         let accepted = volumes
             .iter()
             .filter(|volume| self.is_bound(volume) && self.expected(volume) == VolumeState::Absent)
             .cloned()
             .collect();
-        self.claim(accepted, registry).await;
+        self.claim(accepted).await;
         let unclaimed: Vec<String> = volumes
             .iter()
             .filter(|volume| !self.is_bound(volume))
-            .filter(|volume| self.catalog.read().node_bindings.has_users(volume))
+            .filter(|volume| self.0.catalog.read().node_bindings.has_users(volume))
             .cloned()
             .collect();
-        match self.runtime.volume_writers(&unclaimed).await {
+        match self.0.runtime.volume_writers(&unclaimed).await {
             Ok(writers) => {
                 let own = writers.into_iter().filter(|writer| !writer.is_foreign);
                 let mounted = own.map(|writer| writer.volume).collect();
-                self.claim(mounted, registry).await;
+                self.claim(mounted).await;
             }
             Err(error) => tracing::debug!(%error, "cannot list volume mounts"),
         }
     }
 
     fn expected(&self, volume: &str) -> VolumeState {
-        self.catalog
+        self.0
+            .catalog
             .read()
             .volume_claims
-            .expected(self.node, volume)
+            .expected(self.0.me.node, volume)
     }
 
     fn is_bound(&self, volume: &str) -> bool {
-        self.catalog
+        self.0
+            .catalog
             .read()
             .volume_claims
-            .is_bound(self.node, volume)
+            .is_bound(self.0.me.node, volume)
     }
 }
 

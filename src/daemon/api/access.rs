@@ -1,12 +1,11 @@
 //! Authentication and authorization for the admin API, evaluated locally on each node.
 //!
-//! [`endpoints`] maps endpoints to required roles. [`definitions`] restricts the contents of
+//! [`endpoints`] enforces the role of each route. [`definitions`] restricts the contents of
 //! definitions. [`filter`] restricts responses.
 
 mod definitions;
 mod endpoints;
 mod filter;
-
 mod tls;
 mod uploads;
 mod volumes;
@@ -21,7 +20,7 @@ use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use ring::digest::{SHA256, digest};
 
-use super::Context;
+use super::{ApiContext, Endpoint};
 use crate::admin::api::{ApiError, ApiToken, ErrorCode, Role};
 use crate::admin::server::{ConnectionInfo, Origin, StreamOwner};
 use crate::base::clock::Clock;
@@ -55,7 +54,7 @@ impl Caller {
     pub(super) fn current() -> Result<Self, ApiError> {
         CALLER
             .try_with(Clone::clone)
-            .map_err(|_| ApiError::new(ErrorCode::Internal, "cannot authenticate the API client"))
+            .map_err(|_| ApiError::internal("cannot authenticate the API client"))
     }
 
     pub(super) fn grant(&self) -> Option<&TokenGrant> {
@@ -119,17 +118,13 @@ pub(super) fn hash(secret: &[u8; 32]) -> Vec<u8> {
 /// Middleware that authenticates and authorizes a request, and exposes the caller to handlers and
 /// the event log.
 pub(super) async fn check(
-    State(context): Context,
+    State((context, endpoints)): State<(Arc<ApiContext>, Arc<[Endpoint]>)>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
     let remote = request.extensions().get::<ConnectionInfo>().cloned();
-    let remote = remote.ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::Internal,
-            "cannot identify the client of this connection",
-        )
-    })?;
+    let remote = remote
+        .ok_or_else(|| ApiError::internal("cannot identify the client of this connection"))?;
     let (caller, author) = match identify(&context.catalog, remote.origin, request.headers()) {
         // Respond in plain text, as this may be a browser opening the dashboard.
         Err(ApiError {
@@ -146,7 +141,11 @@ pub(super) async fn check(
         }
         identified => identified?,
     };
-    let action = authorize(&context, &caller, request.method(), request.uri())?;
+    let (method, uri) = (request.method(), request.uri());
+    let endpoint = endpoints
+        .iter()
+        .find(|endpoint| endpoint.matches(method, uri.path()));
+    let action = authorize(&context, &caller, endpoint, method, uri)?;
     if let Some((name, grant)) = caller.token.clone() {
         request.extensions_mut().insert(StreamOwner(name));
         let (context, end) = (Arc::clone(&context), remote.end.clone());
@@ -163,7 +162,6 @@ pub(super) async fn check(
         };
         telemetry::spawn("token", remote.end.run_until_cancelled_owned(watch));
     }
-    let scope_filter = endpoints::scope_filter(request.method(), request.uri());
     let answer = async {
         let response = next.run(request).await;
         if let Some(action) = action.filter(|_| response.status().as_u16() < 300) {
@@ -174,7 +172,7 @@ pub(super) async fn check(
     let response = CALLER
         .scope(caller.clone(), AUTHOR.scope(author, answer))
         .await;
-    match scope_filter {
+    match endpoint.and_then(Endpoint::scope_filter) {
         Some(scope_filter) => {
             filter::apply(&context.catalog, &caller, scope_filter, response).await
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 
-use super::{ApiContext, ApiResult, Context, change, millis};
+use super::{ApiContext, ApiResult, ApiState, change};
 use crate::admin::api::{
     AlertSpec, AlertTestResult, AlertView, ApiError, ErrorCode, List, PutOutcome, PutResponse,
     VersionPrecondition, rfc3339,
@@ -12,6 +12,7 @@ use crate::admin::api::{
 use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::AlertName;
+use crate::base::time::millis;
 use crate::crdt::Row;
 use crate::daemon::monitor::alerts::receiver::Receiver;
 use crate::daemon::monitor::alerts::{AlertDefinition, leader};
@@ -25,7 +26,7 @@ use crate::registry::rows::{Entry, Rows as _};
 /// Lists alerts, omitting their confidential receiver URLs.
 #[utoipa::path(get, path = "/v1/alerts", responses((status = 200, body = List<AlertView>)))]
 pub(super) async fn list_alerts(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
 ) -> ApiResult<List<AlertView>> {
     let names = Vec::from_iter(context.catalog.read().alerts.0.keys().cloned());
@@ -45,7 +46,7 @@ pub(super) async fn list_alerts(
     responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
 )]
 pub(super) async fn put_alert(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<AlertName>,
     _: Query<()>,
     precondition: VersionPrecondition,
@@ -66,11 +67,10 @@ pub(super) async fn put_alert(
             unresolved: false,
         });
     }
-    let key = AlertRows::key(&name).map_err(change::to_api_error)?;
+    let key = AlertRows::key(&name)?;
     let plain = serde_json::json!(definition).to_string();
     let row = context.catalog.cluster_key.encrypt(&key, plain.as_bytes());
-    let row =
-        row.map_err(|error| ApiError::new(ErrorCode::Internal, format!("alert {name} {error}")))?;
+    let row = row.map_err(|error| ApiError::internal(format!("alert {name} {error}")))?;
     let edit = alerts::put(name.clone(), row, change::expected(precondition)?);
     Ok(change::put_response(
         name.as_str(),
@@ -81,7 +81,7 @@ pub(super) async fn put_alert(
 /// Deletes an alert and returns it.
 #[utoipa::path(delete, path = "/v1/alerts/{name}", responses((status = 200, body = AlertView)))]
 pub(super) async fn delete_alert(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<AlertName>,
     _: Query<()>,
 ) -> ApiResult<AlertView> {
@@ -93,7 +93,7 @@ pub(super) async fn delete_alert(
 /// Sends a test notification from this node and waits for its delivery.
 #[utoipa::path(post, path = "/v1/alerts/{name}/test", responses((status = 200, body = AlertTestResult)))]
 pub(super) async fn test_alert(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<AlertName>,
     _: Query<()>,
 ) -> ApiResult<AlertTestResult> {
@@ -147,8 +147,7 @@ fn find_alert(
     catalog: &Catalog,
     name: &AlertName,
 ) -> Result<(Entry<Row>, AlertDefinition), ApiError> {
-    let entry = catalog.read().alerts.require(name).cloned();
-    let entry = entry.map_err(change::to_api_error)?;
+    let entry = catalog.read().alerts.require(name).cloned()?;
     let definition = AlertDefinition::decrypt(catalog, name, &entry.value)
         .map_err(|reason| ApiError::new(ErrorCode::Conflict, format!("alert {name} {reason}")))?;
     Ok((entry, definition))
@@ -179,7 +178,7 @@ fn alert_view(context: &ApiContext, name: &AlertName) -> Result<AlertView, ApiEr
         error,
         node: context
             .cluster
-            .name(leader(&context.view, name, context.clock.now()).unwrap_or(context.node)),
+            .name(leader(&context.view, name, context.clock.now()).unwrap_or(context.me.node)),
         version: entry.version.to_string(),
         updated_at: rfc3339(entry.updated),
     })

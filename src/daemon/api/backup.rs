@@ -6,7 +6,7 @@ use axum::response::{IntoResponse as _, Response};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use tokio_util::io::ReaderStream;
 
-use super::{Context, stopping};
+use super::{ApiState, stopping};
 use crate::admin::api::{ApiError, ErrorCode};
 use crate::admin::server::Query;
 use crate::base::disk::on_disk;
@@ -19,21 +19,12 @@ use crate::daemon::volumes::backup;
     responses((status = 200, body = String, content_type = "application/octet-stream"))
 )]
 pub(super) async fn get_backup(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
 ) -> Result<Response, ApiError> {
-    let failed = |error: &dyn std::fmt::Display| {
-        ApiError::new(
-            ErrorCode::Unavailable,
-            format!("cannot create a backup: {error}"),
-        )
-        .hint("try another node with --node; every node has the full cluster state")
-    };
     let path = context.backup_file.lock().await;
     let snapshot = context.registry_writer.snapshot().await;
-    let snapshot = snapshot
-        .ok_or_else(stopping)?
-        .map_err(|error| failed(&error))?;
+    let snapshot = snapshot.ok_or_else(stopping)?.map_err(failed)?;
     let file = path.clone();
     let written = on_disk(move || {
         let written = backup::write(&snapshot, &file);
@@ -44,14 +35,20 @@ pub(super) async fn get_backup(
     });
     let written = written
         .await
-        .ok_or_else(|| failed(&"see the maelstromd log"))?;
-    let file = written.map_err(|error| failed(&error))?;
-    let file = file.map_err(|error| failed(&error))?;
-    let length = file.metadata().map_err(|error| failed(&error))?.len();
+        .ok_or_else(|| failed("see the maelstromd log"))?;
+    let file = written.map_err(failed)?;
+    let file = file.map_err(failed)?;
+    let length = file.metadata().map_err(failed)?.len();
     let body = Body::from_stream(ReaderStream::new(tokio::fs::File::from_std(file)));
     let headers = [
         (CONTENT_TYPE, "application/octet-stream".to_owned()),
         (CONTENT_LENGTH, length.to_string()),
     ];
     Ok((headers, body).into_response())
+}
+
+fn failed(error: impl std::fmt::Display) -> ApiError {
+    let message = format!("cannot create a backup: {error}");
+    ApiError::new(ErrorCode::Unavailable, message)
+        .hint("try another node with --node; every node has the full cluster state")
 }

@@ -8,7 +8,7 @@ use http::header::CONTENT_LENGTH;
 use tokio::io::AsyncReadExt as _;
 use tokio_util::io::StreamReader;
 
-use super::{ApiContext, ApiResult, Context};
+use super::{ApiContext, ApiResult, ApiState};
 use crate::admin::api::{ApiError, BlobList, ErrorCode};
 use crate::admin::server::{Json, JsonBody, Name, Query, StreamPermit};
 use crate::daemon::blobs::TransferError;
@@ -26,7 +26,7 @@ use crate::model::blob::Digest;
     responses((status = 200, body = BlobList))
 )]
 pub(super) async fn missing_blobs(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
     document: JsonBody,
 ) -> ApiResult<BlobList> {
@@ -37,12 +37,19 @@ pub(super) async fn missing_blobs(
     });
     let digests = digests.collect::<Result<Vec<_>, _>>()?;
     let digests = context.usable_blobs(digests).await?;
-    for digest in context.blobs.locate(&digests).await.values().flatten() {
+    for digest in context
+        .agent
+        .blobs
+        .locate(&digests)
+        .await
+        .values()
+        .flatten()
+    {
         blobs.remove(&digest.to_string());
     }
     if !blobs.is_empty() {
         let bytes = blobs.values().copied().fold(0, u64::saturating_add);
-        let space_check = context.blobs.ensure_free_space(bytes).await;
+        let space_check = context.agent.blobs.ensure_free_space(bytes).await;
         space_check.map_err(|reason| not_stored(&context, &reason))?;
     }
     Ok(Json(BlobList { blobs }))
@@ -57,7 +64,7 @@ pub(super) async fn missing_blobs(
     responses((status = 200, body = BlobList))
 )]
 pub(super) async fn put_blob(
-    State(context): Context,
+    State(context): ApiState,
     _permit: StreamPermit,
     _: Query<()>,
     Name(digest): Name<Digest>,
@@ -69,7 +76,10 @@ pub(super) async fn put_blob(
     let size =
         size.ok_or_else(|| ApiError::invalid("a blob upload requires a Content-Length header"))?;
     let mut bytes = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
-    let stored = context.blobs.receive((digest, size), &mut bytes, |_| {});
+    let stored = context
+        .agent
+        .blobs
+        .receive((digest, size), &mut bytes, |_| {});
     if let Err(reason) = stored.await {
         // Drain the body, or a client that is still sending would see a reset instead of the error.
         let mut rest = vec![0; 1 << 16];

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use http::HeaderMap;
 
-use super::{ApiContext, ApiResult, Context};
+use super::{ApiContext, ApiResult, ApiState};
 use crate::admin::api::{ApiError, CALL_ID_HEADER, CallView, ErrorCode};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::{CallId, ComponentName};
@@ -38,7 +38,7 @@ pub(super) fn delivery(id: &CallId) -> String {
 /// seconds.
 #[utoipa::path(get, path = "/v1/calls/{name}", responses((status = 200, body = CallView)))]
 pub(super) async fn get_call(
-    State(context): Context,
+    State(context): ApiState,
     Name(id): Name<CallId>,
     _: Query<()>,
 ) -> ApiResult<CallView> {
@@ -50,7 +50,7 @@ pub(super) async fn get_call(
 /// seconds.
 #[utoipa::path(delete, path = "/v1/calls/{name}", responses((status = 200, body = CallView)))]
 pub(super) async fn end_call(
-    State(context): Context,
+    State(context): ApiState,
     Name(id): Name<CallId>,
     _: Query<()>,
 ) -> ApiResult<CallView> {
@@ -73,7 +73,7 @@ impl ApiContext {
             id: id_of_job,
             end,
         };
-        let found = self.jobs.find(&call).await;
+        let found = self.agent.jobs.find(&call).await;
         // Abort the release if its job has not started, or the job would run after the client
         // cancelled it.
         if let Some((observed, job)) = deploy

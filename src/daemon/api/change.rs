@@ -10,11 +10,10 @@ use http::HeaderValue;
 
 use super::ApiContext;
 use crate::admin::api::{
-    ApiError, ErrorCode, PutOutcome, PutResponse, UNREPLICATED_HEADER, VersionPrecondition,
+    ApiError, PutOutcome, PutResponse, UNREPLICATED_HEADER, VersionPrecondition,
 };
-use crate::crdt::{self, PutError};
+use crate::crdt;
 use crate::gossip::State as MemberState;
-use crate::registry::access::Denied;
 use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rows::Entry;
 
@@ -42,13 +41,13 @@ pub(super) async fn flag_unreplicated(request: Request, next: Next) -> Response 
 
 impl ApiContext {
     pub(super) async fn edit(&self, edit: Edit) -> Result<EditOutcome, ApiError> {
-        self.try_edit(edit).await.map_err(to_api_error)
+        self.try_edit(edit).await.map_err(ApiError::from)
     }
 
     /// Like `edit`, for an authorized request that has no principal: a cleanup task or a
     /// certificate upload.
     pub(super) async fn edit_as_node(&self, edit: Edit) -> Result<EditOutcome, ApiError> {
-        self.write(edit).await.map_err(to_api_error)
+        self.write(edit).await.map_err(ApiError::from)
     }
 
     /// Like `edit`, but returns the underlying `EditError`.
@@ -69,7 +68,7 @@ impl ApiContext {
         };
         let joined = tokio::time::timeout(JOIN_WAIT, joined).await;
         joined.map_err(|_| EditError::Joining)?;
-        let edited = self.audited_writer().edit(edit).await?;
+        let edited = self.audited_edit(edit).await?;
         if edited.changed && self.is_isolated() {
             // A cleanup task has no response to flag.
             let _ = IS_UNREPLICATED.try_with(|flag| flag.set(true));
@@ -85,67 +84,6 @@ impl ApiContext {
         let mut peers = members.known.others.union(&members.known.stopped);
         peers.any(|node| !removed.contains(node))
             && (members.all.iter()).all(|member| member.state != MemberState::Alive)
-    }
-}
-
-impl From<Denied> for ApiError {
-    fn from(denied: Denied) -> Self {
-        Self::new(ErrorCode::Unauthorized, denied.message).hint(denied.hint)
-    }
-}
-
-pub(super) fn to_api_error(error: EditError) -> ApiError {
-    let text = error.to_string();
-    match error {
-        EditError::Invalid(invalid) => ApiError::fields("the definition", invalid),
-        EditError::NotFound {
-            kind,
-            name,
-            suggestion,
-        } => {
-            let error = ApiError::not_found(kind, &name, suggestion.as_deref());
-            match kind {
-                "component" if error.hint.is_none() => error.hint(format!(
-                    "create the component with `maelctl comp put {name} ...`"
-                )),
-                "setting" if error.hint.is_none() => {
-                    error.hint("`maelctl cfg ls` lists all settings")
-                }
-                _ => error,
-            }
-        }
-        EditError::NoRevision { name, .. } => ApiError::new(ErrorCode::NotFound, text)
-            .hint(format!("`maelctl project show {name}` lists its releases")),
-        EditError::RouteInUse { .. } => ApiError::new(ErrorCode::Conflict, text),
-        EditError::InUse { .. } => ApiError::new(ErrorCode::Conflict, text)
-            .hint("update these components to stop using it first, or use --force"),
-        EditError::CredentialsInUse { .. } => ApiError::new(ErrorCode::Conflict, text)
-            .hint("update or remove the event source first, or use --force"),
-        EditError::RunsBefore { .. } => ApiError::new(ErrorCode::Conflict, text)
-            .hint("remove the job from the `before` field of these components first"),
-        EditError::Stale(put) => {
-            let current = match put {
-                PutError::Exists { found, .. } | PutError::Stale { found, .. } => {
-                    Some(found.to_string())
-                }
-                PutError::Absent { .. }
-                | PutError::Key(_)
-                | PutError::TooLong { .. }
-                | PutError::Repeated(_)
-                | PutError::Encode { .. }
-                | PutError::Clock => None,
-            };
-            ApiError::conflict(text, current.as_deref())
-        }
-        EditError::Conflict => ApiError::new(ErrorCode::Conflict, text)
-            .hint("nothing was changed; run the command again to generate a new plan"),
-        EditError::Denied(denied) => denied.into(),
-        EditError::Rejected(_) => ApiError::invalid(text),
-        EditError::Disk(_) => ApiError::new(ErrorCode::Unavailable, text)
-            .hint("free up disk space on this node, or connect to another node with --node"),
-        EditError::Busy | EditError::Stopping | EditError::Joining => {
-            ApiError::new(ErrorCode::Unavailable, text)
-        }
     }
 }
 
@@ -189,16 +127,11 @@ pub(super) fn dry_run<T: PartialEq>(
 ) -> Result<PutResponse, ApiError> {
     let current = old.map(|entry| entry.version.to_string());
     precondition.check(name, current.as_deref())?;
-    Ok(PutResponse {
-        name: name.to_owned(),
-        version: current.unwrap_or_default(),
-        changed: match old {
-            None => PutOutcome::Created,
-            Some(entry) if *entry.value == *new => PutOutcome::Unchanged,
-            Some(_) => PutOutcome::Updated,
-        },
-        warnings: Vec::new(),
-        notes: Vec::new(),
-        unresolved: false,
-    })
+    let outcome = EditOutcome {
+        version: old.map(|entry| entry.version),
+        created: old.is_none(),
+        changed: old.is_none_or(|entry| *entry.value != *new),
+        ..EditOutcome::default()
+    };
+    Ok(put_response(name, outcome))
 }

@@ -1,5 +1,7 @@
 //! Handlers for components.
 
+mod release;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -8,8 +10,7 @@ use axum::response::IntoResponse;
 use http::HeaderMap;
 use serde_json::{Value, json};
 
-use super::projects::check_not_releasing;
-use super::{ApiContext, ApiResult, Context, calls, change};
+use super::{ApiContext, ApiResult, ApiState, calls, change};
 use crate::admin::api::{
     ApiError, ComponentDefinition, ComponentView, ConflictView, DeleteResponse, List,
     NodeBindingView, PutQuery, PutResponse, StartFailureView, VersionPrecondition, rfc3339,
@@ -19,27 +20,24 @@ use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::crdt::Sibling;
 use crate::daemon::agent::task::ComponentStatus;
+use crate::daemon::releases::locks::check_not_releasing;
+use crate::daemon::releases::planner::{ComponentRelease, ReleasePlanner};
+use crate::daemon::releases::volume_checks::place_host_paths;
 use crate::deploy::ChangeReason;
 use crate::model::Component;
 use crate::model::alert::ProblemKind;
-use crate::model::component::{Kind, NodeBinding, RESTART_LABEL, ServiceDependency};
+use crate::model::component::{NodeBinding, RESTART_LABEL};
 use crate::model::failure::Phase;
-use crate::model::units::format_duration;
 use crate::node::status::StatusView;
-use crate::placement::scheduler;
 use crate::registry::image_digest::pin;
 use crate::registry::rollout_view;
 use crate::registry::rows::{Definitions, Entry, components, overrides};
 use crate::registry::workers;
 
-mod release;
-
-pub(super) use release::ComponentRelease;
-
 /// Lists components.
 #[utoipa::path(get, path = "/v1/components", responses((status = 200, body = List<ComponentView>)))]
 pub(super) async fn list_components(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
 ) -> ApiResult<List<ComponentView>> {
     let statuses = context.statuses(None).await?;
@@ -58,7 +56,7 @@ pub(super) async fn list_components(
 /// Returns a component.
 #[utoipa::path(get, path = "/v1/components/{name}", responses((status = 200, body = ComponentView)))]
 pub(super) async fn get_component(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ComponentName>,
     _: Query<()>,
 ) -> Result<impl IntoResponse, ApiError> {
@@ -86,7 +84,7 @@ pub(super) async fn get_component(
     responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
 )]
 pub(super) async fn put_component(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ComponentName>,
     Query(query): Query<PutQuery>,
     precondition: VersionPrecondition,
@@ -110,7 +108,7 @@ pub(super) async fn put_component(
     responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn patch_component(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ComponentName>,
     Query(query): Query<PutQuery>,
     precondition: VersionPrecondition,
@@ -129,7 +127,7 @@ pub(super) async fn patch_component(
     responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn stop_component(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ComponentName>,
     _: Query<()>,
 ) -> Result<PutResponse, ApiError> {
@@ -143,7 +141,7 @@ pub(super) async fn stop_component(
     responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn unstop_component(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ComponentName>,
     _: Query<()>,
 ) -> Result<PutResponse, ApiError> {
@@ -158,7 +156,7 @@ pub(super) async fn unstop_component(
     responses((status = 200, body = DeleteResponse))
 )]
 pub(super) async fn delete_component(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ComponentName>,
     _: Query<()>,
     precondition: VersionPrecondition,
@@ -202,7 +200,7 @@ struct ValidatedComponent {
 /// Changes a component. If that moves it from a fixed address to the service mesh, as scaling does,
 /// restarts the direct services that depend on it.
 async fn put(
-    context: &Arc<ApiContext>,
+    context: &ApiContext,
     name: ComponentName,
     change: ComponentUpdate,
     precondition: VersionPrecondition,
@@ -218,12 +216,15 @@ async fn put(
     for caller in callers {
         let restart =
             ComponentUpdate::Patch(json!({"labels": {RESTART_LABEL: rfc3339(new.updated)}}));
-        let (any, query, headers) = (
+        let restarted = update(
+            context,
+            caller.clone(),
+            restart,
             VersionPrecondition::Any,
             PutQuery::default(),
-            HeaderMap::new(),
-        );
-        let restarted = update(context, caller.clone(), restart, any, query, &headers).await;
+            &HeaderMap::new(),
+        )
+        .await;
         response.notes.push(match restarted {
             Ok(_) => format!("restarting {caller}, because {name} moves to the service mesh and gets another address"),
             Err(error) => format!("{name} gets another address, so run `maelctl restart {caller}`: {}", error.message),
@@ -233,7 +234,7 @@ async fn put(
 }
 
 async fn update(
-    context: &Arc<ApiContext>,
+    context: &ApiContext,
     name: ComponentName,
     change: ComponentUpdate,
     precondition: VersionPrecondition,
@@ -246,28 +247,22 @@ async fn update(
 ) -> Result<PutResponse, ApiError> {
     let mut checked = context.check(&name, &change, dry_run).await?;
     let is_restart = matches!(&change, ComponentUpdate::Patch(patch) if patch["labels"].get(RESTART_LABEL).is_some());
+    let planner = ReleasePlanner::of(context);
     if !is_restart {
-        checked.notes.extend(context.overwrite_note(&name));
+        checked.notes.extend(planner.overwrite_note(&name));
     }
-    let job = context.job_before(&checked)?;
+    let job = planner.job_before(&checked.new, checked.old.as_deref())?;
     let mut release = ComponentRelease::new(&checked.new, checked.has_explicit_kind, job);
     if !no_snapshot {
         release.plan_snapshots(context, &mut checked.notes)?;
     }
     if dry_run {
         checked.notes.extend(release.describe_snapshots());
-        let ValidatedComponent {
-            new,
-            old,
-            notes,
-            unresolved,
-            ..
-        } = checked;
-        let response = change::dry_run(name.as_str(), &new, old.as_deref(), &precondition)?;
+        let old = checked.old.as_deref();
         return Ok(PutResponse {
-            notes,
-            unresolved,
-            ..response
+            notes: checked.notes,
+            unresolved: checked.unresolved,
+            ..change::dry_run(name.as_str(), &checked.new, old, &precondition)?
         });
     }
     let known = checked
@@ -278,7 +273,7 @@ async fn update(
     for artifact in checked.new.artifacts() {
         // An upload must survive the loss of the node that received it.
         if !known.contains(&artifact)
-            && let Ok(Some(reason)) | Err(reason) = context.blobs.secure(artifact).await
+            && let Ok(Some(reason)) | Err(reason) = context.agent.blobs.secure(artifact).await
         {
             checked.notes.push(format!(
                 "uploaded image or directory {} is not replicated: {reason}",
@@ -286,21 +281,22 @@ async fn update(
             ));
         }
     }
+    let version = checked.old.as_ref().map(|old| old.version.to_string());
     let edited = if release.is_needed() {
-        let version = checked.old.as_ref().map(|old| old.version.to_string());
         precondition.check(name.as_str(), version.as_deref())?;
         release.target.call = calls::chosen_id(headers)?;
         release.target.ends_instances = ends;
         let binding = checked.home.map(|binding| (name.clone(), binding));
         release.target.bindings.extend(binding);
-        release
-            .run(context, checked.old.as_deref(), &mut checked.notes)
+        context
+            .run_release(release, checked.old.as_deref(), &mut checked.notes)
             .await?
     } else {
         let precondition = if precondition == VersionPrecondition::Any
             && matches!(change, ComponentUpdate::Patch(_))
         {
-            checked.unchanged_precondition()
+            // A patch holds only for the definition that it was merged with.
+            version.map_or(VersionPrecondition::Absent, VersionPrecondition::Version)
         } else {
             precondition
         };
@@ -323,30 +319,6 @@ async fn update(
     })
 }
 
-/// Checks that the component named as a pre-deploy job (`before`) exists and is a job. `kind` is
-/// `None` if it does not exist.
-pub(super) fn require_job(job: &ComponentName, kind: Option<Kind>) -> Result<(), ApiError> {
-    let problem = match kind {
-        Some(Kind::Job) => return Ok(()),
-        Some(_) => "is not a job",
-        None => "does not exist",
-    };
-    let message = format!("invalid `before` field: component {job} {problem}");
-    Err(ApiError::invalid(message).hint(format!(
-        "set `before` to an existing job, or define the job with `maelctl comp put {job} --kind job ...`"
-    )))
-}
-
-impl ValidatedComponent {
-    /// The precondition that the definition is unchanged since validation.
-    fn unchanged_precondition(&self) -> VersionPrecondition {
-        match &self.old {
-            Some(old) => VersionPrecondition::Version(old.version.to_string()),
-            None => VersionPrecondition::Absent,
-        }
-    }
-}
-
 impl ApiContext {
     async fn set_stopped(
         &self,
@@ -355,19 +327,6 @@ impl ApiContext {
     ) -> Result<PutResponse, ApiError> {
         let edit = overrides::stop(name.clone(), is_stopped);
         Ok(change::put_response(name.as_str(), self.edit(edit).await?))
-    }
-
-    /// Calls
-    /// [`BindingResolver::bind`](crate::daemon::cluster::binding_resolver::BindingResolver::bind)
-    /// and converts its error to an API error.
-    pub(super) fn bind(
-        &self,
-        new: Component,
-        planned: Option<&NodeBinding>,
-    ) -> Result<(Component, Option<NodeBinding>), ApiError> {
-        self.node_bindings
-            .bind(&self.catalog, new, &[], planned)
-            .map_err(|error| ApiError::invalid(error.to_string()).hint(error.hint()))
     }
 
     fn current(&self, name: &ComponentName) -> Option<Arc<Entry<Component>>> {
@@ -396,15 +355,15 @@ impl ApiContext {
         self.complete(&mut new)?;
         self.may_put(&new).await?;
         let has_explicit_kind = workers::has_explicit_kind(&doc);
-        let new = workers::checked(&self.catalog.read(), new, has_explicit_kind)
-            .map_err(change::to_api_error)?;
-        let planned = self.place_host_paths(&new).await?;
-        let (mut new, binding) = self.bind(new, planned.as_ref())?;
+        let new = workers::checked(&self.catalog.read(), new, has_explicit_kind)?;
+        let planned = place_host_paths(self, &new).await?;
+        let (mut new, binding) = self.node_bindings().bind(new, &[], planned.as_ref())?;
         self.may_mount(&new, new.home.as_ref().map(|home| home.node))
             .await?;
         new.overrides = self.catalog.read().overrides.of(name);
-        let mut notes = self.notes(&new, &doc, dry_run);
-        let published = self.check_published_ports(&new, &[])?;
+        let planner = ReleasePlanner::of(self);
+        let mut notes = planner.notes(&new, &doc, dry_run, &self.cluster.live_nodes());
+        let published = planner.check_published_ports(&new, &[])?;
         notes.extend(published.map(|text| format!("{name} {text}")));
         Ok(ValidatedComponent {
             unresolved: note.as_ref().is_some_and(|note| !note.is_kept),
@@ -418,154 +377,6 @@ impl ApiContext {
             home: binding,
             old,
         })
-    }
-
-    /// The pre-deploy job to run, or `None` if the change replaces no instances. Label changes are
-    /// ignored, because they are used to trigger restarts.
-    fn job_before(&self, checked: &ValidatedComponent) -> Result<Option<ComponentName>, ApiError> {
-        let ValidatedComponent { new, old, .. } = checked;
-        let Some(job) = &new.before else {
-            return Ok(None);
-        };
-        if old
-            .as_ref()
-            .is_some_and(|old| !new.is_new_version_of(&old.value))
-        {
-            return Ok(None);
-        }
-        require_job(job, self.current(job).map(|entry| entry.value.kind))?;
-        Ok(Some(job.clone()))
-    }
-
-    /// Says that a direct change to a project's component does not last.
-    fn overwrite_note(&self, name: &ComponentName) -> Option<String> {
-        let definitions = self.catalog.read();
-        let (project, _) = definitions.projects.containing(name)?;
-        Some(format!(
-            "the next `maelctl deploy` of project {project} overwrites this change; to keep it, make it in the Compose file"
-        ))
-    }
-
-    /// Collects advisory messages about a definition.
-    fn notes(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {
-        let mut notes = self.notes_on_change(new, doc, is_dry_run);
-        if new.overrides.is_stopped {
-            let text = format!(
-                "the component remains stopped; start it with `maelctl start {}`",
-                new.name
-            );
-            notes.push(text);
-        }
-        for ServiceDependency { component, .. } in
-            new.uses.iter().filter(|one| one.component != new.name)
-        {
-            let kind = self
-                .catalog
-                .read()
-                .component(component)
-                .map(|one| (one.value.kind, one.value.accepts_connections()));
-            notes.extend(match kind {
-                None => Some(format!(
-                    "`uses`: component {component} does not exist yet, so requests to it will fail"
-                )),
-                Some((Kind::Worker, false)) => Some(format!(
-                    "`uses`: component {component} is a worker and does not accept requests"
-                )),
-                Some(_) => None,
-            });
-        }
-        for used in self.catalog.read().settings.resolve(new) {
-            if used.setting.is_none() {
-                let name = used.key.name;
-                notes.push(format!(
-                    "setting {name} does not exist, so no instance can start; create it with \
-                     `maelctl cfg put {name}=VALUE`"
-                ));
-            }
-        }
-        let (placement, needs) = (self.view.placement(), scheduler::needs(new));
-        if !placement.fits_anywhere(&needs) {
-            let replaced = new
-                .home
-                .as_ref()
-                .and_then(|one| self.explain_replaced_node(one));
-            let reason = replaced.unwrap_or_else(|| placement.explain_no_fit(&needs));
-            notes.push(format!("no node can run the component: {reason}"));
-        }
-        notes
-    }
-
-    /// Explains how to continue if a new node has taken the name of the bound one. The binding does
-    /// not follow the name, because a database would silently start empty.
-    fn explain_replaced_node(&self, binding: &NodeBinding) -> Option<String> {
-        let (live, old, name) = (self.cluster.live_nodes(), binding.node, &binding.name);
-        if live.contains(&old) {
-            return None;
-        }
-        let new = live
-            .into_iter()
-            .find(|node| self.node_bindings.name(*node) == *name)?;
-        let advice = if !binding.volumes.is_empty() {
-            let volumes = Vec::from_iter(binding.volumes.iter().map(String::as_str)).join(" ");
-            format!(
-                "recover the data with `maelctl volume restore {volumes}`, or start without the data with --constraint node={new}"
-            )
-        } else if !binding.paths.is_empty() {
-            format!(
-                "copy the bind-mounted data to the new host, and then use --constraint node={new}"
-            )
-        } else {
-            format!("remove the old node with `maelctl node rm {old}`")
-        };
-        Some(format!(
-            "the component is pinned to node {name}, which was replaced by a new node with the same name; {advice}"
-        ))
-    }
-
-    fn notes_on_change(&self, new: &Component, doc: &Value, is_dry_run: bool) -> Vec<String> {
-        let definitions = self.catalog.read();
-        let may_be_worker =
-            new.min_instances > 0 && workers::infer_worker(&definitions, new).is_some();
-        let worker = may_be_worker.then(|| {
-            format!(
-                "if the command does not listen on a port, use --kind worker; without that flag, \
-                 the component is detected as a worker only after the start timeout ({})",
-                format_duration(new.start_timeout)
-            )
-        });
-        let Some(old) = definitions
-            .component(&new.name)
-            .map(|entry| Arc::clone(&entry.value))
-        else {
-            return worker.into_iter().chain(new.notes(doc)).collect();
-        };
-        if *old == *new {
-            return new.unchanged_warnings();
-        }
-        let (gone, changed) = old.differences(new);
-        let mut notes = Vec::new();
-        if !gone.is_empty() {
-            let text = "`maelctl comp put` replaces the whole definition; `maelctl comp set` changes individual fields";
-            notes.push(format!("removed fields: {} ({text})", gone.join(", ")));
-        }
-        if is_dry_run {
-            let changed = if changed.is_empty() {
-                "none".to_owned()
-            } else {
-                changed.join(", ")
-            };
-            notes.push(format!("added or changed fields: {changed}"));
-            let is_replaced = definitions.fingerprint(&old) != definitions.fingerprint(new);
-            let effect = if is_replaced {
-                "running instances will be replaced"
-            } else {
-                "existing instances keep running"
-            };
-            notes.push(effect.to_owned());
-        }
-        notes.extend(worker);
-        notes.extend(new.notes(doc));
-        notes
     }
 
     /// Builds a component's view from the local `status` and the peers' reports.
@@ -590,7 +401,7 @@ impl ApiContext {
         });
         let cluster = self.view.status();
         let loads = cluster.loads.get(name).into_iter().flatten();
-        for (node, load) in loads.filter(|(node, _)| **node != self.node) {
+        for (node, load) in loads.filter(|(node, _)| **node != self.me.node) {
             for instance in &load.instances {
                 *instances.entry(instance.state).or_default() += 1;
             }
@@ -622,10 +433,10 @@ impl ApiContext {
             .filter(|source| source.value.component == *name);
         let binding = entry.value.home.as_ref().map(|binding| NodeBindingView {
             id: binding.node.to_string(),
-            node: self.node_bindings.with(|places| places.name_of(binding)),
+            node: self.node_bindings().with(|places| places.name_of(binding)),
             volumes: binding.volumes.iter().cloned().collect(),
             paths: binding.paths.iter().cloned().collect(),
-            removed: self.node_bindings.removed.borrow().contains(&binding.node),
+            removed: self.catalog.removed.borrow().contains(&binding.node),
         });
         let project = definitions.projects.containing(name);
         ComponentView {
@@ -692,7 +503,7 @@ fn fencing_problem(status: &StatusView, component: &Component) -> Option<StartFa
     let fenced = node
         .problems
         .iter()
-        .find(|one| one.kind == ProblemKind::Fenced)?;
+        .find(|problem| problem.kind == ProblemKind::Fenced)?;
     component.has_pinned_volume().then(|| StartFailureView {
         message: format!("node {} is fenced. {}", node.name, fenced.text),
         phase: Phase::Start,

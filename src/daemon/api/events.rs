@@ -9,18 +9,18 @@ use axum::response::Response;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 
-use super::logs::{check_range, gather};
+use super::logs::check_range;
 use super::nodes::ambiguous;
-use super::{ApiContext, Context, STREAM_QUEUE_CAPACITY};
+use super::{ApiContext, ApiState, STREAM_QUEUE_CAPACITY};
 use crate::admin::api::{ApiError, EVENTS_MAX, EventQuery, EventView, LogLine, rfc3339};
 use crate::admin::server::{Query, StreamPermit};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId, NodeName};
 use crate::base::time::Wall;
-use crate::daemon::cluster::binding_resolver::BindingResolver;
-use crate::daemon::context::event_archive;
-use crate::daemon::monitor::logs::{self, LogRequest};
-use crate::node::ClusterView;
+use crate::daemon::cluster::rpc::stream::LogRequest;
+use crate::daemon::context::{Context, event_archive};
+use crate::daemon::monitor::cluster_logs::gather;
+use crate::daemon::monitor::logs;
 use crate::observe::events::{EventRecord, Filter};
 use crate::runtime::logs::LogFilter;
 
@@ -40,7 +40,7 @@ const ARCHIVE_READ_TIMEOUT: Duration = Duration::from_secs(2);
     responses((status = 200, body = EventView, content_type = "application/jsonl"))
 )]
 pub(super) async fn get_events(
-    State(context): Context,
+    State(context): ApiState,
     permit: StreamPermit,
     Query(query): Query<EventQuery>,
 ) -> Result<Response, ApiError> {
@@ -48,7 +48,7 @@ pub(super) async fn get_events(
     let shared = context.view.status().shared_names();
     let nodes = query
         .node
-        .map(|name| names_of(&context.node_bindings, &context.view, &name))
+        .map(|name| names_of(&context, &name))
         .transpose()?;
     let filter = Filter {
         component: query.component.map(|name| name.to_string()),
@@ -163,7 +163,7 @@ async fn stored_events(
     };
     let selection = event_archive::selection(filter, max);
     if filter.since.is_some() || filter.until.is_some() {
-        let mut found = gather(context, selection, false).await;
+        let mut found = gather(&context.agent, selection, false).await;
         found.notes.append(&mut found.lines);
         return found.notes;
     }
@@ -180,24 +180,20 @@ async fn stored_events(
     };
     let own = tokio::time::timeout(
         ARCHIVE_READ_TIMEOUT,
-        logs::read_local(&context.logs, &context.name, &request),
+        logs::read_local(&context.agent.logs, &context.name, &request),
     );
     own.await.map(|(lines, _)| lines).unwrap_or_default()
 }
 
 /// Resolves a node name or ID to all identifiers that events may use for it.
-fn names_of(
-    node_bindings: &BindingResolver,
-    view: &ClusterView,
-    name: &NodeName,
-) -> Result<BTreeSet<String>, ApiError> {
+fn names_of(context: &Context, name: &NodeName) -> Result<BTreeSet<String>, ApiError> {
     let name = name.as_str();
-    let found = node_bindings.with(|places| places.named(name));
+    let found = context.node_bindings().with(|places| places.named(name));
     if found.len() > 1 {
         return Err(ambiguous(name, found.iter().map(NodeId::to_string)));
     }
     // An unknown name is not an error, because departed nodes can still have events.
-    let status = view.status();
+    let status = context.view.status();
     let names = found
         .iter()
         .flat_map(|node| [node.to_string(), status.node_name(*node)]);

@@ -7,7 +7,7 @@ use axum::response::Response;
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;
 
-use super::{ApiContext, Context};
+use super::{ApiContext, ApiState};
 use crate::admin::api::{ApiError, EXEC_PROTOCOL, ErrorCode};
 use crate::admin::server::{JsonBody, Name, PendingUpgrade, Query, Upgrade};
 use crate::base::id::{ComponentName, InstanceId, NodeId};
@@ -34,7 +34,7 @@ const EXEC_REQUEST_MAX: usize = 100_000;
 /// the framing defined in `src/model/session.rs`.
 #[utoipa::path(post, path = "/v1/exec/{name}", request_body = Exec, responses((status = 101)))]
 pub(super) async fn exec(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<String>,
     _: Query<()>,
     upgrade: Upgrade,
@@ -58,7 +58,7 @@ pub(super) async fn exec(
             send: Box::new(send),
             receive: Box::new(receive),
         };
-        if node == context.node {
+        if node == context.me.node {
             context.sessions.serve(request, client).await;
         } else {
             exec_on(&context.cluster, node, request, client).await;
@@ -85,7 +85,7 @@ fn place_session(
         }
         (None, Some(wanted)) => {
             let status = context.view.status();
-            let known = status.instance_reports(name).map(|one| one.id);
+            let known = status.instance_reports(name).map(|report| report.id);
             return Err(ApiError::not_found("instance", wanted.as_str(), known));
         }
         (None, None) => {
@@ -133,16 +133,16 @@ fn best_instance(
 ) -> Option<(NodeId, InstanceId)> {
     let status = view.status();
     let reports = status.instance_reports(component);
-    let reports = reports.filter(|one| wanted.is_none_or(|id| id.as_str() == one.id));
-    let ranked = reports.filter_map(|one| {
-        let rank = match one.state {
+    let reports = reports.filter(|report| wanted.is_none_or(|id| id.as_str() == report.id));
+    let ranked = reports.filter_map(|report| {
+        let rank = match report.state {
             InstanceState::Ready => 0,
             InstanceState::Frozen => 1,
             InstanceState::Starting | InstanceState::Pulling => 2,
             InstanceState::Draining => 3,
             InstanceState::Stopping => return None,
         };
-        Some((rank, one.id, one.node))
+        Some((rank, report.id, report.node))
     });
     let (_, id, node) = ranked.min()?;
     Some((node, id.parse().ok()?))
@@ -163,8 +163,7 @@ fn first_node(view: &ClusterView, component: &Component) -> Result<NodeId, ApiEr
 
 async fn exec_on(cluster: &Cluster, node: NodeId, request: ExecRequest, mut client: Pipes) {
     let component = request.component.clone();
-    let mut peers = cluster.live_peers().into_iter();
-    let opened = match peers.find(|peer| peer.node == node) {
+    let opened = match cluster.live_peer(node) {
         Some(peer) => {
             let request = StreamRequest::Exec(request);
             request.send(&cluster.transport, peer).await

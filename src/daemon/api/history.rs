@@ -1,20 +1,26 @@
-//! Historical metrics of the last month, merged from all nodes.
+//! Metrics merged from all nodes: the history of the last month, and the slowest and most failing
+//! paths.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::State;
 
-use super::{ApiResult, Context};
-use crate::admin::api::{ApiError, HistoryPoint, HistoryQuery, MetricsHistory};
-use crate::admin::server::{Json, Query};
+use super::{ApiResult, ApiState};
+use crate::admin::api::{
+    ApiError, HistoryPoint, HistoryQuery, MetricsHistory, PathMetrics, TopPaths,
+};
+use crate::admin::server::{Json, Name, Query};
 use crate::base::clock::Clock;
-use crate::base::time::Wall;
+use crate::base::id::ComponentName;
+use crate::base::time::{Wall, millis};
 use crate::daemon::monitor::files::MINUTE_RESOLUTION_HOURS;
 use crate::daemon::monitor::overview::{rates, short};
-use crate::daemon::monitor::rpc::GetHistory;
+use crate::daemon::monitor::rpc::{GetHistory, GetPaths};
 use crate::observe::metrics::MetricCounters;
 use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, MetricsRange};
+use crate::observe::metrics::paths::{PathCounters, PathSummary, WINDOW};
 
 /// Maximum steps per response; covers two days at minute resolution.
 const STEPS_MAX: u64 = 3000;
@@ -23,11 +29,14 @@ const STEPS_MAX: u64 = 3000;
 /// shorter time would show a spike at the start of each step.
 const CPU_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Length of each list of paths.
+const LIST_LENGTH: usize = 10;
+
 /// Returns a time series of requests, errors and latency for one component or for the whole
 /// cluster.
 #[utoipa::path(get, path = "/v1/history", params(HistoryQuery), responses((status = 200, body = MetricsHistory)))]
 pub(super) async fn get_history(
-    State(context): Context,
+    State(context): ApiState,
     Query(query): Query<HistoryQuery>,
 ) -> ApiResult<MetricsHistory> {
     let now = Clock::wall();
@@ -103,6 +112,44 @@ fn point(at: Wall, sums: &MetricCounters, length: Duration) -> HistoryPoint {
             sums.processor_micros as f64 / 1e6 / length.max(CPU_SAMPLE_INTERVAL).as_secs_f64(),
         ),
         memory: sums.peak.memory,
+    }
+}
+
+/// Returns a component's slowest and most failing request paths of the last 15 minutes.
+#[utoipa::path(get, path = "/v1/components/{name}/paths", responses((status = 200, body = TopPaths)))]
+pub(super) async fn get_paths(
+    State(context): ApiState,
+    Name(name): Name<ComponentName>,
+    _: Query<()>,
+) -> ApiResult<TopPaths> {
+    if context.catalog.read().component(&name).is_none() {
+        return Err(context.unknown_component(&name));
+    }
+    let nodes = context.cluster.gather_all(&GetPaths(name)).await;
+    let mut merged = PathSummary::default();
+    nodes.responses.values().for_each(|node| merged.add(node));
+    let mut paths = Vec::from_iter(merged.0.into_iter().map(path_metrics));
+    paths.sort_by(|a, b| b.p95_ms.total_cmp(&a.p95_ms));
+    let slowest = paths.iter().take(LIST_LENGTH).cloned().collect();
+    paths.retain(|path| path.errors > 0);
+    paths.sort_by_key(|path| Reverse(path.errors));
+    paths.truncate(LIST_LENGTH);
+    Ok(Json(TopPaths {
+        span_ms: millis(WINDOW),
+        slowest,
+        failing: paths,
+        missing: context.cluster.names(&nodes.missing),
+    }))
+}
+
+fn path_metrics((path, counters): (String, PathCounters)) -> PathMetrics {
+    let quantile_ms = |quantile| short(counters.times.quantile(quantile).as_secs_f64() * 1e3);
+    PathMetrics {
+        path,
+        requests: counters.times.count(),
+        errors: counters.errors,
+        p50_ms: quantile_ms(0.5),
+        p95_ms: quantile_ms(0.95),
     }
 }
 

@@ -1,16 +1,22 @@
-//! Handlers for listing and terminating instances across the cluster.
+//! Handlers for listing and terminating instances across the cluster, and for explaining their
+//! placement.
 
 use std::collections::BTreeMap;
 
 use axum::extract::State;
+use tokio::sync::oneshot;
 
-use super::{ApiContext, ApiResult, Context};
-use crate::admin::api::{ApiError, ComponentQuery, ErrorCode, InstanceView, List};
+use super::{ApiContext, ApiResult, ApiState, stopping};
+use crate::admin::api::{
+    ApiError, ComponentQuery, ErrorCode, InstanceView, List, NodePlacementView, PlacementPlanView,
+};
 use crate::admin::server::{Json, Name, Query};
-use crate::base::id::{ComponentName, InstanceId, NodeId};
+use crate::base::id::{ComponentName, InstanceId, NodeId, NodeName};
 use crate::daemon::agent::rpc::{GetCounters, ListInstances, StopInstance};
+use crate::daemon::agent::task::{Message, PlacementPlan};
 use crate::daemon::cluster::rpc::client::PartialResult;
 use crate::node::status::ComponentCounters;
+use crate::placement::NodeVerdict;
 
 /// Lists instances, optionally filtered by component.
 #[utoipa::path(
@@ -20,7 +26,7 @@ use crate::node::status::ComponentCounters;
     responses((status = 200, body = List<InstanceView>))
 )]
 pub(super) async fn list_instances(
-    State(context): Context,
+    State(context): ApiState,
     Query(ComponentQuery { component }): Query<ComponentQuery>,
 ) -> ApiResult<List<InstanceView>> {
     if let Some(name) = &component
@@ -40,18 +46,21 @@ pub(super) async fn list_instances(
     responses((status = 200, body = InstanceView))
 )]
 pub(super) async fn stop_instance(
-    State(context): Context,
+    State(context): ApiState,
     Name(instance): Name<InstanceId>,
     _: Query<()>,
 ) -> ApiResult<InstanceView> {
     let PartialResult { responses, missing } = gather(&context, None).await;
     let found = responses.iter().find_map(|(node, views)| {
-        Some((*node, views.iter().find(|one| one.id == instance.as_str())?))
+        Some((
+            *node,
+            views.iter().find(|view| view.id == instance.as_str())?,
+        ))
     });
     let Some((node, found)) = found else {
-        let known = responses.values().flatten().map(|one| one.id.as_str());
+        let known = responses.values().flatten().map(|view| view.id.as_str());
         let error = ApiError::not_found("instance", instance.as_str(), known);
-        return Err(context.note_missing(error, &missing));
+        return Err(error.note_missing(&context.cluster.names(&missing)));
     };
     if context
         .cluster
@@ -67,16 +76,17 @@ pub(super) async fn stop_instance(
 }
 
 /// Collects the instances of one component, or of all, from the nodes that host any.
-pub(super) async fn gather(
+async fn gather(
     context: &ApiContext,
     component: Option<ComponentName>,
 ) -> PartialResult<Vec<InstanceView>> {
     let nodes = {
         let status = context.view.status();
-        let is_wanted = |name: &ComponentName| component.as_ref().is_none_or(|one| one == name);
+        let is_wanted =
+            |name: &ComponentName| component.as_ref().is_none_or(|wanted| wanted == name);
         let loads = status.loads.iter().filter(|(name, _)| is_wanted(name));
         let hosts = loads.flat_map(|(_, loads)| loads.keys().copied());
-        hosts.chain([context.node]).collect()
+        hosts.chain([context.me.node]).collect()
     };
     context
         .cluster
@@ -99,4 +109,77 @@ pub(super) async fn counters(
         .into_iter()
         .map(|(node, result)| (node, result.unwrap_or_else(|_| last_known(node))))
         .collect()
+}
+
+/// Explains the scaling and placement decisions for a component.
+#[utoipa::path(
+    get,
+    path = "/v1/components/{name}/plan",
+    responses((status = 200, body = PlacementPlanView))
+)]
+pub(super) async fn get_plan(
+    State(context): ApiState,
+    Name(component): Name<ComponentName>,
+    _: Query<()>,
+) -> ApiResult<PlacementPlanView> {
+    let (reply, response) = oneshot::channel();
+    let query = Message::Explain {
+        component: component.clone(),
+        reply,
+    };
+    let sent = context.agent.messages.send(query).await;
+    sent.map_err(|_| stopping())?;
+    let plan = response.await.map_err(|_| stopping())?;
+    let PlacementPlan { explanation, owner } =
+        plan.ok_or_else(|| context.unknown_component(&component))?;
+    let (instances, counters) = tokio::join!(
+        gather(&context, Some(component.clone())),
+        counters(&context, &component)
+    );
+    let connections = instances
+        .responses
+        .values()
+        .flatten()
+        .map(|instance| instance.connections)
+        .fold(0, u32::saturating_add);
+    let counted_by = owner.map(|owner| context.view.status().node_name(owner));
+    let reason = if context.catalog.read().overrides.of(&component).is_stopped {
+        format!("the component is stopped; start it with `maelctl start {component}`")
+    } else {
+        explanation.because.to_string()
+    };
+    let status = context.view.status();
+    let loads = status.loads.get(&component);
+    let names = explanation.nodes.iter().map(|verdict| verdict.name.clone());
+    let names: Vec<NodeName> = names.collect();
+    let node = |verdict: NodeVerdict| {
+        let is_shared = names.iter().filter(|name| **name == verdict.name).count() > 1;
+        let load = loads.and_then(|loads| loads.get(&verdict.node)).cloned();
+        let load = load.unwrap_or_default();
+        NodePlacementView {
+            node: if is_shared {
+                format!("{} ({})", verdict.name, verdict.node)
+            } else {
+                verdict.name.to_string()
+            },
+            rank: verdict.rank,
+            planned: verdict.instances,
+            ready: load.ready,
+            coming: load.starting,
+            events: counters
+                .get(&verdict.node)
+                .map_or(0, |counters| counters.events),
+            refused: verdict.refusal.map(|rejection| rejection.to_string()),
+            waits_for: load.waits_for,
+        }
+    };
+    Ok(Json(PlacementPlanView {
+        component: component.to_string(),
+        wanted: explanation.wanted,
+        why: reason,
+        unplaced: explanation.unplaced,
+        counted_by,
+        connections,
+        nodes: explanation.nodes.into_iter().map(node).collect(),
+    }))
 }

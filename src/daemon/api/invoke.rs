@@ -1,17 +1,19 @@
-//! Manual invocation: dispatches an event through the normal request path and streams the response.
+//! Manual invocation and port forwarding. Both reach a component through the normal request path.
 
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-use super::{Context, calls, event_queue, stopping};
+use super::{ApiState, calls, queues, stopping};
 use crate::admin::api::{
     self, ARGUMENTS_HEADER, ApiError, EnqueueResponse, ErrorCode, INVOKE_BODY_MAX,
-    INVOKE_TIMEOUT_MAX, InvokeQuery, InvokeTiming, STATUS_HEADER, TIMING_HEADER,
+    INVOKE_TIMEOUT_MAX, InvokeQuery, InvokeTiming, PortQuery, STATUS_HEADER, TCP_PROTOCOL,
+    TIMING_HEADER,
 };
-use crate::admin::server::{Json, LimitedBody, Name, Query, StreamPermit};
+use crate::admin::server::{Json, LimitedBody, Name, PendingUpgrade, Query, StreamPermit, Upgrade};
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
 use crate::daemon::sources::event_queue::QUEUE_SUFFIX;
@@ -50,7 +52,7 @@ const MAX_TIMEOUT: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
     ), (status = 202, body = EnqueueResponse, description = "The event was queued"))
 )]
 pub(super) async fn invoke(
-    State(context): Context,
+    State(context): ApiState,
     permit: StreamPermit,
     Name(component): Name<ComponentName>,
     Query(query): Query<InvokeQuery>,
@@ -108,11 +110,12 @@ pub(super) async fn invoke(
             retries: query.retries,
         };
         let stored = context
+            .sources
             .event_queue
             .store(&component, request, query.at)
             .await;
         let response = EnqueueResponse {
-            id: stored.map_err(event_queue::api_error)?,
+            id: stored.map_err(queues::api_error)?,
             queue: format!("{component}{QUEUE_SUFFIX}"),
         };
         return Ok((StatusCode::ACCEPTED, Json(response)).into_response());
@@ -133,9 +136,9 @@ pub(super) async fn invoke(
         timeout,
         delivery: id.as_ref().map(calls::delivery),
     };
-    let started_at = context.admission.now();
+    let started_at = context.agent.admission.now();
     let limit = timeout.unwrap_or(MAX_TIMEOUT);
-    let result = tokio::time::timeout(limit, context.event_sender.open(event)).await;
+    let result = tokio::time::timeout(limit, context.agent.event_sender.open(event)).await;
     let upstream = result
         .map_err(|_| {
             let message = format!("the request to the component timed out after {limit:?}");
@@ -182,9 +185,8 @@ fn timing_of<B>(catalog: &Catalog, started_at: Mono, response: &http::Response<B
         return InvokeTiming::default();
     };
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
-    let (_, endpoints) = match catalog.live(&timing.instance.component()) {
-        Some(live) => live,
-        None => return InvokeTiming::default(),
+    let Some((_, endpoints)) = catalog.live(&timing.instance.component()) else {
+        return InvokeTiming::default();
     };
     let live = endpoints.live();
     let timings = live
@@ -211,7 +213,7 @@ fn timing_of<B>(catalog: &Catalog, started_at: Mono, response: &http::Response<B
     }
 }
 
-pub(super) fn failure_to_api_error(failure: &Failure) -> ApiError {
+fn failure_to_api_error(failure: &Failure) -> ApiError {
     let code = match failure {
         Failure::NoRoute | Failure::NoComponent(_) => ErrorCode::NotFound,
         Failure::QueueFull { .. }
@@ -234,4 +236,46 @@ pub(super) fn failure_to_api_error(failure: &Failure) -> ApiError {
         error = error.hint(format!("recent log lines:\n{}", log.join("\n")));
     }
     error
+}
+
+/// Opens a TCP tunnel to a component's port, starting or unpausing an instance if needed. Requires
+/// the headers `Connection: upgrade` and `Upgrade: tcp`.
+#[utoipa::path(
+    post,
+    path = "/v1/components/{name}/connect",
+    params(PortQuery),
+    responses((status = 101))
+)]
+pub(super) async fn connect_to_component(
+    State(context): ApiState,
+    Name(name): Name<ComponentName>,
+    Query(PortQuery { port }): Query<PortQuery>,
+    upgrade: Upgrade,
+) -> Result<Response, ApiError> {
+    let checked = |port: u32| {
+        let valid = u16::try_from(port).ok().and_then(NonZeroU16::new);
+        let message = format!("query parameter `port`: {port} is invalid; use 1 to 65535");
+        valid
+            .map(NonZeroU16::get)
+            .ok_or_else(|| ApiError::invalid(message))
+    };
+    let port = port.map(checked).transpose()?;
+    let live = context.catalog.live(&name);
+    let live = live.ok_or_else(|| context.unknown_component(&name))?;
+    let port = port.and_then(|port| live.0.port_for_caller(port));
+    context.may_run(&live.0.name)?;
+    let serve = async move |pending: PendingUpgrade| {
+        let connected = context.agent.forwarder.connect(&live, port, None).await;
+        match connected {
+            Ok(callee) => {
+                if let Some(client) = pending.accept().await
+                    && let Err(error) = callee.join(client).await
+                {
+                    tracing::debug!(%error, component = %name, "port-forward connection failed");
+                }
+            }
+            Err(failure) => pending.reject(failure_to_api_error(&failure)),
+        }
+    };
+    upgrade.serve(TCP_PROTOCOL, serve).await
 }

@@ -1,25 +1,23 @@
-//! Cluster-wide log queries. Each node filters its own lines and the results are merged.
+//! Handlers for reading and following the logs of components.
 
-mod runs;
-
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 
-use super::{ApiContext, Context, STREAM_QUEUE_CAPACITY};
-use crate::admin::api::{ApiError, LogLine, LogQuery, TAIL_MAX};
+use super::schedules::run_views;
+use super::{ApiContext, ApiState, STREAM_QUEUE_CAPACITY};
+use crate::admin::api::{ApiError, ErrorCode, LogLine, LogQuery, TAIL_MAX};
 use crate::admin::server::{Name, Query, StreamPermit};
-use crate::base::id::{ComponentName, NodeId, NodeName};
+use crate::base::id::{ComponentName, InstanceId, SourceName};
 use crate::base::time::Wall;
-use crate::daemon::cluster::Cluster;
-use crate::daemon::monitor::logs::{self, LogRequest, PeerLogStream};
-use crate::gossip::Peer;
-use crate::runtime::logs::{LogFilter, LogKind, LogSubscription, Search, Stream};
+use crate::daemon::agent::source_logs::{duration_of_run, end_of_run};
+use crate::daemon::monitor::cluster_logs::gather;
+use crate::daemon::monitor::logs;
+use crate::model::component::Kind;
+use crate::runtime::logs::{LogFilter, LogKind, LogTimeRange, Search, Stream};
 
 /// Default number of lines; fits a large terminal.
 const DEFAULT_TAIL: u32 = 100;
@@ -27,8 +25,11 @@ const DEFAULT_TAIL: u32 = 100;
 /// Maximum `grep` pattern length in bytes, which bounds the search cost.
 const GREP_MAX: usize = 1024;
 
-/// Poll interval for newly joined nodes; about the time an instance takes to write its first line.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of attempts per run whose lines are shown.
+const ATTEMPTS_MAX: usize = 100;
+
+/// Slack after a run ends, because lines are timestamped when the node reads them.
+const READ_DELAY: Duration = Duration::from_secs(1);
 
 /// Streams a component's log as JSON Lines, oldest first.
 #[utoipa::path(
@@ -38,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
     responses((status = 200, body = LogLine, content_type = "application/jsonl"))
 )]
 pub(super) async fn get_logs(
-    State(context): Context,
+    State(context): ApiState,
     permit: StreamPermit,
     Name(component): Name<ComponentName>,
     Query(query): Query<LogQuery>,
@@ -60,7 +61,7 @@ pub(super) async fn get_logs(
     responses((status = 200, body = LogLine, content_type = "application/jsonl"))
 )]
 pub(super) async fn get_all_logs(
-    State(context): Context,
+    State(context): ApiState,
     permit: StreamPermit,
     Query(query): Query<LogQuery>,
 ) -> Result<Response, ApiError> {
@@ -82,32 +83,22 @@ async fn send(
 ) -> Result<Response, ApiError> {
     let mut selection = selection(names.clone(), &query)?;
     if let Some(run) = &query.run {
-        runs::select(context, run, &mut selection).await?;
+        select_run(context, run, &mut selection).await?;
     }
-    let MergedLogs {
-        mut notes,
-        lines,
-        seen,
-        rest,
-    } = gather(context, selection, query.follow && query.until.is_none()).await;
-    for name in names.iter().filter(|name| !seen.contains(name.as_str())) {
+    let follow = query.follow && query.until.is_none();
+    let mut found = gather(&context.agent, selection, follow).await;
+    for name in names
+        .iter()
+        .filter(|name| !found.seen.contains(name.as_str()))
+    {
         let is_known = context.catalog.read().component(name).is_some();
         if !is_known && !has_lines(context, name).await {
             return Err(context.unknown_component(name));
         }
     }
-    notes.extend(retired_nodes(context, query.since));
+    found.notes.extend(retired_nodes(context, query.since));
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    crate::base::telemetry::spawn("logs", async move {
-        for line in notes.into_iter().chain(lines) {
-            if sender.send(line).await.is_err() {
-                return;
-            }
-        }
-        if let Some((follower, follow, peers)) = rest {
-            follower.run(follow, peers, sender).await;
-        }
-    });
+    crate::base::telemetry::spawn("logs", found.send(sender));
     Ok(permit.lines(receiver))
 }
 
@@ -137,7 +128,7 @@ async fn has_lines(context: &ApiContext, name: &ComponentName) -> bool {
         tail: 1,
         ..LogFilter::default()
     };
-    !gather(context, last, false).await.lines.is_empty()
+    !gather(&context.agent, last, false).await.lines.is_empty()
 }
 
 fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<LogFilter, ApiError> {
@@ -155,7 +146,7 @@ fn selection(names: BTreeSet<ComponentName>, query: &LogQuery) -> Result<LogFilt
         instance: query.instance.clone(),
         stream: streams
             .into_iter()
-            .find(|one| stream == Some(one.to_string().as_str())),
+            .find(|known| stream == Some(known.to_string().as_str())),
         since: query.since,
         until: query.until,
         grep: query.grep.clone(),
@@ -188,193 +179,99 @@ pub(super) fn check_range(since: Option<Wall>, until: Option<Wall>) -> Result<()
     }
 }
 
-/// Each peer with its name and live log stream.
-type PeerStreams = Vec<(Peer, String, PeerLogStream)>;
-
-/// The merged result of a cluster-wide log query.
-pub(super) struct MergedLogs {
-    /// Notices about missing lines.
-    pub(super) notes: Vec<LogLine>,
-    /// The log tails of all nodes, merged by timestamp.
-    pub(super) lines: Vec<LogLine>,
-    /// Components for which any node returned a line.
-    seen: BTreeSet<String>,
-    /// The live streams, in follow mode.
-    rest: Option<(ClusterLogFollower, LogSubscription, PeerStreams)>,
-}
-
-/// Queries the logs of all nodes concurrently and merges the results. Event log results are not
-/// truncated to `tail`, because the caller must deduplicate them first.
-pub(super) async fn gather(context: &ApiContext, selection: LogFilter, follow: bool) -> MergedLogs {
-    let live_peers = named_peers(&context.cluster);
-    let down = context.cluster.names(&context.cluster.down_nodes());
-    let bytes = Some(LogRequest::byte_limit(live_peers.len() + 1));
-    let max = if selection.kind == LogKind::Events {
-        usize::MAX
-    } else {
-        selection.tail
+/// Narrows a selection to the lines of a run, with all its attempts.
+async fn select_run(
+    context: &ApiContext,
+    id: &str,
+    selection: &mut LogFilter,
+) -> Result<(), ApiError> {
+    let schedule = id
+        .split_once('/')
+        .and_then(|(name, _)| name.parse::<SourceName>().ok());
+    if let Some(name) = &schedule {
+        let definitions = context.catalog.read();
+        if let Some(source) = definitions
+            .sources
+            .get(name)
+            .filter(|_| selection.names.is_empty())
+        {
+            selection.names.insert(source.value.component.clone());
+        }
+    }
+    // First look up attempts in the run history, which covers recent runs, including those in
+    // progress or without a response.
+    let runs = schedule.and_then(|name| run_views(context, &name).ok());
+    let attempts = runs.into_iter().flatten().filter(|run| run.run == id);
+    let (mut is_known, mut spans) = (false, Vec::new());
+    for attempt in attempts {
+        is_known = true;
+        let at = |time: &Option<String>| time.as_deref().and_then(Wall::parse);
+        if let Some(since) = at(&attempt.started_at) {
+            let instance = attempt.instance.and_then(|id| id.parse().ok());
+            spans.push(attempt_span(
+                context,
+                instance,
+                since,
+                at(&attempt.ended_at),
+            ));
+        }
+    }
+    // Also search the logs for each attempt's completion line, which is retained as long as the
+    // attempt's output.
+    let ends = LogFilter {
+        names: selection.names.clone(),
+        stream: Some(Stream::System),
+        grep: Some(regex_lite::escape(&end_of_run(id)).replace(r"\-", "-")),
+        tail: ATTEMPTS_MAX,
+        ..LogFilter::default()
     };
-    let request = LogRequest {
-        selection: LogFilter { bytes, ..selection },
-        follow,
-    };
-    let transport = &context.cluster.transport;
-    let opened = live_peers
-        .iter()
-        .map(|(peer, _)| PeerLogStream::open(transport, *peer, &request));
-    let ((own, follow), opened) = tokio::join!(
-        logs::read_local(&context.logs, &context.name, &request),
-        futures_util::future::join_all(opened)
-    );
-    let mut follower = ClusterLogFollower {
-        cluster: context.cluster.clone(),
-        node: context.name.clone(),
-        request,
-        active: BTreeSet::new(),
-        last: BTreeMap::new(),
-    };
-    let (mut tails, mut notes, mut peers) = (vec![own], Vec::new(), Vec::new());
-    for ((peer, name), response) in live_peers.into_iter().zip(opened) {
-        match response {
-            Ok((tail, lines)) => {
-                follower.advance_cursor(peer.node, &tail);
-                tails.push(tail);
-                peers.push((peer, name, lines));
-            }
-            Err(problem) => {
-                tracing::debug!(node = name, %problem, "failed to fetch logs from a node");
-                let text = format!("node {name} did not respond; its logs are unavailable");
-                notes.push(logs::missing(&name, text));
-            }
+    let ends = gather(&context.agent, ends, false).await;
+    for line in &ends.lines {
+        if let (Some(took), Some(at)) = (duration_of_run(id, &line.text), Wall::parse(&line.at)) {
+            let since = Wall(at.0.saturating_sub(took.as_millis() as u64 + 1));
+            spans.push(attempt_span(
+                context,
+                line.instance.parse().ok(),
+                since,
+                Some(at),
+            ));
         }
     }
-    notes.extend(down.into_iter().map(|name| {
-        let text = format!("node {name} is down; its logs are unavailable");
-        logs::missing(&name, text)
-    }));
-    for tail in &mut tails {
-        notes.extend(tail.extract_if(.., |line| line.component.is_empty()));
+    spans.dedup();
+    if spans.is_empty() {
+        let missing = ends.notes.iter().find(|note| note.missing);
+        let message = match (is_known, missing) {
+            (true, _) => format!("run {id} has not started, so it has no logs"),
+            (false, None) => format!("run {id} does not exist, or its logs have expired"),
+            (false, Some(note)) => format!(
+                "run {id} was not found, but some logs could not be searched ({})",
+                note.text
+            ),
+        };
+        let error = ApiError::new(ErrorCode::NotFound, message);
+        return Err(error.hint("`maelctl es show NAME` lists the recent runs of a schedule"));
     }
-    let seen: BTreeSet<&String> = tails.iter().flatten().map(|line| &line.component).collect();
-    MergedLogs {
-        seen: seen.into_iter().cloned().collect(),
-        notes,
-        lines: logs::merge(tails, max),
-        rest: follow.map(|follow| (follower, follow, peers)),
-    }
+    selection.spans = spans;
+    Ok(())
 }
 
-/// The live peers with their names.
-fn named_peers(cluster: &Cluster) -> Vec<(Peer, String)> {
-    let peers = cluster.live_peers().into_iter();
-    peers.map(|peer| (peer, cluster.name(peer.node))).collect()
-}
-
-/// Follows the logs of all live nodes.
-struct ClusterLogFollower {
-    cluster: Cluster,
-    /// The local node's name.
-    node: NodeName,
-    request: LogRequest,
-    /// Nodes with an open or pending stream.
-    active: BTreeSet<NodeId>,
-    /// Timestamp of each node's last line, for resuming.
-    last: BTreeMap<NodeId, Wall>,
-}
-
-/// A line's timestamp, or `None` for a notice about the response itself.
-fn written_at(line: &LogLine) -> Option<Wall> {
-    Wall::parse(&line.at).filter(|_| !line.component.is_empty())
-}
-
-impl ClusterLogFollower {
-    fn advance_cursor(&mut self, node: NodeId, lines: &[LogLine]) {
-        let last = lines.iter().filter_map(written_at).max();
-        self.last.extend(last.map(|last| (node, last)));
-    }
-
-    async fn run(
-        mut self,
-        mut follow: LogSubscription,
-        peers: PeerStreams,
-        sender: mpsc::Sender<LogLine>,
-    ) {
-        let mut peer_tasks = FuturesUnordered::new();
-        for (peer, name, lines) in peers {
-            self.active.insert(peer.node);
-            peer_tasks.push(self.follow_peer(peer, name, Some(lines), &sender));
-        }
-        let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
-        poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (kind, local_node) = (self.request.selection.kind, self.node.clone());
-        let mut local = std::pin::pin!(async {
-            while let Some(line) = logs::next(&mut follow, kind, &local_node).await {
-                if sender.send(line).await.is_err() {
-                    return;
-                }
-            }
-        });
-        // Never send outside the `select!`: unpolled peer futures could hold all channel capacity.
-        loop {
-            tokio::select! {
-                () = sender.closed() => return,
-                () = &mut local => return,
-                Some((node, last)) = peer_tasks.next(), if !peer_tasks.is_empty() => {
-                    self.active.remove(&node);
-                    self.last.extend(last.map(|last| (node, last)));
-                }
-                _ = poll_timer.tick() => {
-                    for (peer, name) in named_peers(&self.cluster) {
-                        if self.active.insert(peer.node) {
-                            peer_tasks.push(self.follow_peer(peer, name, None, &sender));
-                        }
-                    }
-                }
-            }
-        }
-    }
-
-    /// Forwards a peer's lines until its stream ends. A new stream resumes after the last line seen
-    /// from that peer. Resolves to the peer's ID and the timestamp of its last line.
-    fn follow_peer(
-        &self,
-        peer: Peer,
-        name: String,
-        lines: Option<PeerLogStream>,
-        sender: &mpsc::Sender<LogLine>,
-    ) -> impl Future<Output = (NodeId, Option<Wall>)> + Send + use<> {
-        let (transport, sender) = (self.cluster.transport.clone(), sender.clone());
-        let mut last = self.last.get(&peer.node).copied();
-        let mut request = self.request.clone();
-        let after = last.map(|last| last.after(Duration::from_millis(1)));
-        request.selection.since = request.selection.since.max(after);
-        let node = peer.node;
-        async move {
-            let (tail, mut lines) = match lines {
-                Some(lines) => (Vec::new(), lines),
-                None => match PeerLogStream::open(&transport, peer, &request).await {
-                    Ok(response) => response,
-                    Err(_) => return (node, last),
-                },
-            };
-            let mut tail = tail.into_iter();
-            loop {
-                let line = match tail.next() {
-                    Some(line) => Some(line),
-                    None => lines.next().await,
-                };
-                let Some(line) = line else {
-                    let text = format!(
-                        "lost the log stream from node {name}; streaming will resume when the node is back online"
-                    );
-                    _ = sender.send(logs::missing(&name, text)).await;
-                    return (node, last);
-                };
-                last = written_at(&line).max(last);
-                if sender.send(line).await.is_err() {
-                    return (node, last);
-                }
-            }
-        }
+/// The log span of an attempt: a job instance's entire log, or otherwise the attempt's time range.
+fn attempt_span(
+    context: &ApiContext,
+    instance: Option<InstanceId>,
+    since: Wall,
+    ended: Option<Wall>,
+) -> LogTimeRange {
+    let component = instance
+        .as_ref()
+        .and_then(|id| context.agent.event_sender.component(&id.component()));
+    let is_job = component.is_some_and(|component| component.kind == Kind::Job);
+    let until = ended
+        .filter(|_| !is_job)
+        .map(|ended| ended.after(READ_DELAY));
+    LogTimeRange {
+        instance,
+        since: if is_job { Wall(0) } else { since },
+        until: until.unwrap_or(Wall(u64::MAX)),
     }
 }

@@ -2,33 +2,34 @@
 
 use axum::extract::State;
 
-use super::drain::propose_moves;
-use super::{ApiContext, ApiResult, Context, millis, stopping};
+use super::{ApiContext, ApiResult, ApiState, stopping};
 use crate::admin::api::{ApiError, ErrorCode, List, ModeQuery, NodeChange, NodeView};
 use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::id::{NodeId, NodeName};
+use crate::base::time::millis;
 use crate::crdt::replica::ReplicationLag;
 use crate::daemon::cluster::Members;
 use crate::daemon::monitor::nodes::DescribeNode;
+use crate::daemon::volumes::drain::{bound_components, propose_moves};
 use crate::daemon::volumes::fencing::Unfence;
 use crate::gossip::{Member, State as MemberState};
 use crate::model::node_mode::NodeMode;
-use crate::node::ClusterView;
-use crate::placement::scheduler::needs;
 use crate::registry::catalog::Catalog;
-use crate::registry::rows::node_labels;
-use crate::registry::rows::nodes;
+use crate::registry::rows::{node_labels, nodes};
 
 /// Lists nodes.
 #[utoipa::path(get, path = "/v1/nodes", responses((status = 200, body = List<NodeView>)))]
-pub(super) async fn list_nodes(State(context): Context, _: Query<()>) -> ApiResult<List<NodeView>> {
+pub(super) async fn list_nodes(
+    State(context): ApiState,
+    _: Query<()>,
+) -> ApiResult<List<NodeView>> {
     Ok(context.list(all_nodes(&context).await?))
 }
 
 /// Returns a node by name or ID.
 #[utoipa::path(get, path = "/v1/nodes/{name}", responses((status = 200, body = NodeView)))]
 pub(super) async fn get_node(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<NodeName>,
     _: Query<()>,
 ) -> ApiResult<NodeView> {
@@ -39,7 +40,7 @@ pub(super) async fn get_node(
 /// Permanently removes a node that is down or has left the cluster.
 #[utoipa::path(delete, path = "/v1/nodes/{name}", responses((status = 200, body = NodeView)))]
 pub(super) async fn remove_node(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<NodeName>,
     _: Query<()>,
 ) -> ApiResult<NodeView> {
@@ -61,7 +62,7 @@ pub(super) async fn remove_node(
 /// Updates a node's name or labels, overriding its local configuration.
 #[utoipa::path(patch, path = "/v1/nodes/{name}", request_body = NodeChange, responses((status = 200, body = NodeView)))]
 pub(super) async fn change_node(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<NodeName>,
     _: Query<()>,
     document: JsonBody,
@@ -101,7 +102,7 @@ pub(super) async fn change_node(
     responses((status = 200, body = NodeView))
 )]
 pub(super) async fn drain_node(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<NodeName>,
     Query(query): Query<ModeQuery>,
 ) -> ApiResult<NodeView> {
@@ -116,7 +117,7 @@ pub(super) async fn drain_node(
     responses((status = 200, body = NodeView))
 )]
 pub(super) async fn cordon_node(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<NodeName>,
     Query(query): Query<ModeQuery>,
 ) -> ApiResult<NodeView> {
@@ -126,7 +127,7 @@ pub(super) async fn cordon_node(
 /// Lets a node use its volumes although it has not synced with a majority since it started.
 #[utoipa::path(post, path = "/v1/nodes/{name}/unfence", responses((status = 200, body = NodeView)))]
 pub(super) async fn unfence_node(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<NodeName>,
     _: Query<()>,
 ) -> ApiResult<NodeView> {
@@ -147,7 +148,7 @@ pub(super) async fn unfence_node(
     responses((status = 200, body = NodeView))
 )]
 pub(super) async fn uncordon_node(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<NodeName>,
     Query(query): Query<ModeQuery>,
 ) -> ApiResult<NodeView> {
@@ -163,7 +164,7 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
         .lags(members.clone().map(|member| member.peer.node).collect())
         .await;
     let mut views = context.cluster.gather_all(&DescribeNode).await.responses;
-    let mut nodes = vec![views.remove(&context.node).ok_or_else(stopping)?];
+    let mut nodes = vec![views.remove(&context.me.node).ok_or_else(stopping)?];
     let mut lags = lags.into_iter();
     for member in members {
         let reported = views.remove(&member.peer.node);
@@ -173,16 +174,17 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
     // seen since.
     let is_member = |node: &NodeId| view.all.iter().any(|member| member.peer.node == *node);
     let known = view.known.others.iter().chain(view.stopped.keys());
-    for node in known.filter(|node| **node != context.node && !is_member(node)) {
+    for node in known.filter(|node| **node != context.me.node && !is_member(node)) {
         nodes.push(NodeView {
             id: node.to_string(),
+            name: context.cluster.name(*node),
             mode: context.catalog.node_mode(*node),
             state: if view.stopped.contains_key(node) {
                 MemberState::Left
             } else {
                 MemberState::Down
             },
-            ..placeholder_view(context.cluster.name(*node))
+            ..NodeView::default()
         });
     }
     // Add placeholders for non-members that components are still bound to, as happens after a
@@ -190,11 +192,12 @@ pub(super) async fn all_nodes(context: &ApiContext) -> Result<Vec<NodeView>, Api
     let node_bindings = context.catalog.read().node_bindings.by_node();
     for (node, name) in node_bindings {
         let id = node.to_string();
-        let is_removed = context.node_bindings.removed.borrow().contains(&node);
+        let is_removed = context.catalog.removed.borrow().contains(&node);
         if !is_removed && !nodes.iter().any(|known| known.id == id) {
             nodes.push(NodeView {
                 id,
-                ..placeholder_view(name)
+                name,
+                ..NodeView::default()
             });
         }
     }
@@ -247,10 +250,7 @@ async fn set_mode(
     }
     let of = id(&node)?;
     let (bound, proposed_moves) = match mode {
-        NodeMode::Draining => (
-            bound_components(&context.catalog, &context.view, of),
-            propose_moves(context, of),
-        ),
+        NodeMode::Draining => (bound_components(context, of), propose_moves(context, of)),
         NodeMode::Active | NodeMode::Cordoned => (Vec::new(), Vec::new()),
     };
     let name = context.view.status().node_name(of);
@@ -267,17 +267,6 @@ async fn set_mode(
     }))
 }
 
-/// Returns the names of the components that can run only on `node`.
-fn bound_components(catalog: &Catalog, view: &ClusterView, node: NodeId) -> Vec<String> {
-    let (placement, definitions) = (view.placement(), catalog.read());
-    let components = definitions.components().map(|entry| &entry.value);
-    let bound = components.filter(|one| {
-        placement.is_bound(node, &needs(one))
-            && !definitions.leaves_with_project(one, node, &placement)
-    });
-    bound.map(|one| one.name.to_string()).collect()
-}
-
 /// A peer's self-reported status, combined with local observations.
 fn peer_view(
     context: &ApiContext,
@@ -292,14 +281,17 @@ fn peer_view(
     let info = view.peers.get(&peer.node);
     let now = context.clock.mono();
     let answered = reported.is_some();
+    let runtime_lost =
+        (context.view.status().nodes.get(&peer.node)).is_some_and(|info| info.is_runtime_lost);
     let reported = reported.unwrap_or_else(|| NodeView {
         version: info
             .map(|info| info.hello.version.clone())
             .unwrap_or_default(),
-        ..placeholder_view(info.map_or_else(
+        name: info.map_or_else(
             || context.cluster.name(peer.node),
             |info| info.hello.name.to_string(),
-        ))
+        ),
+        ..NodeView::default()
     });
     NodeView {
         id: peer.node.to_string(),
@@ -321,7 +313,7 @@ fn peer_view(
         clock_offset_ms: info.map(|info| info.clock_offset_ms),
         answered,
         mode: context.catalog.node_mode(peer.node),
-        runtime_lost: is_runtime_lost(&context.view, peer.node),
+        runtime_lost,
         ..reported
     }
 }
@@ -337,50 +329,6 @@ fn relabel(catalog: &Catalog, node: &mut NodeView) {
     }
 }
 
-fn is_runtime_lost(view: &ClusterView, node: NodeId) -> bool {
-    let status = view.status();
-    let info = status.nodes.get(&node);
-    info.is_some_and(|info| info.is_runtime_lost)
-}
-
-/// A placeholder view for a node that did not respond.
-fn placeholder_view(name: String) -> NodeView {
-    NodeView {
-        id: String::new(),
-        name,
-        address: String::new(),
-        state: MemberState::Down,
-        version: String::new(),
-        age_ms: 0,
-        runtime: String::new(),
-        processor: String::new(),
-        instances: 0,
-        components: 0,
-        load: None,
-        memory: None,
-        disk: None,
-        docker_disk: None,
-        peer: String::new(),
-        own: false,
-        since_ms: 0,
-        rtt_ms: None,
-        registry_lag_ms: None,
-        clock_offset_ms: None,
-        answered: false,
-        mode: NodeMode::Active,
-        bound: Vec::new(),
-        leaving: None,
-        uploads: None,
-        proposed_moves: Vec::new(),
-        runtime_lost: false,
-        disk_pressure: false,
-        labels: Default::default(),
-        api: None,
-        secret: None,
-        controller_errors: Default::default(),
-    }
-}
-
 /// Builds the error for an ambiguous node name.
 pub(super) fn ambiguous(name: &str, ids: impl IntoIterator<Item = impl Into<String>>) -> ApiError {
     let ids: Vec<String> = ids.into_iter().map(Into::into).collect();
@@ -389,6 +337,5 @@ pub(super) fn ambiguous(name: &str, ids: impl IntoIterator<Item = impl Into<Stri
 }
 
 fn id(node: &NodeView) -> Result<NodeId, ApiError> {
-    let id = node.id.parse::<NodeId>();
-    id.map_err(|error| ApiError::new(ErrorCode::Internal, error.to_string()))
+    node.id.parse().map_err(ApiError::internal)
 }

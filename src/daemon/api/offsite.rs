@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 
-use super::{ApiResult, Context, change};
+use super::{ApiResult, ApiState};
 use crate::admin::api::{ApiError, ErrorCode, OffsiteSpec, OffsiteView, OperationView};
 use crate::admin::server::{Json, JsonBody, Query};
 use crate::base::clock::Clock;
@@ -23,7 +23,7 @@ const BACKENDS: [&str; 8] = [
 
 /// Returns the status of the off-site backup.
 #[utoipa::path(get, path = "/v1/offsite", responses((status = 200, body = OffsiteView)))]
-pub(super) async fn get_offsite(State(context): Context, _: Query<()>) -> ApiResult<OffsiteView> {
+pub(super) async fn get_offsite(State(context): ApiState, _: Query<()>) -> ApiResult<OffsiteView> {
     view(&context.catalog)
 }
 
@@ -36,7 +36,7 @@ pub(super) async fn get_offsite(State(context): Context, _: Query<()>) -> ApiRes
     responses((status = 200, body = OffsiteView))
 )]
 pub(super) async fn put_offsite(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
     document: JsonBody,
 ) -> ApiResult<OffsiteView> {
@@ -54,7 +54,7 @@ pub(super) async fn put_offsite(
         .map(|name| Ok((name.clone(), credential(&context.catalog, name)?)));
     let env = env.collect::<Result<_, ApiError>>()?;
     let repository = Repository { url, password, env };
-    let config = offsite::prepare(&context, &repository)
+    let config = offsite::prepare(&context.volumes, &repository)
         .await
         .map_err(api_error)?;
     // The repository exists now. A 4xx status would tell the client to discard its password.
@@ -66,7 +66,7 @@ pub(super) async fn put_offsite(
 /// Stops the off-site backup and returns its last status. The repository is not modified.
 #[utoipa::path(delete, path = "/v1/offsite", responses((status = 200, body = OffsiteView)))]
 pub(super) async fn delete_offsite(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
 ) -> ApiResult<OffsiteView> {
     let view = view(&context.catalog)?;
@@ -77,11 +77,14 @@ pub(super) async fn delete_offsite(
 /// Starts a backup of all volumes and the cluster state. Poll the operation under the reserved
 /// volume name `_all`.
 #[utoipa::path(post, path = "/v1/offsite/run", responses((status = 200, body = OperationView)))]
-pub(super) async fn run_offsite(State(context): Context, _: Query<()>) -> ApiResult<OperationView> {
-    let services = Arc::clone(&context.services);
-    let operations = &context.snapshots.operations;
+pub(super) async fn run_offsite(
+    State(context): ApiState,
+    _: Query<()>,
+) -> ApiResult<OperationView> {
+    let manager = Arc::clone(&context.volumes);
+    let operations = &context.volumes.snapshots.operations;
     let started = operations.spawn(["_all".to_owned()], |progress| async move {
-        Offsite::open(&services).await?.back_up_all(&progress).await
+        Offsite::open(&manager).await?.back_up_all(&progress).await
     });
     started.map(Json)
 }
@@ -115,7 +118,7 @@ fn credential(catalog: &Catalog, name: &str) -> Result<String, ApiError> {
         ApiError::new(ErrorCode::NotFound, format!("secret {name} does not exist"))
             .hint("create the secret with `maelctl secret put`")
     })?;
-    let row_key = SettingRows::key(&key.row_name()).map_err(change::to_api_error)?;
+    let row_key = SettingRows::key(&key.row_name())?;
     let value = catalog.cluster_key.decrypt(&row_key, &row);
     let value = value.map_err(|error| ApiError::invalid(format!("{key} {error}")))?;
     Ok(String::from_utf8_lossy(&value).trim().to_owned())

@@ -1,4 +1,5 @@
-//! The cluster overview, as a snapshot or as a stream of changes for the dashboard.
+//! The cluster overview, as a snapshot or as a stream of changes for the dashboard, and `maelctl doctor`,
+//! which combines its problems with active probes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,13 +11,16 @@ use serde_json::{Map, Value};
 use tokio::sync::{mpsc, watch};
 
 use super::access::Caller;
-use super::{ApiContext, ApiResult, Context};
-use crate::admin::api::{ApiError, Overview, RecentRates};
+use super::nodes::all_nodes;
+use super::{ApiContext, ApiResult, ApiState};
+use crate::admin::api::{ApiError, Diagnosis, Overview, RecentRates};
 use crate::admin::server::{Json, Query, StreamPermit};
 use crate::base::telemetry;
 use crate::base::time::millis;
+use crate::daemon::monitor::doctor::{cluster, dns};
 use crate::daemon::monitor::overview::recent_rates;
 use crate::daemon::monitor::rpc::GetSample;
+use crate::daemon::pki::status::certificate_views;
 use crate::observe::metrics::MetricsWindow;
 
 /// Interval between updates, and between cluster-wide samples.
@@ -24,7 +28,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns an overview of the cluster, with rates averaged over the last ten seconds.
 #[utoipa::path(get, path = "/v1/overview", responses((status = 200, body = Overview)))]
-pub(super) async fn get_overview(State(context): Context, _: Query<()>) -> ApiResult<Overview> {
+pub(super) async fn get_overview(State(context): ApiState, _: Query<()>) -> ApiResult<Overview> {
     let caller = Caller::current()?;
     let request = GetSample(MetricsWindow::TenSeconds);
     let samples = context.cluster.gather_all(&request).await;
@@ -46,7 +50,7 @@ fn visibility(context: &ApiContext, caller: &Caller) -> impl Fn(&str) -> bool + 
 
 /// Returns request metrics of all components for the last five minutes.
 #[utoipa::path(get, path = "/v1/rates", responses((status = 200, body = RecentRates)))]
-pub(super) async fn get_rates(State(context): Context, _: Query<()>) -> Json<RecentRates> {
+pub(super) async fn get_rates(State(context): ApiState, _: Query<()>) -> Json<RecentRates> {
     let request = GetSample(MetricsWindow::FiveMinutes);
     let samples = context.cluster.gather_all(&request).await;
     Json(RecentRates {
@@ -60,7 +64,7 @@ pub(super) async fn get_rates(State(context): Context, _: Query<()>) -> Json<Rec
 /// 7396), up to four times per second.
 #[utoipa::path(get, path = "/v1/live", responses((status = 200, body = Overview, content_type = "text/event-stream")))]
 pub(super) async fn get_live(
-    State(context): Context,
+    State(context): ApiState,
     permit: StreamPermit,
     _: Query<()>,
 ) -> Result<Response, ApiError> {
@@ -115,6 +119,28 @@ fn patch(old: &Value, new: &Value) -> Option<Value> {
         changes.extend(change.map(|change| (key.clone(), change)));
     }
     (!changes.is_empty()).then(|| changes.into())
+}
+
+/// Checks UDP between nodes, clocks, Docker, disks, DNS records and certificates.
+#[utoipa::path(post, path = "/v1/doctor", responses((status = 200, body = Diagnosis)))]
+pub(super) async fn diagnose(State(context): ApiState, _: Query<()>) -> ApiResult<Diagnosis> {
+    let nodes = all_nodes(&context).await?;
+    let (mut checks, hosts) = tokio::join!(
+        cluster::check_nodes(&context, &nodes),
+        dns::check(&context.catalog, context.plain_http_port, &nodes)
+    );
+    checks.extend(hosts);
+    let (certificates, has_https) = (certificate_views(&context), context.https_port.is_some());
+    checks.extend(cluster::check_certificates(certificates, has_https));
+    let samples = context
+        .cluster
+        .gather_all(&GetSample(MetricsWindow::TenSeconds))
+        .await;
+    cluster::add_problems(
+        &mut checks,
+        context.monitor.overview(&samples.responses, |_| true),
+    );
+    Ok(Json(Diagnosis::new(checks)))
 }
 
 #[cfg(test)]

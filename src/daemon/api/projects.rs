@@ -1,12 +1,14 @@
 //! Handlers to list, show, release, undo and remove projects. A handler only starts a release; the
 //! release controller executes it even if the client disconnects.
 
+mod standalone;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::extract::State;
 
-use super::{ApiContext, ApiResult, Context, change};
+use super::{ApiContext, ApiResult, ApiState};
 use crate::admin::api::{
     ApiError, ComponentSpec, ErrorCode, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
     ReleaseState, ReleaseView, rfc3339,
@@ -15,28 +17,23 @@ use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, ProjectName};
 use crate::daemon::context::event_log::AUTHOR;
+use crate::daemon::releases::locks::check_unlocked;
+use crate::daemon::releases::planner::{ReleasePlanner, is_affected, listens_to};
+use crate::daemon::releases::previews::plan_preview;
+use crate::daemon::releases::target::{check_spec, keep_current_secrets, undo_target};
+use crate::daemon::releases::volume_checks::{
+    check_planned_nodes, find_takeovers, locate_data, plan_conflicts, takeover_conflicts,
+};
+use crate::daemon::releases::{seeds, waiting};
 use crate::daemon::volumes::snapshots::rpc::GetOperation;
 use crate::deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
 use crate::model::Component;
-use crate::model::cfg::CfgKey;
 use crate::model::component::{Kind, RestartPolicy};
 use crate::registry::edit::EditError;
 use crate::registry::rollout_view;
+use crate::registry::rows::previews;
 use crate::registry::rows::projects::{self, BeginRelease, ObservedRelease, ReleaseOwner};
-use crate::registry::rows::releases::{ProjectSnapshot, SettingRow, SnapshotKind};
-use crate::registry::rows::settings::Setting;
-use crate::registry::rows::{Definitions, previews};
-
-mod networking;
-mod placement;
-mod plan;
-mod preview;
-mod protection;
-mod seeds;
-mod spec;
-mod standalone;
-mod takeover;
-mod waiting;
+use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind};
 
 /// Maximum length of a release's git commit; fits a SHA-256 commit ID with a suffix.
 const COMMIT_MAX: usize = 80;
@@ -44,13 +41,13 @@ const COMMIT_MAX: usize = 80;
 /// Lists projects.
 #[utoipa::path(get, path = "/v1/projects", responses((status = 200, body = List<ProjectView>)))]
 pub(super) async fn list_projects(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
 ) -> ApiResult<List<ProjectView>> {
     let all = (*context.catalog.read().projects).clone();
     let views = all
         .iter()
-        .map(|(name, one)| context.project_view(name, one));
+        .map(|(name, project)| context.project_view(name, project));
     Ok(context.list(views.collect()))
 }
 
@@ -58,7 +55,7 @@ pub(super) async fn list_projects(
 /// as a project of its own.
 #[utoipa::path(get, path = "/v1/projects/{name}", responses((status = 200, body = ProjectView)))]
 pub(super) async fn get_project(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ProjectName>,
     _: Query<()>,
 ) -> ApiResult<ProjectView> {
@@ -80,7 +77,7 @@ pub(super) async fn get_project(
 /// Lists the last ten releases of a project, or of a component outside any project, newest first.
 #[utoipa::path(get, path = "/v1/projects/{name}/releases", responses((status = 200, body = List<ReleaseView>)))]
 pub(super) async fn list_releases(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ProjectName>,
     _: Query<()>,
 ) -> ApiResult<List<ReleaseView>> {
@@ -107,14 +104,14 @@ pub(super) async fn list_releases(
 /// Returns a project's current spec, without secrets and snapshot settings.
 #[utoipa::path(get, path = "/v1/projects/{name}/spec", responses((status = 200, body = ProjectSpec)))]
 pub(super) async fn get_spec(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ProjectName>,
     _: Query<()>,
 ) -> ApiResult<ProjectSpec> {
     let project = context.project(&name)?;
     let now = {
         let definitions = context.catalog.read();
-        let known = Vec::from_iter(definitions.current_content(&name).map(|one| &**one));
+        let known = Vec::from_iter(definitions.current_content(&name).map(|content| &**content));
         definitions.snapshot(&project.members, &known)
     };
     let components = now.components.into_iter().map(|(name, mut wanted)| {
@@ -123,7 +120,7 @@ pub(super) async fn get_spec(
         }
         let spec = ComponentSpec {
             service: Some(wanted.service)
-                .filter(|one| !one.is_empty())
+                .filter(|service| !service.is_empty())
                 .unwrap_or_else(|| name.to_string()),
             definition: wanted.doc,
             after: wanted.after.iter().map(ToString::to_string).collect(),
@@ -156,7 +153,7 @@ pub(super) async fn get_spec(
     responses((status = 200, body = ProjectPlan))
 )]
 pub(super) async fn put_project(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ProjectName>,
     Query(query): Query<ReleaseQuery>,
     document: JsonBody,
@@ -164,9 +161,12 @@ pub(super) async fn put_project(
     let spec: ProjectSpec = document.read()?;
     let ttl = spec.preview_ttl_seconds;
     let mut warnings = Vec::new();
-    let (mut target, unresolved) = context.check_spec(&name, spec, &mut warnings).await?;
-    let mut limits = context.plan_preview(&name, &mut target, ttl).await?;
-    context.assign_addresses(&name, &mut target)?;
+    let may_run = |name: &ComponentName| context.may_run(name);
+    let complete = |new: &mut Component| context.complete(new);
+    let (mut target, unresolved) =
+        check_spec(&context, &name, spec, &mut warnings, &may_run, &complete).await?;
+    let mut limits = plan_preview(&context, &name, &mut target, ttl).await?;
+    ReleasePlanner::of(&context).assign_addresses(&name, &mut target)?;
     target.prune = query.prune;
     let mut plan = context.release(name, target, None, &query).await?;
     limits.retain(|(resource, _)| is_affected(&plan, resource));
@@ -185,7 +185,7 @@ pub(super) async fn put_project(
     responses((status = 200, body = ProjectPlan))
 )]
 pub(super) async fn undo_project(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ProjectName>,
     Query(query): Query<ReleaseQuery>,
 ) -> ApiResult<ProjectPlan> {
@@ -199,10 +199,16 @@ pub(super) async fn undo_project(
             release: Some(format!("{:016x}", project.release.id)),
             ..ProjectPlan::default()
         };
-        if !query.dry_run {
-            context
-                .abort_release(name, project, "aborted by a manual rollback")
-                .await?;
+        if !query.dry_run && project.release.stage == Stage::Rolling {
+            let observed = ObservedRelease {
+                name: ReleaseOwner::Project(name),
+                project,
+            };
+            let stage = Stage::GoingBack(ReleaseFailure {
+                component: None,
+                text: "aborted by a manual rollback".to_owned(),
+            });
+            context.edit(observed.enter(stage)).await?;
         }
         return Ok(Json(plan));
     }
@@ -228,148 +234,22 @@ pub(super) async fn undo_project(
 /// Deletes a project and the resources it created. Its volumes are kept, unless it is a preview.
 #[utoipa::path(delete, path = "/v1/projects/{name}", responses((status = 200, body = ProjectView)))]
 pub(super) async fn delete_project(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ProjectName>,
     _: Query<()>,
 ) -> ApiResult<ProjectView> {
     let project = context.project(&name)?;
     let view = context.project_view(&name, &project);
     let preview = context.catalog.read().previews.0.get(&name).cloned();
-    let mut edits = Vec::new();
-    if let Some(preview) = preview {
-        edits.push(previews::terminate(preview));
-    }
+    let mut edits = Vec::from_iter(preview.map(previews::terminate));
     edits.extend(projects::removal(&context.catalog.read(), &name, &project));
     for edit in edits {
         match context.try_edit(edit).await {
             Ok(_) | Err(EditError::NotFound { .. }) => {}
-            Err(error) => return Err(change::to_api_error(error)),
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(Json(view))
-}
-
-/// Replaces the secrets in the target of a rollback with their current values, because an old one
-/// may have leaked or been revoked. Returns the names of those that differed.
-fn keep_current_secrets(
-    definitions: &Definitions,
-    target: &mut ProjectSnapshot,
-) -> BTreeSet<String> {
-    let mut kept = BTreeSet::new();
-    for (component, wanted) in &mut target.components {
-        for (name, row) in &mut wanted.settings {
-            let Some(key) = CfgKey::from_row_name(&format!("{component}/{name}")) else {
-                continue;
-            };
-            let secret = definitions.settings.get(&key).filter(|one| one.is_secret());
-            let current = secret.and_then(Setting::row).map(SettingRow::from);
-            if let Some(current) = current.filter(|current| current != row) {
-                *row = current;
-                kept.insert(name.clone());
-            }
-        }
-    }
-    kept
-}
-
-/// The number of the release that an undo restores, and its state.
-fn undo_target(
-    definitions: &Definitions,
-    name: &ProjectName,
-    project: &Project,
-    to: Option<u32>,
-) -> Result<(u32, ProjectSnapshot), ApiError> {
-    let content = |release: &Release, side| {
-        definitions
-            .releases
-            .get(name, release.id, side)
-            .map(|content| ProjectSnapshot::clone(content))
-    };
-    let Some(number) = to else {
-        let found = project.origin().and_then(|origin| {
-            let mut before = content(origin, SnapshotKind::Before)?;
-            let parent = project
-                .releases()
-                .find(|one| Some(one.number) == origin.parent);
-            let parent = parent.and_then(|one| content(one, SnapshotKind::Target));
-            before.seeds = parent.map(|one| one.seeds).unwrap_or_default();
-            Some((origin.parent?, before))
-        });
-        return found.ok_or_else(|| {
-            let message = format!("project {name} has no earlier release to roll back to");
-            let hint = format!("deploy a corrected Compose file, or remove the project with `maelctl project rm {name}`");
-            ApiError::new(ErrorCode::NotFound, message).hint(hint)
-        });
-    };
-    let release = project.succeeded().find(|one| one.number == number);
-    let found = release
-        .and_then(|one| content(one, SnapshotKind::Target).zip(content(one, SnapshotKind::Before)));
-    let (target, before) = found.ok_or_else(|| {
-        let message =
-            format!("release {number} of project {name} was not found or did not succeed");
-        let hint = format!("`maelctl project show {name}` lists its releases");
-        ApiError::new(ErrorCode::NotFound, message).hint(hint)
-    })?;
-    Ok((number, target.applied_to(before)))
-}
-
-/// Fails with [`ErrorCode::Busy`] while a project release manages the component, because the release
-/// would overwrite a direct change.
-pub(super) fn check_not_releasing(
-    definitions: &Definitions,
-    name: &ComponentName,
-) -> Result<(), ApiError> {
-    let components = [name.clone()].into();
-    match definitions.projects.lock_holder(&components) {
-        Some((ReleaseOwner::Project(_), _)) => check_unlocked(definitions, &components),
-        // A component release detects a concurrent change and fails instead.
-        Some((ReleaseOwner::Component(_), _)) | None => Ok(()),
-    }
-}
-
-/// Fails with [`ErrorCode::Busy`] if a release locks any of these components.
-pub(super) fn check_unlocked(
-    definitions: &Definitions,
-    components: &BTreeSet<ComponentName>,
-) -> Result<(), ApiError> {
-    let Some((
-        owner,
-        Project {
-            release, members, ..
-        },
-    )) = definitions.projects.lock_holder(components)
-    else {
-        return Ok(());
-    };
-    let (number, began) = (release.number, rfc3339(release.began));
-    let (message, hint) = match &owner {
-        ReleaseOwner::Project(name) => (
-            format!("release {number} of project {name} has been in progress since {began}"),
-            format!(
-                "wait for the release with `maelctl project show {name} --wait`, or abort it with `maelctl rollback {name}`"
-            ),
-        ),
-        ReleaseOwner::Component(name) if members.components.len() == 1 => (
-            format!(
-                "component {name} is locked by another deploy, which has been taking a snapshot since {began}"
-            ),
-            "try again later".to_owned(),
-        ),
-        ReleaseOwner::Component(name) => {
-            let job = members
-                .components
-                .iter()
-                .find(|one| *one != name)
-                .unwrap_or(name);
-            (
-                format!(
-                    "component {name} is locked by another deploy, which has been running job {job} since {began}"
-                ),
-                format!("try again later; view the job output with `maelctl logs {job}`"),
-            )
-        }
-    };
-    Err(ApiError::new(ErrorCode::Busy, message).hint(hint))
 }
 
 fn outcome(release: &Release) -> (ReleaseState, Option<&ReleaseFailure>) {
@@ -393,23 +273,13 @@ pub(super) fn snapshot_outcomes(release: &Release) -> BTreeMap<String, String> {
     outcomes.collect()
 }
 
-/// Whether the plan changes a resource. Only then is a warning about its definition worth repeating.
-fn is_affected(plan: &ProjectPlan, resource: &str) -> bool {
-    plan.changes.iter().any(|change| change.name == resource)
-}
-
-fn release_problem(text: &str) -> ReleaseFailure {
-    let (component, text) = (None, text.to_owned());
-    ReleaseFailure { component, text }
-}
-
 impl ApiContext {
     fn project(&self, name: &ProjectName) -> Result<Arc<Project>, ApiError> {
         let definitions = self.catalog.read();
         definitions.require_project(name).cloned().map_err(|error| {
-            let error = change::to_api_error(error);
+            let error = ApiError::from(error);
             let component = name.as_str().parse::<ComponentName>().ok();
-            let Some(component) = component.filter(|one| definitions.component(one).is_some())
+            let Some(component) = component.filter(|component| definitions.component(component).is_some())
             else {
                 return error;
             };
@@ -424,23 +294,6 @@ impl ApiContext {
         })
     }
 
-    async fn abort_release(
-        &self,
-        name: ProjectName,
-        project: Arc<Project>,
-        reason: &str,
-    ) -> Result<(), ApiError> {
-        if project.release.stage == Stage::Rolling {
-            let observed = ObservedRelease {
-                name: ReleaseOwner::Project(name),
-                project,
-            };
-            self.edit(observed.enter(Stage::GoingBack(release_problem(reason))))
-                .await?;
-        }
-        Ok(())
-    }
-
     /// Makes the plan, and begins the release unless this is a dry run or nothing changes.
     async fn release(
         &self,
@@ -450,38 +303,42 @@ impl ApiContext {
         query: &ReleaseQuery,
     ) -> Result<ProjectPlan, ApiError> {
         let project = self.catalog.read().projects.get(&name).cloned();
-        if let Some(project) = &project {
-            check_unlocked(&self.catalog.read(), &project.members.components)?;
-        }
-        self.restart_stale_callers(&mut target);
-        let (mut plan, before) =
-            self.plan(&name, project.as_deref(), &mut target, undo_to.is_some())?;
+        let (planner, is_undo) = (ReleasePlanner::of(self), undo_to.is_some());
+        let (mut plan, before) = planner.plan(
+            &name,
+            project.as_deref(),
+            &mut target,
+            is_undo,
+            self.https_port,
+            &|component: &ComponentName| self.events_of(component),
+        )?;
         let owner = ReleaseOwner::Project(name.clone());
         self.may_release(&owner, &target)?;
         check_unlocked(&self.catalog.read(), &target.members().components)?;
-        let takeovers = self.find_takeovers(name.as_str(), &target).await;
-        let origin = takeovers.first().map(|one| one.node);
+        let takeovers = find_takeovers(self, name.as_str(), &target).await;
+        let origin = takeovers.first().map(|takeover| takeover.node);
         if let Some(node) = origin {
             plan.warnings.push(format!("after the release, run `docker compose down` on node {} so that a reboot cannot restart the old containers; do not add `-v`, which deletes the volumes", self.cluster.name(node)));
         }
-        self.place_project(&name, &mut plan, &mut target, query.base.as_deref(), origin)
-            .await?;
+        let components = planner.target_components(&target);
+        let search = locate_data(self, components, &target.external_volumes).await;
+        let confirmed = query.base.as_deref();
+        planner.place_project(&name, &mut plan, &mut target, &search, confirmed, origin)?;
         self.may_mount_all(&target).await?;
-        self.plan_ports(&mut plan, &target)?;
-        self.plan_seeds(&mut plan, &target);
-        self.plan_policies(&mut plan, &mut target)?;
-        let snapshots = self.plan_snapshots(&owner, &mut plan, &mut target, query.no_snapshot);
-        if !plan.changes.is_empty() {
-            self.check_volume_nodes(snapshots.keys())?;
+        planner.plan_ports(&mut plan, &target)?;
+        planner.plan_seeds(&mut plan, &target);
+        planner.plan_policies(&mut plan, &mut target, |volume, old, new| {
+            self.may_set_policy(volume, old, new)
+        })?;
+        let snapshots = planner.plan_snapshots(&owner, &mut plan, &mut target, query.no_snapshot);
+        check_planned_nodes(self, &mut plan, &snapshots)?;
+        if confirmed.is_some_and(|base| base != plan.base) {
+            return Err(EditError::Conflict.into());
         }
-        if query.base.as_ref().is_some_and(|base| *base != plan.base) {
-            return Err(change::to_api_error(EditError::Conflict));
-        }
-        let mut conflicts = self
-            .takeover_conflicts(&takeovers, &target, query.directory.as_deref())
-            .await;
+        let mut conflicts =
+            takeover_conflicts(self, &takeovers, &target, query.directory.as_deref()).await;
         if conflicts.is_empty() {
-            conflicts = self.plan_conflicts(&plan, &target).await;
+            conflicts = plan_conflicts(self, &plan, &target).await;
         }
         if query.dry_run || plan.changes.is_empty() {
             // Report volume conflicts only as warnings here, so that a migration can be previewed
@@ -499,31 +356,12 @@ impl ApiContext {
             )
             .hint("`maelctl deploy --dry-run` lists all remaining conflicts"));
         }
-        let artifacts = BTreeSet::from_iter(target.artifacts());
-        if undo_to.is_none() {
-            self.check_uploads(artifacts.clone()).await?;
-        }
-        for artifact in artifacts {
-            let warning = self.blobs.secure(artifact).await.map_err(|reason| {
-                ApiError::new(
-                    ErrorCode::Unavailable,
-                    format!("nothing was changed: {reason}"),
-                )
-            })?;
-            let warning = warning.map(|reason| {
-                format!(
-                    "uploaded image or directory {} is stored on only one node: {reason}",
-                    artifact.digest()
-                )
-            });
-            plan.warnings.extend(warning);
-        }
-        self.resolve_seeds(&mut plan, &mut target, query.on_conflict, undo_to.is_some())
-            .await?;
+        self.secure_artifacts(&mut plan, &target, is_undo).await?;
+        seeds::resolve_seeds(self, &mut plan, &mut target, query.on_conflict, is_undo).await?;
         let restored = project
             .iter()
-            .flat_map(|one| one.releases())
-            .find(|one| Some(one.number) == undo_to);
+            .flat_map(|project| project.releases())
+            .find(|release| Some(release.number) == undo_to);
         let commit = restored.map_or(&query.commit, |restored| &restored.commit);
         let release = Release {
             undo_to,
@@ -534,9 +372,9 @@ impl ApiContext {
                 .map(|commit| commit.chars().take(COMMIT_MAX).collect()),
             ..Release::new(
                 project.as_deref(),
-                self.admission.random(),
+                self.agent.admission.random(),
                 Clock::wall(),
-                self.node,
+                self.me.node,
             )
         };
         plan.release = Some(format!("{:016x}", release.id));
@@ -550,6 +388,35 @@ impl ApiContext {
         Ok(plan)
     }
 
+    /// Authorizes and replicates the uploads that `target` uses.
+    async fn secure_artifacts(
+        &self,
+        plan: &mut ProjectPlan,
+        target: &ProjectSnapshot,
+        is_undo: bool,
+    ) -> Result<(), ApiError> {
+        let artifacts = BTreeSet::from_iter(target.artifacts());
+        if !is_undo {
+            self.check_uploads(artifacts.clone()).await?;
+        }
+        for artifact in artifacts {
+            let warning = self.agent.blobs.secure(artifact).await.map_err(|reason| {
+                ApiError::new(
+                    ErrorCode::Unavailable,
+                    format!("nothing was changed: {reason}"),
+                )
+            })?;
+            let warning = warning.map(|reason| {
+                format!(
+                    "uploaded image or directory {} is stored on only one node: {reason}",
+                    artifact.digest()
+                )
+            });
+            plan.warnings.extend(warning);
+        }
+        Ok(())
+    }
+
     /// Applies [`Self::may_mount`] to a target that has been placed.
     async fn may_mount_all(&self, target: &ProjectSnapshot) -> Result<(), ApiError> {
         for (name, wanted) in &target.components {
@@ -558,8 +425,9 @@ impl ApiContext {
                 new.map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
             // Any other binding does not keep the component on its node.
             let binding = target.bindings.get(name).or(new.home.as_deref());
-            let pinned = binding.filter(|one| !one.volumes.is_empty() || one.named.is_some());
-            let home = pinned.map(|one| one.node);
+            let pinned =
+                binding.filter(|binding| !binding.volumes.is_empty() || binding.named.is_some());
+            let home = pinned.map(|binding| binding.node);
             self.may_mount(&new, home).await?;
         }
         Ok(())
@@ -569,21 +437,26 @@ impl ApiContext {
         let release = &project.release;
         let (state, problem) = outcome(release);
         let components = project.members.components.iter();
-        let components =
-            components.map(|one| (one.to_string(), self.component_state(name, project, one)));
+        let components = components.map(|member| {
+            (
+                member.to_string(),
+                self.component_state(name, project, member),
+            )
+        });
         let components = components.collect();
         let waiting = waiting::reasons(&self.catalog, &self.view, name, project);
         let definitions = self.catalog.read();
         let sources = project.members.sources.iter().filter_map(|name| {
             Some((
                 name.to_string(),
-                plan::listens_to(
+                listens_to(
                     &definitions.sources.get(name)?.value,
                     &definitions,
                     self.https_port,
                 ),
             ))
         });
+        let content = definitions.current_content(name);
         ProjectView {
             name: name.to_string(),
             state,
@@ -593,11 +466,8 @@ impl ApiContext {
             began_at: rfc3339(release.began),
             problem: problem.map(|problem| problem.text.clone()),
             failed: problem.and_then(|problem| Some(problem.component.as_ref()?.to_string())),
-            host: definitions
-                .current_content(name)
-                .and_then(|content| content.host.clone()),
-            inputs: definitions
-                .current_content(name)
+            host: content.and_then(|content| content.host.clone()),
+            inputs: content
                 .map(|content| content.inputs.clone())
                 .unwrap_or_default(),
             kept: release
@@ -612,7 +482,7 @@ impl ApiContext {
                 .previews
                 .0
                 .get(name)
-                .map(|one| rfc3339(one.expires)),
+                .map(|preview| rfc3339(preview.expires)),
             restore_commands: definitions.restore_commands(project.reverted()),
             components,
             sources: sources.collect(),
@@ -631,9 +501,9 @@ impl ApiContext {
             return "waiting".to_owned();
         }
         let is_due = target.is_some_and(|target| target.jobs.contains(name));
-        let component: Option<Arc<Component>> = definitions
+        let component = definitions
             .component(name)
-            .map(|one| Arc::clone(&one.value));
+            .map(|entry| Arc::clone(&entry.value));
         drop(definitions);
         // Pass empty counters, because only instance counts are shown.
         let view = rollout_view::status(&self.catalog, &self.view, name, &Default::default());

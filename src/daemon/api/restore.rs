@@ -8,19 +8,18 @@ use axum::extract::State;
 use super::access::Caller;
 use super::nodes::find_node;
 use super::snapshots::await_restart;
-use super::{ApiContext, ApiResult, Context};
+use super::{ApiContext, ApiResult, ApiState};
 use crate::admin::api::{
     ApiError, ErrorCode, OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep,
     VolumeContent,
 };
 use crate::admin::server::{Json, JsonBody, Query};
 use crate::base::id::NodeId;
-use crate::daemon::volumes::snapshots::rpc::StartRestore;
+use crate::daemon::volumes::restore::plan::survey_and_plan;
+use crate::daemon::volumes::snapshots::rpc::{RestoreOptions, StartRestore};
 use crate::model::component::check_volume_name;
 use crate::model::event_kind::EventKind;
 use crate::observe::events::Subject;
-
-mod plan;
 
 /// Plans a restore without changing anything.
 #[utoipa::path(
@@ -30,7 +29,7 @@ mod plan;
     responses((status = 200, body = RestorePlan))
 )]
 pub(super) async fn plan_restore(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
     document: JsonBody,
 ) -> ApiResult<RestorePlan> {
@@ -41,7 +40,11 @@ pub(super) async fn plan_restore(
         context.may_change_volume(name)?;
     }
     await_restart(&context, None).await?;
-    let plan = plan::plan(&context, &selector).await?;
+    let target = match &selector.node {
+        Some(name) => Some(resolve_node(&context, name).await?),
+        None => None,
+    };
+    let plan = survey_and_plan(&context, &selector, target).await?;
     for step in &plan.steps {
         authorize_step(&context, step)?;
     }
@@ -58,8 +61,8 @@ pub(super) async fn plan_restore(
     responses((status = 200, body = OperationView))
 )]
 pub(super) async fn start_restore(
-    State(context): Context,
-    Query(options): Query<RestoreQuery>,
+    State(context): ApiState,
+    Query(RestoreQuery { force, no_snapshot }): Query<RestoreQuery>,
     document: JsonBody,
 ) -> ApiResult<OperationView> {
     let step: RestoreStep = document.read()?;
@@ -69,10 +72,11 @@ pub(super) async fn start_restore(
             "`volumes` must be a non-empty list without duplicates",
         ));
     }
-    authorize_force(options.force)?;
+    authorize_force(force)?;
     authorize_step(&context, &step)?;
     let node = parse_node_id(&step.node_id)?;
     await_restart(&context, None).await?;
+    let options = RestoreOptions { force, no_snapshot };
     let request = StartRestore { step, options };
     let started = context
         .cluster
@@ -89,18 +93,6 @@ pub(super) async fn start_restore(
             .note(EventKind::Action, subject, None, "a restore was started");
     }
     Ok(Json(started))
-}
-
-impl ApiContext {
-    /// The live nodes whose container engine reports a volume with this name, managed or not.
-    pub(super) fn nodes_with_volume(&self, volume: &str) -> BTreeSet<NodeId> {
-        let status = self.view.status();
-        let nodes = status
-            .nodes
-            .iter()
-            .filter(|(_, info)| info.volumes.contains(volume));
-        nodes.map(|(node, _)| *node).collect()
-    }
 }
 
 fn authorize_force(force: bool) -> Result<(), ApiError> {
@@ -128,7 +120,7 @@ fn validate_name(name: &str) -> Result<(), ApiError> {
     check_volume_name(name).map(drop).map_err(invalid)
 }
 
-async fn resolve_node(context: &ApiContext, name: &str) -> Result<NodeId, ApiError> {
+pub(super) async fn resolve_node(context: &ApiContext, name: &str) -> Result<NodeId, ApiError> {
     let name = name
         .parse()
         .map_err(|error| ApiError::invalid(format!("node: {error}")))?;
@@ -138,17 +130,4 @@ async fn resolve_node(context: &ApiContext, name: &str) -> Result<NodeId, ApiErr
 fn parse_node_id(id: &str) -> Result<NodeId, ApiError> {
     id.parse()
         .map_err(|_| ApiError::invalid("node_id: invalid node ID"))
-}
-
-fn unknown_volume(context: &ApiContext, name: &str) -> ApiError {
-    let definitions = context.catalog.read();
-    let known = definitions
-        .snapshots
-        .iter()
-        .map(|(known, _)| known.as_str());
-    ApiError::not_found("volume", name, known.filter(|known| *known != name))
-}
-
-fn conflict(message: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorCode::Conflict, message)
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use axum::extract::State;
 
-use super::{ApiContext, ApiResult, Context};
+use super::{ApiContext, ApiResult, ApiState};
 use crate::admin::api::RolloutView;
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::ComponentName;
-use crate::daemon::sources::cron_store::PREWARM_TIMEOUT;
+use crate::daemon::agent::warm_up::PREWARM_TIMEOUT;
 use crate::registry::rollout_view;
 
 /// Returns a component's rollout progress.
@@ -18,7 +18,7 @@ use crate::registry::rollout_view;
     responses((status = 200, body = RolloutView))
 )]
 pub(super) async fn get_rollout(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ComponentName>,
     _: Query<()>,
 ) -> ApiResult<RolloutView> {
@@ -32,14 +32,14 @@ pub(super) async fn get_rollout(
     responses((status = 200, body = RolloutView))
 )]
 pub(super) async fn start_component(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<ComponentName>,
     _: Query<()>,
 ) -> ApiResult<RolloutView> {
     let view = context.rollout(&name).await?;
-    let cron_store = Arc::clone(&context.cron_store);
+    let agent = Arc::clone(&context.agent);
     crate::base::telemetry::spawn("requested start", async move {
-        if let Err(problem) = cron_store.warm(&name, PREWARM_TIMEOUT).await {
+        if let Err(problem) = agent.warm(&name, PREWARM_TIMEOUT).await {
             tracing::info!(component = %name, %problem, "failed to start the component");
         }
     });

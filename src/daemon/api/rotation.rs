@@ -6,17 +6,14 @@ use std::time::Duration;
 use axum::extract::State;
 
 use super::nodes::all_nodes;
-use super::{ApiContext, ApiResult, Context};
+use super::{ApiContext, ApiResult, ApiState};
 use crate::admin::api::{ApiError, ErrorCode, RotationSpec, RotationView, rfc3339};
 use crate::admin::server::{Json, JsonBody, Query};
+use crate::daemon::pki::exposed;
 use crate::daemon::volumes::fencing::GetEpochs;
 use crate::model::volume_restore::is_majority;
 use crate::pki::keyring::GRACE;
-use crate::registry::rows::alerts::AlertRows;
-use crate::registry::rows::offsite::{OffsiteRows, RowName};
-use crate::registry::rows::settings::SettingRows;
-use crate::registry::rows::{Rows as _, certificates, keyring};
-use crate::registry::secrets::row_of;
+use crate::registry::rows::keyring;
 use crate::transport::token::Secret;
 
 /// Allowed grace periods: long enough for live nodes to receive the new secret, and at most a node
@@ -26,7 +23,10 @@ const GRACE_RANGE: std::ops::RangeInclusive<Duration> =
 
 /// Returns the progress of the latest cluster key rotation.
 #[utoipa::path(get, path = "/v1/rotation", responses((status = 200, body = RotationView)))]
-pub(super) async fn get_rotation(State(context): Context, _: Query<()>) -> ApiResult<RotationView> {
+pub(super) async fn get_rotation(
+    State(context): ApiState,
+    _: Query<()>,
+) -> ApiResult<RotationView> {
     rotation_view(&context).await
 }
 
@@ -34,7 +34,7 @@ pub(super) async fn get_rotation(State(context): Context, _: Query<()>) -> ApiRe
 /// period.
 #[utoipa::path(post, path = "/v1/rotation", request_body = RotationSpec, responses((status = 200, body = RotationView)))]
 pub(super) async fn rotate(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
     document: JsonBody,
 ) -> ApiResult<RotationView> {
@@ -59,8 +59,7 @@ pub(super) async fn rotate(
     if !force {
         require_quorum(&context).await?;
     }
-    let secret = Secret::generate()
-        .map_err(|error| ApiError::new(ErrorCode::Internal, error.to_string()))?;
+    let secret = Secret::generate().map_err(ApiError::internal)?;
     context
         .edit(keyring::rotate(Arc::clone(&context.catalog), secret, grace))
         .await?;
@@ -90,39 +89,14 @@ async fn require_quorum(context: &ApiContext) -> Result<(), ApiError> {
 
 async fn rotation_view(context: &ApiContext) -> ApiResult<RotationView> {
     let nodes = all_nodes(context).await?;
-    let (key, definitions) = (&context.catalog.cluster_key, context.catalog.read());
-    let keyring = key.keyring.borrow().clone();
+    let keyring = context.catalog.cluster_key.keyring.borrow().clone();
     let waiting = nodes
         .into_iter()
         .filter(|node| node.secret != Some(keyring.newest().id()));
-    let settings = definitions.settings.iter().filter(|(name, setting)| {
-        let both = SettingRows::key(&name.row_name()).ok().zip(setting.row());
-        both.is_some_and(|(row_key, row)| key.is_exposed(&row_key, row))
-    });
-    let own = definitions
-        .certificates
-        .0
-        .iter()
-        .filter(|(name, one)| one.is_own() && certificates::is_exposed(key, name, one));
-    let alerts = definitions.alerts.0.iter().filter(|(name, one)| {
-        AlertRows::key(name).is_ok_and(|row_key| key.is_exposed(&row_key, &one.value))
-    });
-    let logins = definitions
-        .components()
-        .filter(|one| context.catalog.is_login_exposed(&one.value));
-    let offsite = definitions.offsite.config.iter().filter(|config| {
-        OffsiteRows::key(&RowName::Config)
-            .is_ok_and(|row_key| key.is_exposed(&row_key, &row_of(&config.sealed)))
-    });
-    let exposed = (settings.map(|(name, _)| name.to_string()))
-        .chain(own.map(|(name, _)| format!("the key of certificate {name}")))
-        .chain(alerts.map(|(name, _)| format!("the URL of alert {name}")))
-        .chain(offsite.map(|_| "the password and credentials of the off-site backup".to_owned()))
-        .chain(logins.map(|one| format!("the registry password of component {}", one.value.name)));
     Ok(Json(RotationView {
         number: keyring.newest().number,
         deadline: keyring.deadline().map(rfc3339),
         waiting_for: waiting.map(|node| node.name).collect(),
-        exposed: exposed.collect(),
+        exposed: exposed::secrets(&context.catalog),
     }))
 }

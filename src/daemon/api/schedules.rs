@@ -5,11 +5,12 @@ use std::sync::Arc;
 use axum::extract::State;
 use tokio::sync::oneshot;
 
-use super::{ApiResult, Context, sources};
+use super::{ApiResult, ApiState, sources};
 use crate::admin::api::{ApiError, ErrorCode, List, RunView, rfc3339};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::SourceName;
+use crate::daemon::context::Context;
 use crate::model::instance::InstanceState;
 use crate::model::source::Trigger;
 use crate::model::{Component, Source};
@@ -28,11 +29,11 @@ pub(super) const DEFAULT_NEXT_RUNS: usize = 5;
 /// Lists the runs of a schedule, newest first.
 #[utoipa::path(get, path = "/v1/sources/{name}/runs", responses((status = 200, body = List<RunView>)))]
 pub(super) async fn list_runs(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> ApiResult<List<RunView>> {
-    let mut views = run_views(&context.catalog, &context.view, &name)?;
+    let mut views = run_views(&context, &name)?;
     views.sort_by(|a, b| {
         (&b.planned_at, &b.run, b.attempt).cmp(&(&a.planned_at, &a.run, a.attempt))
     });
@@ -42,7 +43,7 @@ pub(super) async fn list_runs(
 /// Triggers a run of a schedule immediately.
 #[utoipa::path(post, path = "/v1/sources/{name}/run", responses((status = 200, body = RunView)))]
 pub(super) async fn start_run(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> ApiResult<RunView> {
@@ -150,12 +151,12 @@ fn find_schedule(
 
 /// The attempts in a schedule's run history.
 pub(super) fn run_views(
-    catalog: &Catalog,
-    view: &ClusterView,
+    Context { catalog, view, .. }: &Context,
     name: &SourceName,
 ) -> Result<Vec<RunView>, ApiError> {
     let (source, history) = find_schedule(catalog, name)?;
-    let component = (catalog.read().component(&source.component)).map(|one| Arc::clone(&one.value));
+    let component =
+        (catalog.read().component(&source.component)).map(|entry| Arc::clone(&entry.value));
     let slots = component.map_or(0, |component| slots(view, &component));
     let mut open = Vec::from_iter(history.open().iter().map(|run| open_run(view, name, run)));
     // The history knows only that a run was sent. Runs get an instance in that order.

@@ -3,18 +3,18 @@
 use axum::extract::State;
 use axum::response::IntoResponse;
 
-use super::{ApiContext, ApiResult, Context, change};
+use super::{ApiContext, ApiResult, ApiState, change};
 use crate::admin::api::{
-    ApiError, BODY_MAX, ComponentQuery, ConflictView, DeleteResponse, DeleteSettingQuery,
-    ErrorCode, List, PutOutcome, PutResponse, PutSettingQuery, SettingView, VersionPrecondition,
-    rfc3339,
+    ApiError, BODY_MAX, ComponentQuery, ConflictView, DeleteResponse, DeleteSettingQuery, List,
+    PutResponse, PutSettingQuery, SettingView, VersionPrecondition, rfc3339,
 };
 use crate::admin::server::{Json, LimitedBody, Name, Query, etag};
 use crate::crdt::Row;
 use crate::model::cfg::{CfgKey, CfgName, VALUE_MAX};
 use crate::registry::catalog::Catalog;
-use crate::registry::rows::settings::{self, Setting, SettingRows};
-use crate::registry::rows::{Definitions, Rows as _};
+use crate::registry::edit::EditOutcome;
+use crate::registry::rows::Definitions;
+use crate::registry::rows::settings::{self, Setting};
 use crate::registry::secrets;
 
 /// Maximum value size in list responses, in bytes. Keeps 1,000 settings to about 1 MB.
@@ -23,7 +23,7 @@ const MAX_LISTED_VALUE: usize = 1024;
 /// Lists configuration values and secrets: first cluster-wide ones, then per-component ones.
 #[utoipa::path(get, path = "/v1/cfg", responses((status = 200, body = List<SettingView>)))]
 pub(super) async fn list_settings(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
 ) -> ApiResult<List<SettingView>> {
     let definitions = context.catalog.read();
@@ -41,7 +41,7 @@ pub(super) async fn list_settings(
     responses((status = 200, body = SettingView))
 )]
 pub(super) async fn get_setting(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<CfgName>,
     Query(ComponentQuery { component }): Query<ComponentQuery>,
 ) -> Result<impl IntoResponse, ApiError> {
@@ -49,8 +49,10 @@ pub(super) async fn get_setting(
     let definitions = context.catalog.read();
     let Some(setting) = definitions.settings.get(&key) else {
         let known: Vec<CfgKey> = definitions.settings.iter().map(|(key, _)| key).collect();
-        let same_scope = known.iter().filter(|one| one.component == key.component);
-        let same_scope = same_scope.map(|one| one.name.as_str());
+        let same_scope = known
+            .iter()
+            .filter(|other| other.component == key.component);
+        let same_scope = same_scope.map(|other| other.name.as_str());
         return Err(ApiError {
             message: format!("{key} does not exist"),
             ..ApiError::not_found("setting", key.name.as_str(), same_scope)
@@ -73,7 +75,7 @@ pub(super) async fn get_setting(
     responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
 )]
 pub(super) async fn put_setting(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<CfgName>,
     Query(query): Query<PutSettingQuery>,
     precondition: VersionPrecondition,
@@ -83,7 +85,7 @@ pub(super) async fn put_setting(
         component: query.component,
         name,
     };
-    let (row, warning) = context.setting_row(&key, &value, query.secret)?;
+    let (row, warning) = context.catalog.setting_row(&key, &value, query.secret)?;
     let note = usage_note(&context.catalog.read(), &key);
     let mut response = if query.dry_run {
         context.preflight(|change| _ = change.settings.insert(key.clone(), true))?;
@@ -103,7 +105,8 @@ fn usage_note(definitions: &Definitions, key: &CfgKey) -> String {
     let name = &key.name;
     let components = definitions.settings.users(key).map(ToString::to_string);
     let sources = settings::sources_using(definitions, key).into_iter();
-    let users = Vec::from_iter(components.chain(sources.map(|one| format!("event source {one}"))));
+    let users =
+        Vec::from_iter(components.chain(sources.map(|source| format!("event source {source}"))));
     if users.is_empty() {
         format!(
             "nothing uses {name} yet; attach it with `maelctl comp set COMPONENT --cfg {name}`. \
@@ -122,7 +125,7 @@ fn usage_note(definitions: &Definitions, key: &CfgKey) -> String {
     responses((status = 200, body = DeleteResponse))
 )]
 pub(super) async fn delete_setting(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<CfgName>,
     Query(DeleteSettingQuery { component, force }): Query<DeleteSettingQuery>,
     precondition: VersionPrecondition,
@@ -142,40 +145,6 @@ pub(super) async fn delete_setting(
     }))
 }
 
-impl ApiContext {
-    /// Encodes a value as a row. Returns a warning if a plain value is stored as a secret because
-    /// the setting already is one.
-    pub(super) fn setting_row(
-        &self,
-        key: &CfgKey,
-        value: &[u8],
-        is_secret: bool,
-    ) -> Result<(Row, Option<String>), ApiError> {
-        if value.len() > VALUE_MAX {
-            return Err(too_large(key, value.len()));
-        }
-        let was_secret = self
-            .catalog
-            .read()
-            .settings
-            .get(key)
-            .is_some_and(Setting::is_secret);
-        if !is_secret && !was_secret {
-            return Ok((secrets::plain(value), None));
-        }
-        let row_key = SettingRows::key(&key.row_name()).map_err(change::to_api_error)?;
-        let sealed = self.catalog.cluster_key.encrypt(&row_key, value);
-        let row =
-            sealed.map_err(|error| ApiError::new(ErrorCode::Internal, format!("{key} {error}")))?;
-        let stays = || {
-            format!(
-                "{key} remains a secret; to store a plaintext value, first remove the secret with `maelctl cfg rm`"
-            )
-        };
-        Ok((row, (!is_secret).then(stays)))
-    }
-}
-
 /// Builds the response for a dry run.
 fn check_setting(
     catalog: &Catalog,
@@ -187,24 +156,19 @@ fn check_setting(
     let setting = definitions.settings.get(key);
     let current = setting.map(|setting| setting.version().to_string());
     precondition.check(&key.to_string(), current.as_deref())?;
-    let changed = match setting {
-        None => PutOutcome::Created,
-        Some(setting) if setting.row() == Some(row) => PutOutcome::Unchanged,
-        Some(_) => PutOutcome::Updated,
-    };
     let absent = key
         .component
         .as_ref()
         .filter(|component| definitions.component(component).is_none());
     let absent = absent.map(|component| format!("component {component} does not exist yet"));
-    Ok(PutResponse {
-        name: key.name.to_string(),
-        version: current.unwrap_or_default(),
-        changed,
+    let outcome = EditOutcome {
+        version: setting.map(Setting::version),
+        created: setting.is_none(),
+        changed: setting.and_then(Setting::row) != Some(row),
         warnings: absent.into_iter().collect(),
-        notes: Vec::new(),
-        unresolved: false,
-    })
+        ..EditOutcome::default()
+    };
+    Ok(change::put_response(key.name.as_str(), outcome))
 }
 
 /// Builds a setting's view, omitting the value and size of secrets.
@@ -244,9 +208,4 @@ fn setting_view(
             definitions: Vec::new(),
         }),
     }
-}
-
-fn too_large(key: &CfgKey, size: usize) -> ApiError {
-    let message = format!("{key} is {size} bytes; the limit for a setting is {VALUE_MAX} bytes");
-    ApiError::new(ErrorCode::TooLarge, message).hint("use a volume, or add the file to the image")
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 
 use super::access::Caller;
-use super::{ApiContext, ApiResult, Context};
+use super::{ApiContext, ApiResult, ApiState};
 use crate::admin::api::{
     ApiError, ErrorCode, List, NodeOutage, OperationView, SnapshotPolicyView, SnapshotQuery,
     SnapshotView,
@@ -37,7 +37,7 @@ const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(50);
     responses((status = 200, body = List<SnapshotView>))
 )]
 pub(super) async fn list_snapshots(
-    State(context): Context,
+    State(context): ApiState,
     Query(query): Query<SnapshotQuery>,
 ) -> ApiResult<List<SnapshotView>> {
     let caller = Caller::current()?;
@@ -45,14 +45,14 @@ pub(super) async fn list_snapshots(
     let definitions = context.catalog.read();
     for (volume, history) in definitions.snapshots.iter() {
         if query.volume.as_ref().is_none_or(|wanted| wanted == volume) {
-            let visible = history.snapshots.iter().filter(|one| {
+            let visible = history.snapshots.iter().filter(|snapshot| {
                 caller.sees_volume(&definitions, volume)
-                    || one
+                    || snapshot
                         .components
                         .iter()
                         .any(|user| caller.sees(&definitions, user.as_str()))
             });
-            found.extend(visible.map(|one| (volume.clone(), one.clone())));
+            found.extend(visible.map(|snapshot| (volume.clone(), snapshot.clone())));
         }
     }
     drop(definitions);
@@ -61,7 +61,7 @@ pub(super) async fn list_snapshots(
     }
     let views = found
         .iter()
-        .map(|(volume, one)| snapshot_view(&context, volume, one));
+        .map(|(volume, snapshot)| snapshot_view(&context, volume, snapshot));
     Ok(context.list(views.collect()))
 }
 
@@ -72,7 +72,7 @@ pub(super) async fn list_snapshots(
     responses((status = 200, body = OperationView))
 )]
 pub(super) async fn start_snapshot(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<String>,
     _: Query<()>,
 ) -> ApiResult<OperationView> {
@@ -102,7 +102,7 @@ pub(super) async fn start_snapshot(
     responses((status = 200, body = SnapshotPolicyView))
 )]
 pub(super) async fn set_snapshot_policy(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<String>,
     _: Query<()>,
     body: JsonBody,
@@ -130,7 +130,7 @@ pub(super) async fn set_snapshot_policy(
     responses((status = 200, body = OperationView))
 )]
 pub(super) async fn get_operation(
-    State(context): Context,
+    State(context): ApiState,
     Path((name, id)): Path<(String, String)>,
     _: Query<()>,
 ) -> ApiResult<OperationView> {
@@ -138,7 +138,7 @@ pub(super) async fn get_operation(
     let node = operation::node_of(&id).ok_or_else(unknown)?;
     let found = context.cluster.call(node, &GetOperation(id.clone())).await;
     let found = found.map_err(|_| unreachable(&context, &name, node))?;
-    let found = found.filter(|one| one.volumes.contains(&name));
+    let found = found.filter(|operation| operation.volumes.contains(&name));
     found.map(Json).ok_or_else(unknown)
 }
 

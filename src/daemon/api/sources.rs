@@ -1,17 +1,20 @@
 //! Handlers for event sources.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use axum::extract::State;
 use axum::response::IntoResponse;
 
-use super::queue_service::queue_advice;
-use super::schedules::last_run;
-use super::{ApiContext, ApiResult, Context, change, pollers, schedules};
+use super::{ApiContext, ApiResult, ApiState, change, schedules};
 use crate::admin::api::{
     ApiError, DeleteResponse, List, PutQuery, PutResponse, SourceDefinition, SourceView,
     VersionPrecondition, rfc3339,
 };
 use crate::admin::server::{Json, JsonBody, Name, Query, etag};
-use crate::base::id::SourceName;
+use crate::base::id::{NodeId, SourceName};
+use crate::daemon::cluster::rpc::Rpc;
+use crate::daemon::sources::pollers::{ListPollers, ListQueueErrors};
+use crate::daemon::sources::queue_advice::queue_advice;
 use crate::model::Source;
 use crate::model::component::Kind;
 use crate::model::source::Trigger;
@@ -21,10 +24,11 @@ use crate::registry::rows::{Definitions, Entry, sources};
 /// Lists event sources.
 #[utoipa::path(get, path = "/v1/sources", responses((status = 200, body = List<SourceView>)))]
 pub(super) async fn list_sources(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
 ) -> ApiResult<List<SourceView>> {
-    let (mut unreadable, missing) = pollers::errors(&context).await;
+    let (errors, missing) = ask_pollers(&context, None, &ListQueueErrors).await;
+    let mut unreadable = BTreeMap::from_iter(errors);
     let definitions = context.catalog.read();
     let views = definitions.sources.values().map(|entry| {
         let view = source_view(&context, &definitions, entry);
@@ -37,7 +41,7 @@ pub(super) async fn list_sources(
 /// Returns an event source.
 #[utoipa::path(get, path = "/v1/sources/{name}", responses((status = 200, body = SourceView)))]
 pub(super) async fn get_source(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> Result<impl IntoResponse, ApiError> {
@@ -49,7 +53,9 @@ pub(super) async fn get_source(
             ..source_view(&context, &definitions, entry)
         }
     };
-    let (pollers, missing) = pollers::list(&context, &name).await;
+    let request = ListPollers(name.clone());
+    let (mut pollers, missing) = ask_pollers(&context, Some(&name), &request).await;
+    pollers.sort_by(|a, b| (a.partition, &a.queue, &a.node).cmp(&(b.partition, &b.queue, &b.node)));
     view.pollers = pollers;
     view.missing_nodes = context.cluster.names(&missing);
     let problem = view
@@ -69,7 +75,7 @@ pub(super) async fn get_source(
     responses((status = 200, body = PutResponse), (status = 201, body = PutResponse))
 )]
 pub(super) async fn put_source(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<SourceName>,
     Query(PutQuery { dry_run, .. }): Query<PutQuery>,
     precondition: VersionPrecondition,
@@ -121,7 +127,7 @@ pub(super) async fn put_source(
     responses((status = 200, body = DeleteResponse))
 )]
 pub(super) async fn delete_source(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<SourceName>,
     _: Query<()>,
     precondition: VersionPrecondition,
@@ -144,7 +150,7 @@ pub(super) async fn delete_source(
     responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn enable_source(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> Result<PutResponse, ApiError> {
@@ -158,7 +164,7 @@ pub(super) async fn enable_source(
     responses((status = 200, body = PutResponse))
 )]
 pub(super) async fn disable_source(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> Result<PutResponse, ApiError> {
@@ -243,8 +249,33 @@ fn source_view(
             .or_else(|| history.as_ref().and_then(schedules::problem)),
         last_run: history
             .as_ref()
-            .and_then(|history| last_run(&context.view, &source.name, history)),
+            .and_then(|history| schedules::last_run(&context.view, &source.name, history)),
         pollers: Vec::new(),
         missing_nodes: Vec::new(),
     }
+}
+
+/// Sends `request` to the nodes that poll for `source`, or for any source if `None`. Also returns
+/// the nodes that did not respond, which is empty if no queue source matches.
+async fn ask_pollers<T, R: Rpc<Response = Vec<T>>>(
+    context: &ApiContext,
+    source: Option<&SourceName>,
+    request: &R,
+) -> (Vec<T>, BTreeSet<NodeId>) {
+    let mut nodes = BTreeSet::new();
+    for entry in context.catalog.read().sources.values() {
+        let name = &entry.value.name;
+        if matches!(entry.value.trigger, Trigger::Sqs(_))
+            && source.is_none_or(|wanted| wanted == name)
+        {
+            nodes.insert(context.me.node);
+            if let Some(claims) = context.view.status().partitions.get(name) {
+                nodes.extend(claims.keys());
+            }
+        }
+    }
+    if nodes.is_empty() {
+        return Default::default();
+    }
+    context.cluster.gather(nodes, request).await.flatten()
 }

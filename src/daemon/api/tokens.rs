@@ -5,8 +5,8 @@ use std::time::Duration;
 use axum::extract::State;
 
 use super::nodes::all_nodes;
-use super::{ApiResult, Context, access};
-use crate::admin::api::{ApiError, ApiToken, ErrorCode, List, Role, TokenSpec, TokenView, rfc3339};
+use super::{ApiResult, ApiState, access};
+use crate::admin::api::{ApiError, ApiToken, List, Role, TokenSpec, TokenView, rfc3339};
 use crate::admin::server::{Json, JsonBody, Name, Query};
 use crate::base::clock::Clock;
 use crate::base::id::check_name;
@@ -28,7 +28,7 @@ const ADDRESSES_MAX: usize = 5;
 /// Lists API tokens.
 #[utoipa::path(get, path = "/v1/tokens", responses((status = 200, body = List<TokenView>)))]
 pub(super) async fn list_tokens(
-    State(context): Context,
+    State(context): ApiState,
     _: Query<()>,
 ) -> ApiResult<List<TokenView>> {
     let definitions = context.catalog.read();
@@ -48,7 +48,7 @@ pub(super) async fn list_tokens(
 /// Creates an API token. The token's value is returned only in this response.
 #[utoipa::path(post, path = "/v1/tokens/{name}", request_body = TokenSpec, responses((status = 200, body = TokenView)))]
 pub(super) async fn create_token(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<String>,
     _: Query<()>,
     document: JsonBody,
@@ -65,16 +65,10 @@ pub(super) async fn create_token(
                 .take(ADDRESSES_MAX),
         );
     }
-    let internal =
-        |error: &dyn std::fmt::Display| ApiError::new(ErrorCode::Internal, error.to_string());
     let newest = Secret::from_bytes(context.catalog.cluster_key.keyring.borrow().newest().secret);
     let token = ApiToken {
-        secret: *Secret::generate()
-            .map_err(|error| internal(&error))?
-            .as_bytes(),
-        authority: api_certificate(&newest)
-            .map_err(|error| internal(&error))?
-            .0,
+        secret: *Secret::generate().map_err(ApiError::internal)?.as_bytes(),
+        authority: api_certificate(&newest).map_err(ApiError::internal)?.0,
         addresses,
     };
     let created = Clock::wall();
@@ -104,7 +98,7 @@ pub(super) async fn create_token(
 /// a revoked token until the node reconnects to the cluster.
 #[utoipa::path(delete, path = "/v1/tokens/{name}", responses((status = 200, body = TokenView)))]
 pub(super) async fn revoke_token(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<String>,
     _: Query<()>,
 ) -> ApiResult<TokenView> {
@@ -149,7 +143,7 @@ fn check(name: &str, spec: &TokenSpec) -> Result<(), ApiError> {
         || spec
             .addresses
             .iter()
-            .any(|one| one.contains(',') || host_port(one).is_err())
+            .any(|address| address.contains(',') || host_port(address).is_err())
     {
         format!("addresses: expected at most {ADDRESSES_MAX} addresses of the form HOST:PORT")
     } else {

@@ -3,14 +3,12 @@
 
 use axum::extract::State;
 
-use super::nodes::find_node;
-use super::{ApiResult, Context};
+use super::restore::resolve_node;
+use super::{ApiContext, ApiResult, ApiState};
 use crate::admin::api::{ApiError, ErrorCode, MoveQuery, VolumeMoveView};
 use crate::admin::server::{Json, Name, Query};
 use crate::base::id::NodeId;
-use crate::daemon::cluster::binding_resolver::BindingResolver;
 use crate::daemon::volumes::moves::rpc::{GetMove, StartMove, movable, move_view};
-use crate::registry::catalog::Catalog;
 
 /// Starts an asynchronous move of a volume to another node, along with the components that mount it
 /// and their other volumes. The request also succeeds if the volume is already on or moving to that
@@ -22,35 +20,24 @@ use crate::registry::catalog::Catalog;
     responses((status = 200, body = VolumeMoveView))
 )]
 pub(super) async fn move_volume(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<String>,
     Query(query): Query<MoveQuery>,
 ) -> ApiResult<VolumeMoveView> {
-    let node = query.node.parse();
-    let node = node.map_err(|error| ApiError::invalid(format!("node: {error}")))?;
-    let (target, _) = find_node(&context, &node).await?;
-    let to = target.id.parse().map_err(|_| super::stopping())?;
+    let to = resolve_node(&context, &query.node).await?;
     let (_, from) = movable(&context, &name)?;
     let volume = name.clone();
     let is_alive = context.cluster.live_nodes().contains(&from);
     let started = context.cluster.call(from, &StartMove { volume, to }).await;
     started
-        .map_err(|_| {
-            unanswered(
-                &context.catalog,
-                &context.node_bindings,
-                &name,
-                from,
-                is_alive,
-            )
-        })?
+        .map_err(|_| unanswered(&context, &name, from, is_alive))?
         .map(Json)
 }
 
 /// Returns the status of a volume's latest move.
 #[utoipa::path(get, path = "/v1/volumes/{name}/move", responses((status = 200, body = VolumeMoveView)))]
 pub(super) async fn get_move(
-    State(context): Context,
+    State(context): ApiState,
     Name(name): Name<String>,
     _: Query<()>,
 ) -> ApiResult<VolumeMoveView> {
@@ -65,7 +52,7 @@ pub(super) async fn get_move(
     {
         return Ok(Json(view));
     }
-    let view = move_view(&context, &name).map(Json);
+    let view = move_view(&context.volumes, &name).map(Json);
     view.ok_or_else(|| {
         ApiError::new(
             ErrorCode::NotFound,
@@ -74,17 +61,12 @@ pub(super) async fn get_move(
     })
 }
 
-fn unanswered(
-    catalog: &Catalog,
-    node_bindings: &BindingResolver,
-    volume: &str,
-    node: NodeId,
-    is_alive: bool,
-) -> ApiError {
+fn unanswered(context: &ApiContext, volume: &str, node: NodeId, is_alive: bool) -> ApiError {
+    let (catalog, resolver) = (&context.catalog, context.node_bindings());
     let binding = catalog.read().node_bindings.having(volume).next();
-    let name = binding.map(|(_, binding)| node_bindings.with(|places| places.name_of(&binding)));
+    let name = binding.map(|(_, binding)| resolver.with(|nodes| nodes.name_of(&binding)));
     let name = name.unwrap_or_else(|| node.to_string());
-    let (code, what, hint) = if node_bindings.removed.borrow().contains(&node) {
+    let (code, what, hint) = if catalog.removed.borrow().contains(&node) {
         let hint = "rejoin the removed node to the cluster, or restore a snapshot with `maelctl volume restore`";
         (ErrorCode::Conflict, "was removed", hint)
     } else if is_alive {

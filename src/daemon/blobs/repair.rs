@@ -1,5 +1,6 @@
 //! Keeps referenced blobs replicated on two nodes and garbage-collects the rest.
-//! `placement::replicas` chooses the repair coordinator and targets.
+//! Every node checks the artifacts that it stores. `placement::replicas` chooses the repair
+//! coordinator and targets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,13 +10,18 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{ClusterBlobs, TransferError};
 use crate::base::clock::Clock;
+use crate::base::disk::on_disk;
 use crate::base::id::{ComponentName, NodeId};
+use crate::base::time::{Backoff, Mono};
 use crate::daemon::cluster::rpc::stream::StreamRequest;
+use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
 use crate::daemon::deadline::within;
 use crate::model::blob::{Artifact, Digest};
+use crate::placement::controller::Scope;
 use crate::placement::replicas::{self, UnderReplication};
 use crate::proxy::PeerStream;
 use crate::runtime::ProgressCallback;
+use crate::runtime::blobs::BLOB_RETENTION;
 
 /// Timeout for a peer to replicate an artifact. The peer detects stalls itself.
 const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
@@ -26,26 +32,33 @@ const SUCCESS_RESPONSE: &str = "copied";
 /// Maximum response size in bytes.
 const MAX_RESPONSE_SIZE: u64 = 4096;
 
+/// Repair interval while membership is unchanged.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// The same while an artifact is lost, so that its problem closes soon after a new upload.
+const LOST_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Poll interval for membership changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 impl ClusterBlobs {
     /// The live nodes that are not being drained.
-    pub(crate) fn eligible_nodes(&self) -> BTreeSet<NodeId> {
-        let placement = self.view.placement();
-        let nodes = self.cluster.live_peers().into_iter().map(|peer| peer.node);
-        let nodes = nodes.chain([self.view.me()]);
+    fn eligible_nodes(&self) -> BTreeSet<NodeId> {
+        let placement = self.context.view.placement();
+        let mut nodes = self.context.cluster.live_nodes();
+        nodes.retain(|node| placement.is_schedulable(*node));
         nodes
-            .filter(|node| placement.is_schedulable(*node))
-            .collect()
     }
 
     /// The artifacts referenced by definitions and releases, with their blob lists where known
     /// locally.
-    pub(crate) async fn needed(&self) -> Result<Vec<(Artifact, Vec<Digest>)>, TransferError> {
-        let catalog = Arc::clone(&self.catalog);
+    async fn needed(&self) -> Result<Vec<(Artifact, Vec<Digest>)>, TransferError> {
+        let catalog = Arc::clone(&self.context.catalog);
         self.on_disk(move |store| {
             let all = catalog.artifacts().into_iter();
-            Ok(Vec::from_iter(
-                all.filter_map(|one| Some((one, store.blobs(one)?))),
-            ))
+            Ok(Vec::from_iter(all.filter_map(|artifact| {
+                Some((artifact, store.blobs(artifact)?))
+            })))
         })
         .await
     }
@@ -54,21 +67,28 @@ impl ClusterBlobs {
     /// now or once it is back.
     pub(crate) async fn count_leaving(&self) -> Result<usize, TransferError> {
         let deficits = self.replication_deficits(&self.needed().await?).await;
-        let is_any_down = !self.cluster.down_nodes().is_empty();
-        let is_leaving = |one: &UnderReplication| {
-            one.asker.is_some() && one.kept == 0 && (one.count > 0 || is_any_down)
+        let is_any_down = !self.context.cluster.down_nodes().is_empty();
+        let is_leaving = |deficit: &UnderReplication| {
+            deficit.asker.is_some() && deficit.kept == 0 && (deficit.count > 0 || is_any_down)
         };
-        Ok(deficits.iter().filter(|(_, one)| is_leaving(one)).count())
+        Ok(deficits
+            .iter()
+            .filter(|(_, deficit)| is_leaving(deficit))
+            .count())
     }
 
     /// Updates [`Self::lost`]. `needed` lists the blobs of the artifacts that are known here.
-    pub(crate) async fn find_lost(&self, needed: Vec<(Artifact, Vec<Digest>)>) {
+    async fn find_lost(&self, needed: Vec<(Artifact, Vec<Digest>)>) {
         let mut users = Vec::new();
-        for entry in self.catalog.read().components() {
+        for entry in self.context.catalog.read().components() {
             let artifacts = entry.value.artifacts().into_iter();
             users.extend(artifacts.map(|artifact| (artifact, entry.value.name.clone())));
         }
-        let mut all = BTreeMap::from_iter(users.iter().map(|(one, _)| (*one, vec![one.digest()])));
+        let mut all = BTreeMap::from_iter(
+            users
+                .iter()
+                .map(|(artifact, _)| (*artifact, vec![artifact.digest()])),
+        );
         all.extend(needed);
         let mut deficits = self.replication_deficits(&Vec::from_iter(all)).await;
         deficits.retain(|(_, deficit)| deficit.asker.is_none());
@@ -83,7 +103,7 @@ impl ClusterBlobs {
         let Ok(needed) = self.needed().await else {
             return;
         };
-        let needed = self.here(needed.into_iter().flat_map(|one| one.1).collect());
+        let needed = self.here(needed.into_iter().flat_map(|(_, blobs)| blobs).collect());
         let needed = BTreeSet::from_iter(needed.await);
         let swept = self.on_disk(move |store| Ok(store.sweep(&needed, after, Clock::wall())));
         if let Ok(count @ 1..) = swept.await {
@@ -91,7 +111,7 @@ impl ClusterBlobs {
         }
     }
 
-    pub(crate) async fn replication_deficits(
+    async fn replication_deficits(
         &self,
         all: &[(Artifact, Vec<Digest>)],
     ) -> Vec<(Artifact, UnderReplication)> {
@@ -105,7 +125,7 @@ impl ClusterBlobs {
         );
         let deficit = |(artifact, blobs): &(Artifact, Vec<Digest>)| {
             let holders = found.iter();
-            let holders = holders.filter(|(_, has)| blobs.iter().all(|one| has.contains(one)));
+            let holders = holders.filter(|(_, has)| blobs.iter().all(|blob| has.contains(blob)));
             let holders = holders.map(|(node, _)| *node).collect();
             let deficit = replicas::under_replication(artifact.digest(), &holders, &eligible);
             (*artifact, deficit)
@@ -143,11 +163,7 @@ impl ClusterBlobs {
 
     /// Requests replicas from each candidate in turn. Returns the last error if the artifact stays
     /// under-replicated.
-    pub(crate) async fn copy(
-        &self,
-        artifact: Artifact,
-        deficit: UnderReplication,
-    ) -> Option<TransferError> {
+    async fn copy(&self, artifact: Artifact, deficit: UnderReplication) -> Option<TransferError> {
         let (mut missing, mut problem) = (deficit.count, None);
         for node in deficit.candidates {
             if missing == 0 {
@@ -162,7 +178,7 @@ impl ClusterBlobs {
             {
                 Ok(()) => missing -= 1,
                 Err(cause) => {
-                    let name = self.view.status().node_name(node);
+                    let name = self.context.view.status().node_name(node);
                     problem = Some(TransferError::Replicate(name, Box::new(cause)));
                 }
             }
@@ -171,11 +187,10 @@ impl ClusterBlobs {
     }
 
     async fn request_replica(&self, node: NodeId, artifact: Artifact) -> Result<(), TransferError> {
-        let peers = self.cluster.live_peers();
-        match peers.into_iter().find(|peer| peer.node == node) {
+        match self.context.cluster.live_peer(node) {
             Some(peer) => {
                 let request = StreamRequest::KeepBlobs(artifact);
-                let stream = request.send(&self.cluster.transport, peer).await?;
+                let stream = request.send(&self.context.cluster.transport, peer).await?;
                 let (mut response, mut from) =
                     (String::new(), stream.receive.take(MAX_RESPONSE_SIZE));
                 from.read_to_string(&mut response)
@@ -185,7 +200,7 @@ impl ClusterBlobs {
                     .then_some(())
                     .ok_or(TransferError::Remote(response))
             }
-            None if node == self.view.me() => self.fetch_quietly(artifact).await,
+            None if node == self.context.me.node => self.fetch_quietly(artifact).await,
             None => Err(TransferError::PeerGone),
         }
     }
@@ -203,5 +218,79 @@ impl ClusterBlobs {
         // Ignore write errors: a stored replica remains valid even if the response is lost.
         let _ = stream.send.write_all(response.as_bytes()).await;
         let _ = stream.send.shutdown().await;
+    }
+}
+
+pub(crate) struct BlobController {
+    blobs: Arc<ClusterBlobs>,
+    /// The nodes that could hold replicas at the last pass.
+    nodes: BTreeSet<NodeId>,
+    next_pass: Mono,
+}
+
+impl BlobController {
+    pub(crate) fn new(blobs: &Arc<ClusterBlobs>) -> Self {
+        Self {
+            blobs: Arc::clone(blobs),
+            nodes: BTreeSet::new(),
+            next_pass: Mono(0),
+        }
+    }
+}
+
+impl Controller for BlobController {
+    const NAME: &str = "blobs";
+    /// Retry backoff. Kept short, because one failing artifact delays the repair of all others.
+    const BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(10));
+    type Key = SingletonKey;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
+    }
+
+    fn scope(&self, _: &SingletonKey) -> Scope {
+        Scope::EveryNode
+    }
+
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+        let blobs = &self.blobs;
+        self.nodes = blobs.eligible_nodes();
+        self.next_pass = blobs.context.clock.mono().after(INTERVAL);
+        let store = blobs.store.clone();
+        let has_store = on_disk(move || store.exists()).await == Some(true);
+        let needed = if has_store {
+            blobs.needed().await?
+        } else {
+            Vec::new()
+        };
+        blobs.find_lost(needed.clone()).await;
+        if !blobs.lost.lock().is_empty() {
+            self.next_pass = blobs.context.clock.mono().after(LOST_INTERVAL);
+        }
+        if !has_store {
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for (artifact, deficit) in blobs.replication_deficits(&needed).await {
+            if deficit.asker == Some(blobs.context.me.node)
+                && let Some(problem) = blobs.copy(artifact, deficit).await
+            {
+                result = Err(format!("cannot replicate {}: {problem}", artifact.digest()).into());
+            }
+        }
+        blobs.sweep(BLOB_RETENTION).await;
+        result
+    }
+
+    async fn wait(&mut self) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.blobs.eligible_nodes() != self.nodes
+                || self.next_pass <= self.blobs.context.clock.mono()
+            {
+                break;
+            }
+        }
     }
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::join_token;
-use crate::daemon::DaemonError;
+use crate::daemon::error::DaemonError;
 use crate::registry::store::Store;
 
 /// Marker file in the data directory of a rejected clone.

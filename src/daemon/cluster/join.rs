@@ -11,11 +11,10 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 
-use super::identity::{IdentityError, JOIN_FAILURE_HINT};
 use super::join_token::{self, TOKEN_FILE};
 use crate::base::id::ClusterId;
 use crate::base::time::Backoff;
-use crate::daemon::DaemonError;
+use crate::daemon::error::{DaemonError, IdentityError, JOIN_FAILURE_HINT};
 use crate::registry::store::Store;
 use crate::transport::join::{AnyToken, JoinError, JoinToken};
 use crate::transport::token::{Secret, Token};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::base::atomic_file::{self, Durability};
 use crate::base::clock;
-use crate::daemon::DaemonError;
+use crate::daemon::error::DaemonError;
 use crate::transport::join::{JoinTicket, JoinToken};
 use crate::transport::token::{Secret, Token};
 

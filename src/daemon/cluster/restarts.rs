@@ -2,14 +2,17 @@
 //! an ordinary leave, so the node announces it first, and work that needs the node waits for it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::Cluster;
+use super::rpc::{Rpc, RpcResult};
 use crate::base::id::NodeId;
 use crate::base::time::Mono;
-use crate::gossip::{Member, State};
+use crate::gossip::{Member, Peer, State};
 
 /// Time after the leave at which a node whose successor has not joined counts as stopped.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -55,6 +58,28 @@ impl Cluster {
             Some((node, RestartPhase::of(member, *announced.get(&node)?, now)?))
         };
         members.all.iter().filter_map(phase).collect()
+    }
+}
+
+/// Tells a peer whether a successor will replace the calling process after it leaves.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct AnnounceRestart {
+    pub(crate) peer: Peer,
+    pub(crate) is_restarting: bool,
+}
+
+impl Rpc for AnnounceRestart {
+    const METHOD: &'static str = "announce_restart";
+    type Response = ();
+    type State = AnnouncedRestarts;
+
+    async fn handle(self, restarts: Arc<AnnouncedRestarts>) -> RpcResult<Self> {
+        if self.is_restarting {
+            restarts.lock().insert(self.peer.node, self.peer.start);
+        } else {
+            restarts.lock().remove(&self.peer.node);
+        }
+        Ok(())
     }
 }
 

@@ -1,11 +1,14 @@
 //! Typed remote procedure calls and streams between nodes.
 //!
-//! To add an RPC, implement [`Rpc`] for a request type in a file below, and register it in [`router`].
+//! To add an RPC, implement [`Rpc`] for a request type in the folder of its feature, and register it
+//! in `lifecycle/rpc.rs`.
+//!
 //! Send it with `Cluster::call`, `Cluster::broadcast` or `Cluster::gather`, which can address the local
 //! node like any other.
 
 pub(crate) mod client;
 pub(crate) mod codec;
+pub(crate) mod frames;
 pub(crate) mod server;
 pub(crate) mod stream;
 

@@ -3,19 +3,17 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::base::clock::Clock;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::rng::Rng;
-use crate::crdt::Kind;
-use crate::crdt::Registry;
-use crate::crdt::replica::SyncState;
-use crate::daemon::DaemonError;
-use crate::daemon::cluster::identity::IdentityError;
-use crate::daemon::cluster::{
+use super::{
     ADDRESS_KEY, KNOWN_NODES_KEY, NODE_NAMES_KEY, PEERS_KEY, clone_marker, identity, join,
     join_token,
 };
+use crate::base::clock::Clock;
+use crate::base::id::{ClusterId, NodeId};
+use crate::base::rng::Rng;
+use crate::crdt::replica::SyncState;
+use crate::crdt::{Kind, Registry};
 use crate::daemon::config::Config;
+use crate::daemon::error::{DaemonError, IdentityError};
 use crate::node::KnownNodes;
 use crate::pki::keyring::{self, Keyring};
 use crate::registry::rows::keyring::{demote, generations};

@@ -15,8 +15,8 @@ use super::{ADDRESS_KEY, Cluster, Discovery, Members, clone_marker, identity, jo
 use crate::base::clock::Clock;
 use crate::base::rng::Rng;
 use crate::base::time::Wall;
-use crate::daemon::DaemonError;
 use crate::daemon::config::Config;
+use crate::daemon::error::DaemonError;
 use crate::gossip::Peer;
 use crate::pki::keyring;
 use crate::transport::token::{Secret, Token};

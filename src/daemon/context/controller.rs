@@ -1,8 +1,9 @@
 //! Control loops that reconcile observed state with the registry.
 //!
-//! To add one, implement [`Controller`] in a new module and register it in [`start`]. The runner
-//! provides election, backoff, supervision, a tracing span and the last error in `maelctl node show`.
-//! `gc/orphans.rs` is a small node-local example, `volumes/binding.rs` an elected one.
+//! To add one, implement [`Controller`] in the folder of its feature and register it in
+//! `lifecycle/controllers.rs`. The runner provides election, backoff, supervision, a tracing span and
+//! the last error in `maelctl node show`. `agent/gc/orphans.rs` is a small node-local example,
+//! `volumes/binding.rs` an elected one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,11 +13,11 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
+use super::Context;
 use crate::admin::api::{ControllerErrorView, rfc3339};
 use crate::base::clock::Clock;
 use crate::base::telemetry;
 use crate::base::time::Backoff;
-use crate::node::ClusterView;
 use crate::node::status::NodeInfo;
 use crate::placement::controller::{DEFAULT_BACKOFF, Scope, WorkQueue};
 
@@ -70,11 +71,13 @@ impl fmt::Display for SingletonKey {
     }
 }
 
+/// The last error of each controller.
+pub(crate) type ControllerErrors = Mutex<BTreeMap<String, ControllerErrorView>>;
+
 #[derive(Clone)]
 pub(crate) struct ControllerRunner {
-    pub(crate) view: Arc<ClusterView>,
-    pub(crate) clock: Clock,
-    pub(crate) errors: Arc<Mutex<BTreeMap<String, ControllerErrorView>>>,
+    pub(crate) context: Arc<Context>,
+    pub(crate) errors: Arc<ControllerErrors>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -86,6 +89,7 @@ impl ControllerRunner {
     }
 
     async fn run<C: Controller>(self, mut controller: C) {
+        let clock = self.context.clock;
         let mut queue = WorkQueue::<C::Key, C::State>::new(C::BACKOFF);
         loop {
             let keys = controller.keys();
@@ -93,23 +97,22 @@ impl ControllerRunner {
             for key in keys {
                 // Reread the clock for each key, because the previous reconciliation may have been
                 // slow.
-                let now = self.clock.now();
-                let view = self.view.election_view(C::is_eligible, now);
+                let now = clock.now();
+                let view = self.context.view.election_view(C::is_eligible, now);
                 let Some(state) = queue.poll(&key, &controller.scope(&key), &view, now.mono) else {
                     continue;
                 };
                 match controller.reconcile(&key, state).await {
                     Ok(()) => queue.handle_success(&key),
                     Err(error) => {
-                        let failures =
-                            queue.handle_failure(&key, self.clock.mono(), fastrand::u64(..));
+                        let failures = queue.handle_failure(&key, clock.mono(), fastrand::u64(..));
                         self.report(C::NAME, key.to_string(), error.to_string(), failures);
                     }
                 }
             }
             tokio::select! {
                 () = controller.wait() => {}
-                () = self.clock.sleep_until(queue.poll_timeout()) => {}
+                () = clock.sleep_until(queue.poll_timeout()) => {}
             }
         }
     }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, broadcast};
 
 use super::event_archive::EventArchive;
@@ -19,7 +20,7 @@ use crate::base::telemetry;
 use crate::base::time::Wall;
 use crate::crdt::{Key, Kind, Row};
 use crate::daemon::cluster::Cluster;
-use crate::daemon::monitor::rpc::GetPastEvents;
+use crate::daemon::cluster::rpc::{Rpc, RpcResult};
 use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::node::status::FORMAT;
@@ -88,6 +89,12 @@ struct LostInstances {
     node: String,
     instances: u32,
     at: Wall,
+}
+
+impl LostInstances {
+    fn is_late(&self, now: Wall) -> bool {
+        now.since(self.at) > FAILOVER_WINDOW
+    }
 }
 
 #[derive(Debug)]
@@ -202,10 +209,7 @@ impl EventLog {
     pub(crate) fn part(&self, node: NodeId, name: &str, instances: BTreeMap<ComponentName, u32>) {
         let (now, mut contents) = (Clock::wall(), self.contents.lock());
         contents.timeline.mark_gone(node);
-        let is_late = |lost: &LostInstances| {
-            now.0.saturating_sub(lost.at.0) > FAILOVER_WINDOW.as_millis() as u64
-        };
-        contents.lost.retain(|_, lost| !is_late(lost));
+        contents.lost.retain(|_, lost| !lost.is_late(now));
         let lost = instances
             .into_iter()
             .filter(|(_, instances)| *instances > 0);
@@ -226,8 +230,7 @@ impl EventLog {
     fn takes_over(&self, component: &ComponentName, now: Wall) -> Option<String> {
         let mut contents = self.contents.lock();
         let lost = contents.lost.get_mut(component)?;
-        let is_late = now.0.saturating_sub(lost.at.0) > FAILOVER_WINDOW.as_millis() as u64;
-        let is_open = !is_late && lost.instances > 0;
+        let is_open = !lost.is_late(now) && lost.instances > 0;
         lost.instances = lost.instances.saturating_sub(1);
         is_open.then(|| lost.node.clone())
     }
@@ -244,17 +247,6 @@ impl EventLog {
     ) -> (Vec<Arc<EventRecord>>, broadcast::Receiver<Arc<EventRecord>>) {
         let contents = self.contents.lock();
         (contents.timeline.read(filter), self.new_records.subscribe())
-    }
-
-    /// Builds the response to [`GetPastEvents`].
-    pub(crate) fn past(&self, requester: NodeId) -> Vec<(NodeId, EventBlock)> {
-        let blocks = self.contents.lock().timeline.past(requester);
-        let mut bytes = 0;
-        let fit = blocks.into_iter().take_while(|(_, block)| {
-            bytes += block.encode().len() + 16;
-            bytes < HISTORY_BYTES_MAX / 2
-        });
-        fit.collect()
     }
 
     /// Records an event on this node.
@@ -328,6 +320,29 @@ impl EventLog {
                 }
             }
         });
+    }
+}
+
+/// Returns event log entries that their origin no longer publishes: entries of departed nodes, of
+/// earlier incarnations, and of the calling node, whose ID is the argument.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GetPastEvents(NodeId);
+
+impl Rpc for GetPastEvents {
+    const METHOD: &'static str = "get_past_events";
+    /// The timeout allows for the many round trips needed to transfer a few hundred kilobytes.
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    type Response = Vec<(NodeId, EventBlock)>;
+    type State = EventLog;
+
+    async fn handle(self, log: Arc<EventLog>) -> RpcResult<Self> {
+        let blocks = log.contents.lock().timeline.past(self.0);
+        let mut bytes = 0;
+        let fit = blocks.into_iter().take_while(|(_, block)| {
+            bytes += block.encode().len() + 16;
+            bytes < HISTORY_BYTES_MAX / 2
+        });
+        Ok(fit.collect())
     }
 }
 

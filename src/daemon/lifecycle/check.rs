@@ -4,11 +4,12 @@
 use std::io::Write as _;
 use std::path::Path;
 
+use super::serve::ServeError;
 use crate::base::telemetry;
 use crate::daemon::cluster::clone_marker;
 use crate::daemon::config::{Config, RuntimeChoice};
+use crate::daemon::error::DaemonError;
 use crate::daemon::network::listeners;
-use crate::daemon::{DaemonError, ServeError};
 use crate::registry::store::Store;
 use crate::runtime::docker::DockerRuntime;
 

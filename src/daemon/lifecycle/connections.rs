@@ -15,7 +15,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
 
 use crate::base::workers;
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
 use crate::daemon::network::listeners::handover::{receive_message, send_message};
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::tcp::{Connection, RESUME_TIMEOUT, TcpConnections};
@@ -54,7 +54,7 @@ pub(super) async fn send(successor: OwnedFd, connections: &TcpConnections) -> io
 }
 
 /// Continues the predecessor's connections. Those that cannot be received are reset.
-pub(super) async fn adopt(predecessor: Option<OwnedFd>, services: &Services) {
+pub(super) async fn adopt(predecessor: Option<OwnedFd>, agent: &Agent) {
     let mut inherited = Vec::new();
     if let Some(channel) = predecessor {
         let received = timeout(RESUME_TIMEOUT, receive(channel, &mut inherited)).await;
@@ -66,12 +66,12 @@ pub(super) async fn adopt(predecessor: Option<OwnedFd>, services: &Services) {
             "took over TCP connections from the previous daemon process"
         );
     }
-    services.forwarder.tcp().adopt(&mut inherited);
+    agent.forwarder.tcp().adopt(&mut inherited);
     for connection in inherited {
         let live = connection
             .component()
-            .and_then(|name| services.catalog.live(&name));
-        let forwarder = Arc::clone(&services.forwarder);
+            .and_then(|name| agent.context.catalog.live(&name));
+        let forwarder = Arc::clone(&agent.forwarder);
         workers::spawn("inherited connection", async move {
             if let Err(failure) = forwarder.serve_connection(connection, live).await {
                 tracing::debug!(%failure, "a connection inherited from the previous daemon process was reset");

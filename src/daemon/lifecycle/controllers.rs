@@ -2,67 +2,58 @@
 
 use std::sync::Arc;
 
-use crate::daemon::agent::Services;
+use crate::daemon::agent::{gc, labels, parking};
+use crate::daemon::api::Features;
 use crate::daemon::config::Config;
-use crate::daemon::context::controller::ControllerRunner;
-use crate::daemon::monitor::Monitor;
+use crate::daemon::context::controller::{ControllerErrors, ControllerRunner};
+use crate::daemon::monitor::{alerts, disk_pressure};
+use crate::daemon::pki::{acme, rotation};
+use crate::daemon::releases::{previews, project_nodes, rollout};
 use crate::daemon::shutdown::Shutdown;
-use crate::daemon::{agent, blobs, monitor, network, pki, releases, sources, volumes};
+use crate::daemon::sources::event_queue::controller::EventQueueController;
+use crate::daemon::volumes::snapshots::controller::{SnapshotController, SupportController};
+use crate::daemon::volumes::snapshots::maintenance::RepositoryController;
+use crate::daemon::volumes::{binding, fencing, moves, offsite, seeds};
+use crate::daemon::{blobs, network, releases, volumes};
 
-/// Spawns all controllers.
-pub(crate) fn start(
+/// Spawns all controllers, and returns the table in which they report their errors.
+pub(super) fn start(
     config: &Config,
-    services: &Arc<Services>,
-    monitor: &Monitor,
+    features: &Features,
     shutdown: &Shutdown,
-) {
+) -> Arc<ControllerErrors> {
+    let (agent, manager, monitor) = (&features.agent, &features.volumes, &features.monitor);
+    let context = &agent.context;
+
     // The following controllers stop as soon as shutdown or an upgrade begins.
     let runner = ControllerRunner {
-        view: Arc::clone(&services.view),
-        clock: services.clock,
-        errors: Arc::clone(&services.controller_errors),
+        context: Arc::clone(context),
+        errors: Arc::default(),
         stop: shutdown.sources.clone(),
     };
-    runner.spawn(releases::controller::ReleaseController::new(services));
-    runner.spawn(releases::rollout::RolloutController::new(services));
-    runner.spawn(monitor::alerts::AlertController::new(
-        services,
-        monitor.problems(),
-    ));
-    runner.spawn(pki::rotation::KeyringController::new(services, config));
-    runner.spawn(pki::rotation::RotationController::new(services));
-    runner.spawn(monitor::disk_pressure::DiskPressureController::new(
-        services, monitor,
-    ));
-    runner.spawn(sources::event_queue::controller::EventQueueController::new(
-        services,
-    ));
-    runner.spawn(volumes::offsite::controller::OffsiteController(Arc::clone(
-        services,
-    )));
-    runner.spawn(releases::previews::PreviewController(Arc::clone(services)));
-    runner.spawn(agent::labels::LabelController::new(services));
-    runner.spawn(volumes::binding::BindingController::new(services));
-    runner.spawn(releases::project_nodes::ProjectNodeController::new(
-        services,
-    ));
-    runner.spawn(volumes::boot_gate::BootGateController(Arc::clone(services)));
-    runner.spawn(volumes::moves::controller::MoveController::new(services));
-    runner.spawn(volumes::seeds::SeedController(Arc::clone(services)));
-    runner.spawn(volumes::snapshots::controller::SnapshotController::new(
-        services,
-    ));
-    runner.spawn(
-        volumes::snapshots::controller::repositories::RepositoryController(Arc::clone(services)),
-    );
-    runner.spawn(volumes::snapshots::controller::support::SupportController(
-        Arc::clone(services),
-    ));
-    if let Some(parking) = agent::parking::ParkingController::new(services, config) {
+    runner.spawn(releases::controller::ReleaseController::new(agent));
+    runner.spawn(rollout::RolloutController::new(context));
+    runner.spawn(previews::PreviewController(Arc::clone(context)));
+    runner.spawn(project_nodes::ProjectNodeController(Arc::clone(context)));
+    runner.spawn(alerts::AlertController::new(monitor));
+    runner.spawn(disk_pressure::DiskPressureController::new(monitor));
+    runner.spawn(rotation::KeyringController::new(agent, config));
+    runner.spawn(rotation::RotationController(Arc::clone(context)));
+    runner.spawn(EventQueueController::new(&features.sources));
+    runner.spawn(labels::LabelController::new(agent));
+    runner.spawn(binding::BindingController(Arc::clone(context)));
+    runner.spawn(fencing::BootGateController(Arc::clone(agent)));
+    runner.spawn(moves::MoveController(Arc::clone(agent)));
+    runner.spawn(seeds::SeedController(Arc::clone(agent)));
+    runner.spawn(offsite::OffsiteController(Arc::clone(manager)));
+    runner.spawn(SnapshotController::new(manager));
+    runner.spawn(RepositoryController(Arc::clone(manager)));
+    runner.spawn(SupportController(Arc::clone(manager)));
+    if let Some(parking) = parking::ParkingController::new(agent, config) {
         runner.spawn(parking);
     }
     if config.https.is_some() {
-        runner.spawn(pki::acme::AcmeController::new(services, config));
+        runner.spawn(acme::AcmeController::new(context, config));
     }
 
     // The following controllers keep running while the node drains.
@@ -70,12 +61,13 @@ pub(crate) fn start(
         stop: shutdown.tasks.clone(),
         ..runner
     };
-    runner.spawn(volumes::controller::VolumeController::new(services));
-    runner.spawn(blobs::controller::BlobController::new(services));
-    runner.spawn(agent::gc::images::ImageController::new(services));
-    runner.spawn(agent::gc::logs::LogController::new(services, config));
-    if let Some(networks) = network::gc::NetworkController::new(services) {
+    runner.spawn(volumes::controller::VolumeController::new(agent));
+    runner.spawn(blobs::repair::BlobController::new(&agent.blobs));
+    runner.spawn(gc::images::ImageController::new(agent));
+    runner.spawn(gc::logs::LogController::new(agent, config));
+    runner.spawn(gc::orphans::OrphanController::new(context));
+    if let Some(networks) = network::gc::NetworkController::new(context) {
         runner.spawn(networks);
     }
-    runner.spawn(agent::gc::orphans::OrphanController::new(services));
+    runner.errors
 }

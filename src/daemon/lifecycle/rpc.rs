@@ -2,50 +2,53 @@
 
 use std::sync::Arc;
 
-use crate::daemon::agent::Services;
+use crate::daemon::api::Features;
+use crate::daemon::cluster::restarts;
 use crate::daemon::cluster::rpc::server::Router;
-use crate::daemon::monitor::Monitor;
-use crate::daemon::monitor::nodes::LocalNode;
-use crate::daemon::{agent, blobs, monitor, releases, sources, volumes};
+use crate::daemon::context::event_log;
+use crate::daemon::sources::{cron_store, event_queue, pollers};
+use crate::daemon::volumes::{fencing, moves, seeds, snapshots};
+use crate::daemon::{agent, blobs, monitor, releases, volumes};
 
 /// Every RPC that this node serves.
-pub(crate) fn router(services: &Arc<Services>, monitor: &Arc<Monitor>, node: LocalNode) -> Router {
-    let node = Arc::new(node);
+pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Router {
+    let (agent, manager, monitor) = (&features.agent, &features.volumes, &features.monitor);
+    let (context, sources, node) = (&agent.context, &features.sources, Arc::new(node));
     Router::default()
-        .route::<blobs::rpc::FindBlobs>(&services.blobs)
-        .route::<sources::cron_store::rpc::GetRuns>(&services.catalog)
-        .route::<sources::cron_store::rpc::GrantRun>(&services.cron_store)
-        .route::<sources::cron_store::rpc::WarmUp>(&services.cron_store)
+        .route::<restarts::AnnounceRestart>(&context.cluster.restarts)
+        .route::<event_log::GetPastEvents>(&context.event_log)
+        .route::<blobs::FindBlobs>(&agent.blobs)
+        .route::<agent::rpc::FindJob>(&agent.jobs)
+        .route::<agent::rpc::GetCounters>(&context.view)
+        .route::<agent::rpc::ListInstances>(agent)
+        .route::<agent::rpc::StopInstance>(agent)
+        .route::<agent::warm_up::WarmUp>(agent)
+        .route::<cron_store::GetRuns>(&context.catalog)
+        .route::<cron_store::GrantRun>(sources)
+        .route::<event_queue::CountDeliveries>(&sources.event_queue)
+        .route::<event_queue::FindMissingEvents>(&context.catalog)
+        .route::<pollers::ListPollers>(sources)
+        .route::<pollers::ListQueueErrors>(&sources.queue_statuses)
+        .route::<fencing::FindForeignVolume>(context)
+        .route::<fencing::GetEpochs>(&context.catalog)
+        .route::<fencing::GetOwnership>(&context.catalog)
+        .route::<fencing::Unfence>(agent)
+        .route::<moves::rpc::GetMove>(manager)
+        .route::<moves::rpc::StartMove>(manager)
+        .route::<seeds::PreviewMerge>(agent)
+        .route::<snapshots::rpc::GetOperation>(manager)
+        .route::<snapshots::rpc::StartRestore>(manager)
+        .route::<snapshots::rpc::StartSnapshot>(manager)
+        .route::<volumes::rpc::FindComposeMounts>(context)
+        .route::<volumes::rpc::FindConflict>(&agent.volume_guard)
+        .route::<volumes::rpc::FindData>(context)
+        .route::<volumes::rpc::ListVolumes>(agent)
+        .route::<volumes::rpc::RemoveVolume>(context)
+        .route::<releases::rpc::GetLockHolder>(&context.catalog)
         .route::<monitor::doctor::Diagnose>(&node)
-        .route::<sources::event_queue::rpc::CountDeliveries>(&services.event_queue)
-        .route::<sources::event_queue::rpc::FindMissingEvents>(&services.catalog)
-        .route::<volumes::fencing::FindForeignVolume>(services)
-        .route::<volumes::fencing::GetEpochs>(&services.catalog)
-        .route::<volumes::fencing::GetOwnership>(&services.catalog)
-        .route::<volumes::fencing::Unfence>(services)
-        .route::<agent::rpc::FindJob>(&services.jobs)
-        .route::<agent::rpc::GetCounters>(&services.view)
-        .route::<agent::rpc::ListInstances>(services)
-        .route::<agent::rpc::StopInstance>(services)
+        .route::<monitor::nodes::DescribeNode>(&node)
         .route::<monitor::rpc::GetHistory>(monitor)
-        .route::<monitor::rpc::GetPastEvents>(&services.event_log)
-        .route::<monitor::rpc::GetPaths>(&services.catalog)
+        .route::<monitor::rpc::GetPaths>(&context.catalog)
         .route::<monitor::rpc::GetSample>(monitor)
         .route::<monitor::rpc::GetTime>(&Arc::new(()))
-        .route::<monitor::nodes::AnnounceRestart>(&services.cluster.restarts)
-        .route::<monitor::nodes::DescribeNode>(&node)
-        .route::<sources::pollers::ListPollers>(services)
-        .route::<sources::pollers::ListQueueErrors>(&services.queue_statuses)
-        .route::<releases::rpc::GetLockHolder>(&services.catalog)
-        .route::<volumes::snapshots::rpc::GetOperation>(services)
-        .route::<volumes::snapshots::rpc::StartRestore>(services)
-        .route::<volumes::snapshots::rpc::StartSnapshot>(services)
-        .route::<volumes::moves::rpc::GetMove>(services)
-        .route::<volumes::moves::rpc::StartMove>(services)
-        .route::<volumes::rpc::FindConflict>(&services.volume_guard)
-        .route::<volumes::seeds::rpc::PreviewMerge>(services)
-        .route::<volumes::rpc::FindData>(services)
-        .route::<volumes::rpc::FindComposeMounts>(services)
-        .route::<volumes::rpc::ListVolumes>(services)
-        .route::<volumes::rpc::RemoveVolume>(services)
 }

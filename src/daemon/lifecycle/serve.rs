@@ -11,13 +11,14 @@ use std::time::Duration;
 use rustix::process::Signal;
 use sd_notify::NotifyState;
 
-use super::signals::SignalAction;
+use super::Daemon;
+use super::signals::{SignalAction, Signals};
 use super::systemd::notify_systemd;
 use crate::base::telemetry::{self, TaskFailure, TracingError};
 use crate::base::workers;
 use crate::daemon::config::Config;
+use crate::daemon::error::DaemonError;
 use crate::daemon::network::listeners::Sockets;
-use crate::daemon::{Daemon, DaemonError, Signals};
 
 /// Grace period for tasks still running after shutdown. Nothing important remains by then, and a
 /// blocked thread must not keep the process alive.
@@ -132,7 +133,7 @@ async fn run(config: Config) -> Result<(), ServeError> {
         }
         built => built?,
     };
-    super::connections::adopt(sockets.predecessor.take(), &daemon.node.services).await;
+    super::connections::adopt(sockets.predecessor.take(), &daemon.agent).await;
     notify_systemd(NotifyState::Ready);
     let reason = loop {
         tokio::select! {

@@ -11,22 +11,21 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::server as admin;
 use crate::base::connections::{Server, proxied_connections_max};
 use crate::base::telemetry;
-use crate::daemon::DaemonError;
-use crate::daemon::agent::Services;
 use crate::daemon::agent::source_logs::SourceLogs;
+use crate::daemon::api::Features;
 use crate::daemon::config::Config;
-use crate::daemon::monitor::Monitor;
-use crate::daemon::monitor::metrics;
+use crate::daemon::error::DaemonError;
+use crate::daemon::monitor::prometheus;
 use crate::daemon::network::listeners::{self, Sockets, SourcePorts};
-pub(crate) use crate::daemon::network::mesh::MeshServer;
+use crate::daemon::network::mesh::MeshServer;
 use crate::daemon::network::tcp;
 use crate::daemon::pki::tls;
 use crate::daemon::sources::lambda;
-use crate::proxy::ingress::{HttpSource, Options};
-use crate::proxy::ingress::{ListenerRole, Tls};
+use crate::proxy::ingress::{HttpSource, ListenerRole, Options, Tls};
+use crate::registry::access::Caller;
 
 /// The servers' listening sockets. Connections queue until [`start`].
-pub(crate) struct ServerSockets {
+pub(super) struct ServerSockets {
     http: Vec<(ListenerRole, TcpListener)>,
     tls: Option<Arc<Tls>>,
     invoke_api: Option<TcpListener>,
@@ -39,7 +38,7 @@ impl ServerSockets {
     ///
     /// # Errors
     /// An address is in use, or permission to bind it was denied.
-    pub(crate) async fn open(config: &Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {
+    pub(super) async fn open(config: &Config, sockets: &mut Sockets) -> Result<Self, DaemonError> {
         let http = sockets.tcp(listeners::http(config)).await?;
         let redirects = config
             .redirect()
@@ -77,14 +76,14 @@ impl ServerSockets {
 }
 
 /// Starts the client-facing servers, which run until `stop` is cancelled.
-pub(crate) fn start(
+pub(super) fn start(
     config: &Config,
     ports: ServerSockets,
-    services: &Arc<Services>,
-    monitor: Arc<Monitor>,
+    features: &Features,
     stop: &CancellationToken,
 ) -> (Servers, MeshServer) {
-    let forwarder = || Arc::clone(&services.forwarder);
+    let (agent, context) = (&features.agent, &features.agent.context);
+    let forwarder = || Arc::clone(&agent.forwarder);
     telemetry::spawn_critical("pool", forwarder().maintain(stop.clone()));
     let options = Options {
         // Evict idle connections before file descriptors run out.
@@ -92,42 +91,40 @@ pub(crate) fn start(
         drain: config.drain_timeout,
         trusted_proxies: config.trusted_proxies.clone(),
         proxy_protocol: config.proxy_protocol,
-        logs: Some(SourceLogs::sink(
-            &services.logs,
-            &services.event_log,
-            &config.name,
-            services.clock,
-        )),
-        settings: Some(Arc::clone(&services.catalog) as _),
-        queue: Some(Arc::clone(&services.event_queue) as _),
+        logs: Some(SourceLogs::sink(context, &agent.logs)),
+        settings: Some(Arc::clone(&context.catalog) as _),
+        queue: Some(Arc::clone(&features.sources.event_queue) as _),
         tls: ports.tls.clone(),
-        node: Some(services.me.node),
+        node: Some(context.me.node),
         buffer_dir: Some(config.data_dir.as_path().into()),
         buffer_max: buffer_max(config),
         ..Options::default()
     };
     if let Some(tls) = ports.tls {
-        tls::follow(tls, Arc::clone(&services.catalog), stop.clone());
+        tls::follow(tls, Arc::clone(&context.catalog), stop.clone());
     }
-    let table = Arc::clone(&services.catalog.table);
+    let table = Arc::clone(&context.catalog.table);
     let http = HttpSource::serve(ports.http, table, forwarder(), options, stop.clone());
-    let invoke = lambda::router(services);
+    let invoke = lambda::router(Arc::clone(&features.sources));
     let options = admin::Options::public("Invoke API", config.drain_timeout);
     let invoke_api = admin::serve(
         ports.invoke_api,
         None,
-        invoke
-            .clone()
-            .layer(axum::Extension(lambda::Caller::Listener)),
+        invoke.clone().layer(axum::Extension(Caller::Listener)),
         options,
         stop.clone(),
     );
     let options = admin::Options::public("metrics", config.drain_timeout);
-    let metrics = metrics::router(monitor);
+    let metrics = prometheus::router(Arc::clone(&features.monitor));
     let metrics = admin::serve(ports.metrics, None, metrics, options, stop.clone());
-    let sources = tcp::serve(Arc::clone(services), ports.sources, stop.clone());
+    let sources = tcp::serve(
+        Arc::clone(agent),
+        ports.sources,
+        Arc::clone(&features.tcp_problems),
+        stop.clone(),
+    );
     telemetry::spawn_critical("tcp sources", sources);
-    let mesh_server = MeshServer::start(Arc::clone(services), invoke, config.drain_timeout);
+    let mesh_server = MeshServer::start(Arc::clone(agent), invoke, config.drain_timeout);
     (Servers(vec![http.server, invoke_api, metrics]), mesh_server)
 }
 
@@ -141,22 +138,22 @@ fn buffer_max(config: &Config) -> u64 {
 
 /// The running servers. Each method delegates to every [`Server`].
 #[derive(Debug)]
-pub(crate) struct Servers(Vec<Server>);
+pub(super) struct Servers(Vec<Server>);
 
 impl Servers {
-    pub(crate) async fn close_connections(&self) {
+    pub(super) async fn close_connections(&self) {
         join_all(self.0.iter().map(Server::close_connections)).await;
     }
 
-    pub(crate) fn forget_successor(&self) {
+    pub(super) fn forget_successor(&self) {
         self.0.iter().for_each(Server::forget_successor);
     }
 
-    pub(crate) async fn old_connections_closed(&self) {
+    pub(super) async fn old_connections_closed(&self) {
         join_all(self.0.iter().map(Server::old_connections_closed)).await;
     }
 
-    pub(crate) async fn drained(&mut self) {
+    pub(super) async fn drained(&mut self) {
         join_all(self.0.iter_mut().map(Server::drained)).await;
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::base::id::ComponentName;
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
 use crate::daemon::agent::task::{ComponentStatus, Message, StopScope};
 use crate::model::component::Kind;
 use crate::registry::rows::Definitions;
@@ -19,14 +19,14 @@ use crate::registry::rows::Definitions;
 const ORDERING_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Stops each running component once its clients have exited. Until then it serves as usual.
-pub(crate) async fn stop_in_order(services: &Services) {
-    let all = ComponentStatus::query(&services.messages, None).await;
+pub(crate) async fn stop_in_order(agent: &Agent) {
+    let all = ComponentStatus::query(&agent.messages, None).await;
     let running = all
         .into_iter()
         .flatten()
-        .filter(|one| !one.instances.is_empty());
-    let running = Vec::from_iter(running.map(|one| one.component));
-    let clients = clients_in(&services.catalog.read(), &running);
+        .filter(|status| !status.instances.is_empty());
+    let running = Vec::from_iter(running.map(|status| status.component));
+    let clients = clients_in(&agent.context.catalog.read(), &running);
     let stopped = &Vec::from_iter(running.iter().map(|_| CancellationToken::new()));
     let stops = running.into_iter().zip(clients).enumerate();
     let stops = stops.map(|(index, (component, clients))| async move {
@@ -41,17 +41,17 @@ pub(crate) async fn stop_in_order(services: &Services) {
         {
             tracing::info!(%component, "timed out waiting for dependent components to stop; stopping the component anyway");
         }
-        stop(services, StopScope::Component(component)).await;
+        stop(agent, StopScope::Component(component)).await;
         stopped[index].cancel();
     });
     join_all(stops).await;
 }
 
 /// Stops instances and waits until they have exited.
-pub(crate) async fn stop(services: &Services, scope: StopScope) {
+pub(crate) async fn stop(agent: &Agent, scope: StopScope) {
     let (done, stopped) = oneshot::channel();
-    // Both fail only once the node task has exited.
-    let _ = services.messages.send(Message::Stop { done, scope }).await;
+    agent.send(Message::Stop { done, scope }).await;
+    // Fails only once the node task has exited.
     let _ = stopped.await;
 }
 
@@ -60,7 +60,7 @@ fn clients_in(definitions: &Definitions, running: &[ComponentName]) -> Vec<Vec<u
         let uses = definitions
             .component(name)
             .into_iter()
-            .flat_map(|one| &one.value.uses);
+            .flat_map(|entry| &entry.value.uses);
         uses.filter_map(|used| definitions.component(&used.component))
             .filter(|used| used.value.kind != Kind::Worker)
             .map(|used| used.value.name.clone())
@@ -77,8 +77,8 @@ fn clients<T: Ord + Clone>(
     uses: impl Fn(&T) -> Vec<T>,
 ) -> Vec<Vec<usize>> {
     let both = |one: &T| [depends_on(one), uses(one)].concat();
-    let declared = Vec::from_iter(running.iter().map(|one| reachable(one, &depends_on)));
-    let used = Vec::from_iter(running.iter().map(|one| reachable(one, both)));
+    let declared = Vec::from_iter(running.iter().map(|name| reachable(name, &depends_on)));
+    let used = Vec::from_iter(running.iter().map(|name| reachable(name, both)));
     let precedes = |client: usize, server: usize| {
         declared[client].contains(&running[server])
             || (used[client].contains(&running[server]) && !used[server].contains(&running[client]))

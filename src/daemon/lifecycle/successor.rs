@@ -11,10 +11,12 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::servers::{MeshServer, Servers};
+use super::Daemon;
+use super::servers::Servers;
 use crate::daemon::agent::task::Message;
-use crate::daemon::monitor::nodes::AnnounceRestart;
-use crate::daemon::{Daemon, OnShutdown};
+use crate::daemon::cluster::restarts::AnnounceRestart;
+use crate::daemon::config::OnShutdown;
+use crate::daemon::network::mesh::MeshServer;
 use crate::gossip::State;
 use crate::proxy::Forwarder;
 
@@ -35,7 +37,7 @@ const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A daemon that has released its resources and only drains in-flight requests.
 #[derive(Debug)]
-pub struct DrainingDaemon {
+pub(super) struct DrainingDaemon {
     servers: Servers,
     calls: MeshServer,
     forwarder: Arc<Forwarder>,
@@ -45,7 +47,7 @@ pub struct DrainingDaemon {
 impl DrainingDaemon {
     /// Hands TCP connections to the successor, and waits up to the drain timeout for in-flight
     /// requests. If the successor fails to start, local connections get that long to end too.
-    pub async fn finished(mut self, successor: OwnedFd) {
+    pub(super) async fn finished(mut self, successor: OwnedFd) {
         let connections = self.forwarder.tcp();
         if let Err(error) = super::connections::send(successor, connections).await {
             tracing::error!(%error, "cannot hand over TCP connections to the new daemon; the connections will be reset");
@@ -65,21 +67,20 @@ impl Daemon {
     /// Prepares for [`Daemon::retire`] while still accepting requests: closes connections as they
     /// become idle, releases event sources and stops the admin API. Usually takes a second; each
     /// step is bounded by the drain timeout. A normal stop remains possible.
-    pub async fn prepare_handover(&mut self) {
+    pub(super) async fn prepare_handover(&mut self) {
         // Wait for deploys that are running a job, because their clients are connected to this
         // process. The job's timeout bounds the wait.
-        let deploys = Arc::clone(&self.node.services.deploys);
+        let deploys = Arc::clone(&self.deploys);
         if deploys.try_write().is_err() {
             tracing::info!("delaying the upgrade until a pre-deploy job finishes");
         }
         let _no_deploys = deploys.write().await;
         // The handover would abort a move or a restore, and drain the requests that wait for it.
-        let moves = Arc::clone(&self.node.services.moves);
-        let _no_moves = match moves.acquire_lock().await {
+        let _no_moves = match self.agent.acquire_move_lock().await {
             Ok(lock) => lock,
             Err(_) => {
                 tracing::info!("delaying the upgrade until a volume move or restore finishes");
-                Arc::clone(&moves.move_lock).lock_owned().await
+                Arc::clone(&self.agent.move_lock).lock_owned().await
             }
         };
         if tokio::time::timeout(TURN_TIMEOUT, self.wait_for_turn())
@@ -97,7 +98,7 @@ impl Daemon {
             self.servers.close_connections(),
             self.calls.close_connections()
         );
-        let forwarder = Arc::clone(&self.node.services.forwarder);
+        let forwarder = Arc::clone(&self.agent.forwarder);
         if self.has_peers() {
             // Streams may never end, so wait for them before draining, during which peers hold the
             // requests that only this node can serve.
@@ -112,22 +113,23 @@ impl Daemon {
             };
             let _ = tokio::time::timeout(limit, ended).await;
         }
-        self.send(Message::KeepInstances).await;
+        self.agent.send(Message::KeepInstances).await;
         // Repeated for the peers that have restarted or joined in the meantime.
         self.announce_restart(true).await;
         let has_peers = self.has_peers();
         // Without peers this node must still start instances for requests, so it only gives up the
         // event sources.
-        self.update_info(move |info| {
-            if has_peers {
-                info.draining = true
-            } else {
-                (info.serves_sources, info.lacks_disk) = (false, false);
-            }
-        })
-        .await;
+        self.agent
+            .update_info(move |info| {
+                if has_peers {
+                    info.draining = true
+                } else {
+                    (info.serves_sources, info.lacks_disk) = (false, false);
+                }
+            })
+            .await;
         self.shutdown.sources.cancel();
-        self.node.source_workers.wait(limit).await;
+        self.source_workers.wait(limit).await;
         if has_peers {
             // Let peers learn of the drain and finish their requests first, because leaving the
             // cluster closes peer connections and aborts in-flight requests.
@@ -141,23 +143,23 @@ impl Daemon {
 
     /// Releases everything that the successor needs. New connections wait for the successor from
     /// now on, and instances keep running.
-    pub async fn retire(mut self) -> DrainingDaemon {
+    pub(super) async fn retire(mut self) -> DrainingDaemon {
         self.shutdown.servers.cancel();
         if self.has_peers() {
             let _ = tokio::time::timeout(FINAL_GRACE_PERIOD, self.servers.drained()).await;
         }
         self.calls.stop_accepting();
-        self.node.services.forwarder.tcp().retire();
+        self.agent.forwarder.tcp().retire();
         self.wait_for_queued_requests(FINAL_GRACE_PERIOD).await;
         self.end(OnShutdown::Leave, true).await;
-        if let Err(error) = self.node.services.cluster.transport.release_port() {
+        if let Err(error) = self.agent.context.cluster.transport.release_port() {
             tracing::warn!(%error, "cannot release the peer UDP port for the new daemon; packets from peers may be dropped until this process exits");
         }
         DrainingDaemon {
             drain_timeout: self.config.drain_timeout,
             servers: self.servers,
             calls: self.calls,
-            forwarder: Arc::clone(&self.node.services.forwarder),
+            forwarder: Arc::clone(&self.agent.forwarder),
         }
     }
 
@@ -166,18 +168,15 @@ impl Daemon {
     /// This is Lamport's one-bit mutual exclusion: a node proceeds only if it sees no announcement
     /// after making its own, and withdraws its own in favor of a lower node ID.
     async fn wait_for_turn(&self) {
-        let services = &self.node.services;
+        let context = &self.agent.context;
         let (mut is_announced, mut is_logged) = (false, false);
         loop {
-            let restarting = services.cluster.restarting(services.clock.mono());
-            match restarting
-                .into_keys()
-                .find(|node| *node != services.me.node)
-            {
+            let restarting = context.cluster.restarting(context.clock.mono());
+            match restarting.into_keys().find(|node| *node != context.me.node) {
                 None if is_announced => return,
-                Some(peer) if !is_announced || peer > services.me.node => {
+                Some(peer) if !is_announced || peer > context.me.node => {
                     if !std::mem::replace(&mut is_logged, true) {
-                        let node = services.cluster.name(peer);
+                        let node = context.cluster.name(peer);
                         tracing::info!(%node, "delaying the upgrade while another node is restarting");
                     }
                     tokio::time::sleep(TURN_POLL_INTERVAL).await;
@@ -192,16 +191,16 @@ impl Daemon {
 
     /// Tells the peers whether to wait for a successor. One that misses this sees an ordinary stop.
     pub(super) async fn announce_restart(&self, is_restarting: bool) {
-        let services = &self.node.services;
+        let context = &self.agent.context;
         let request = AnnounceRestart {
-            peer: services.me,
+            peer: context.me,
             is_restarting,
         };
-        services.cluster.gather_all(&request).await;
+        context.cluster.gather_all(&request).await;
     }
 
-    pub(in crate::daemon) fn has_peers(&self) -> bool {
-        let members = self.node.services.cluster.members.load();
+    pub(super) fn has_peers(&self) -> bool {
+        let members = self.agent.context.cluster.members.load();
         members
             .all
             .iter()

@@ -14,15 +14,14 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::Monitor;
 use crate::admin::api::ProblemView;
-use crate::base::clock::Clock;
 use crate::base::id::{AlertName, NodeId};
 use crate::base::rng::Rng;
 use crate::base::telemetry;
 use crate::base::time::{Now, Wall};
 use crate::crdt::{Row, Version};
-use crate::daemon::agent::Services;
-use crate::daemon::context::audit::AuditedWriter;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller};
 use crate::model::alert::{Alert, ProblemKind};
 use crate::node::ClusterView;
@@ -113,26 +112,17 @@ impl AlertState {
 }
 
 pub(crate) struct AlertController {
-    catalog: Arc<Catalog>,
+    context: Arc<Context>,
     changes: watch::Receiver<u64>,
-    writer: AuditedWriter,
-    view: Arc<ClusterView>,
-    clock: Clock,
     problems: watch::Receiver<Arc<Vec<ProblemView>>>,
 }
 
 impl AlertController {
-    pub(crate) fn new(
-        services: &Services,
-        problems: watch::Receiver<Arc<Vec<ProblemView>>>,
-    ) -> Self {
+    pub(crate) fn new(monitor: &Monitor) -> Self {
         Self {
-            catalog: Arc::clone(&services.catalog),
-            changes: services.catalog.changes(),
-            writer: services.audited_writer(),
-            view: Arc::clone(&services.view),
-            clock: services.clock,
-            problems,
+            context: Arc::clone(&monitor.context),
+            changes: monitor.context.catalog.changes(),
+            problems: monitor.problems.subscribe(),
         }
     }
 }
@@ -144,7 +134,14 @@ impl Controller for AlertController {
 
     fn keys(&mut self) -> BTreeSet<AlertName> {
         self.changes.mark_unchanged();
-        self.catalog.read().alerts.0.keys().cloned().collect()
+        self.context
+            .catalog
+            .read()
+            .alerts
+            .0
+            .keys()
+            .cloned()
+            .collect()
     }
 
     fn scope(&self, _: &AlertName) -> Scope {
@@ -156,19 +153,20 @@ impl Controller for AlertController {
         name: &AlertName,
         slot: &mut Self::State,
     ) -> Result<(), BoxError> {
+        let context = &self.context;
         // Wait for a current cluster view: a restarted node that reaches no peer elects itself, but
         // its registry may be stale.
-        if self.view.current_since(self.clock.now()).is_none() {
+        if context.view.current_since(context.clock.now()).is_none() {
             return Ok(());
         }
-        let Some(entry) = self.catalog.read().alerts.0.get(name).cloned() else {
+        let Some(entry) = context.catalog.read().alerts.0.get(name).cloned() else {
             return Ok(());
         };
         let state = match slot.take().filter(|state| state.version == entry.version) {
             Some(state) => slot.insert(state),
             None => {
                 let AlertDefinition { url, alert } =
-                    AlertDefinition::decrypt(&self.catalog, name, &entry.value)?;
+                    AlertDefinition::decrypt(&context.catalog, name, &entry.value)?;
                 slot.insert(AlertState {
                     version: entry.version,
                     receiver: Arc::new(Receiver::new(&url, alert.format)?),
@@ -177,7 +175,7 @@ impl Controller for AlertController {
                 })
             }
         };
-        let now = self.clock.now();
+        let now = context.clock.now();
         let result = match state.in_flight.next().now_or_never().flatten() {
             Some(Ok(completion)) => state.handle_completion(completion, now),
             Some(Err(panic)) => {
@@ -198,17 +196,19 @@ impl Controller for AlertController {
                 view.until.is_none() && !(covers_nodes && view.down_node.is_some())
             }
         });
-        let stored = self.catalog.read().notification_logs.of(name);
-        let is_leader = leader(&self.view, name, now) == Some(self.view.me());
+        let stored = context.catalog.read().notification_logs.of(name);
+        let is_leader = leader(&context.view, name, now) == Some(context.view.me());
         state
             .notifier
             .handle_tick(open.map(problem).collect(), stored, is_leader, now);
         if let Some(save) = state.notifier.poll_save(now.mono) {
-            let (writer, edit) = (
-                self.writer.clone(),
+            let (context, edit) = (
+                Arc::clone(context),
                 notification_logs::save(name.clone(), save),
             );
-            state.spawn(async move { DeliveryOutcome::Saved(writer.edit(edit).await.map(drop)) });
+            state.spawn(async move {
+                DeliveryOutcome::Saved(context.audited_edit(edit).await.map(drop))
+            });
         }
         if let Some(message) = state.notifier.poll_send(now.mono) {
             let (receiver, name) = (Arc::clone(&state.receiver), name.clone());
@@ -218,7 +218,7 @@ impl Controller for AlertController {
     }
 
     async fn wait(&mut self) {
-        if self.catalog.read().alerts.0.is_empty() {
+        if self.context.catalog.read().alerts.0.is_empty() {
             let _ = self.changes.changed().await;
         }
         tokio::time::sleep(INTERVAL).await;

@@ -6,16 +6,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use super::Monitor;
 use super::disks::Disks;
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
 use crate::daemon::agent::task::Message;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
 use crate::model::alert::ProblemKind;
 use crate::model::node_mode::NodeMode;
-use crate::node::ClusterView;
 
 /// Free bytes below which the drain begins.
 const LOW_WATERMARK: u64 = 1 << 20;
@@ -25,26 +24,25 @@ const HIGH_WATERMARK: u64 = 16 << 20;
 
 pub(crate) struct DiskPressureController {
     disks: watch::Receiver<Disks>,
-    view: Arc<ClusterView>,
-    messages: mpsc::Sender<Message>,
+    agent: Arc<Agent>,
     is_draining: bool,
 }
 
 impl DiskPressureController {
-    pub(crate) fn new(services: &Services, monitor: &Monitor) -> Self {
+    pub(crate) fn new(monitor: &Monitor) -> Self {
         Self {
             disks: monitor.disks.clone(),
-            view: Arc::clone(&services.view),
-            messages: services.messages.clone(),
+            agent: Arc::clone(&monitor.agent),
             is_draining: false,
         }
     }
 
     /// Whether another active node has enough disk space to take over.
     fn has_healthy_peer(&self) -> bool {
-        let status = self.view.status();
+        let view = &self.agent.context.view;
+        let status = view.status();
         status.nodes.iter().any(|(node, info)| {
-            *node != self.view.me()
+            *node != view.me()
                 && info.mode == NodeMode::Active
                 && info
                     .problems
@@ -81,6 +79,7 @@ impl Controller for DiskPressureController {
                 );
             }
             let _ = self
+                .agent
                 .messages
                 .send(Message::DiskPressure(should_drain))
                 .await;

@@ -1,4 +1,8 @@
-//! The checks of `maelctl doctor` that each node runs on itself.
+//! The checks of `maelctl doctor` that each node runs on itself. The submodules have those that
+//! run once for the cluster.
+
+pub(crate) mod cluster;
+pub(crate) mod dns;
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -12,18 +16,18 @@ use super::local::CLOCK_TOLERANCE_MS;
 use super::nodes::LocalNode;
 use crate::admin::api::{CheckKind, CheckResult, CheckState};
 use crate::base::disk::on_disk;
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
+use crate::daemon::agent::seeds::VolumeError;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::cluster::rpc::{Rpc, RpcResult};
 use crate::daemon::config::RuntimeChoice;
-use crate::daemon::volumes::moves::error::MoveError;
 use crate::model::alert::ProblemKind;
 use crate::model::units::round_bytes;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::volume::StagingMethod;
 
 /// Allows for several retransmissions of a lost packet.
-pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The growth of its volumes, in percent, for which a node without reflinks should have space.
 const GROWTH_PERCENT: u64 = 25;
@@ -31,13 +35,13 @@ const GROWTH_PERCENT: u64 = 25;
 /// The outcome of a check with its details and, unless it passed, a remedy.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Finding {
-    pub(crate) state: CheckState,
-    pub(crate) detail: String,
+    state: CheckState,
+    detail: String,
     remedy: Option<String>,
 }
 
 impl Finding {
-    pub(crate) fn ok(detail: impl Into<String>) -> Self {
+    fn ok(detail: impl Into<String>) -> Self {
         Self {
             state: CheckState::Ok,
             detail: detail.into(),
@@ -45,14 +49,14 @@ impl Finding {
         }
     }
 
-    pub(crate) fn skipped(detail: &str) -> Self {
+    fn skipped(detail: &str) -> Self {
         Self {
             state: CheckState::Skipped,
             ..Self::ok(detail)
         }
     }
 
-    pub(crate) fn failed(detail: impl Into<String>, remedy: &str) -> Self {
+    fn failed(detail: impl Into<String>, remedy: &str) -> Self {
         Self {
             state: CheckState::Failed,
             detail: detail.into(),
@@ -60,14 +64,14 @@ impl Finding {
         }
     }
 
-    pub(crate) fn unknown(detail: impl Into<String>, remedy: &str) -> Self {
+    fn unknown(detail: impl Into<String>, remedy: &str) -> Self {
         Self {
             state: CheckState::Unknown,
             ..Self::failed(detail, remedy)
         }
     }
 
-    pub(crate) fn about(self, check: CheckKind, subject: &str) -> CheckResult {
+    fn about(self, check: CheckKind, subject: &str) -> CheckResult {
         CheckResult {
             check,
             subject: subject.to_owned(),
@@ -89,9 +93,9 @@ impl Rpc for Diagnose {
     type State = LocalNode;
 
     async fn handle(self, node: Arc<LocalNode>) -> RpcResult<Self> {
-        let staging = timeout(PROBE_TIMEOUT, staging(&node.services));
+        let staging = timeout(PROBE_TIMEOUT, staging(&node.monitor.agent));
         let (udp, docker, disk, staging) = tokio::join!(
-            udp(&node.services.cluster),
+            udp(&node.monitor.context.cluster),
             docker(&node),
             disk(&node),
             staging
@@ -136,7 +140,7 @@ async fn udp(cluster: &Cluster) -> Finding {
 }
 
 async fn clock(node: &LocalNode) -> Finding {
-    if node.services.cluster.live_peers().is_empty() {
+    if node.monitor.context.cluster.live_peers().is_empty() {
         return Finding::skipped("no other node to compare clocks with");
     }
     let Some(skew) = node.monitor.clock_skew().await else {
@@ -206,18 +210,18 @@ async fn disk(node: &LocalNode) -> Finding {
 }
 
 /// Reports how volumes are staged for snapshots, and whether the space for their copies runs out.
-async fn staging(services: &Services) -> Result<Finding, MoveError> {
-    let copier = services.moves.copier()?;
+async fn staging(agent: &Agent) -> Result<Finding, VolumeError> {
+    let copier = agent.copier()?;
     if copier.staging_method().await? == StagingMethod::Reflink {
         return Ok(Finding::ok("volumes are cloned with reflinks"));
     }
     // The sizes come from the last snapshots, because measuring a large volume takes too long.
     let (mut bytes, mut unstaged) = (0, 0);
     {
-        let definitions = services.catalog.read();
+        let definitions = agent.context.catalog.read();
         for (volume, history) in definitions.snapshots.iter() {
             if let Some(status) = &history.status
-                && status.node == services.me.node
+                && status.node == agent.context.me.node
                 && definitions.wants_snapshots(volume)
             {
                 let is_staged = status.error.is_none() && history.current(status.epoch).is_some();

@@ -25,9 +25,9 @@ impl Monitor {
     /// Evaluates the components that have a minimum or an enabled event source, or are bound to a
     /// removed node. Nothing is expected of the others, and their definitions stay unparsed.
     pub(super) fn update_faults(&self) {
-        let removed = self.services.node_bindings.removed.borrow().clone();
+        let removed = self.context.catalog.removed.borrow().clone();
         let names: BTreeSet<ComponentName> = {
-            let definitions = self.catalog.read();
+            let definitions = self.context.catalog.read();
             let sources = definitions.sources.values().map(|entry| &entry.value);
             let targets = sources
                 .filter(|source| source.enabled)
@@ -37,7 +37,7 @@ impl Monitor {
             names.extend(targets.chain(definitions.kept()).cloned());
             names
         };
-        let now = self.clock.now();
+        let now = self.context.clock.now();
         let faults = names.into_iter().filter_map(|name| {
             let fault = self.fault(&name).filter(|fault| *fault != Fault::Stopped)?;
             let since = self.faults.lock().get(&name).map_or(now, |known| known.0);
@@ -49,7 +49,7 @@ impl Monitor {
 
     /// The faults that have outlasted the grace period, or were problems before a restart.
     pub(super) fn unavailable_components(&self) -> Vec<LocalProblem> {
-        let (faults, now) = (self.faults.lock().clone(), self.clock.mono());
+        let (faults, now) = (self.faults.lock().clone(), self.context.clock.mono());
         let kind = ProblemKind::Unavailable;
         let lasting = faults.into_iter().filter(|(name, (since, _))| {
             now.since(since.mono) >= GRACE_PERIOD || self.is_open(kind, name.as_str())
@@ -68,7 +68,9 @@ impl Monitor {
     }
 
     pub(super) fn definition(&self, name: &ComponentName) -> Option<Arc<Component>> {
-        Some(Arc::clone(&self.catalog.read().component(name)?.value))
+        Some(Arc::clone(
+            &self.context.catalog.read().component(name)?.value,
+        ))
     }
 
     /// Compares a component's desired and actual state.
@@ -93,7 +95,7 @@ impl Monitor {
     }
 
     pub(super) fn actual_state(&self, name: &ComponentName) -> ComponentState {
-        let (status, mut state) = (self.view.status(), ComponentState::default());
+        let (status, mut state) = (self.context.view.status(), ComponentState::default());
         for load in status
             .loads
             .get(name)
@@ -103,7 +105,7 @@ impl Monitor {
             let count = |state| {
                 load.instances
                     .iter()
-                    .filter(|one| one.state == state)
+                    .filter(|instance| instance.state == state)
                     .count() as u32
             };
             let frozen = count(InstanceState::Frozen);
@@ -117,7 +119,7 @@ impl Monitor {
     }
 
     fn placement_fault(&self, component: &Component) -> Option<Fault> {
-        let (placement, needs) = (self.view.placement(), needs(component));
+        let (placement, needs) = (self.context.view.placement(), needs(component));
         // The snapshot is empty until the first plan.
         placement.candidates().next()?;
         if placement.fits_anywhere(&needs) {
@@ -126,10 +128,17 @@ impl Monitor {
             return missing.filter(|all| !all.is_empty()).map(Fault::NoQuorum);
         }
         let node = match &component.home {
-            Some(binding) if self.catalog.removed.borrow().contains(&binding.node) => {
+            Some(binding)
+                if self
+                    .context
+                    .catalog
+                    .removed
+                    .borrow()
+                    .contains(&binding.node) =>
+            {
                 return Some(Fault::NodeRemoved(binding.name.clone()));
             }
-            Some(binding) => Some(self.cluster.name_or_id(binding.node)),
+            Some(binding) => Some(self.context.cluster.name_or_id(binding.node)),
             None => component.named_node().map(str::to_owned),
         };
         let down = node.and_then(|node| self.down_nodes().remove_entry(&node));
@@ -142,9 +151,15 @@ impl Monitor {
     /// Names the limit to raise for an overloaded component.
     pub(super) fn scaling_limit(&self, name: &str) -> Option<String> {
         let component = self.definition(&name.parse().ok()?)?;
-        let is_standalone = (self.catalog.read().projects.containing(&component.name)).is_none();
-        let (placement, needs) = (self.view.placement(), needs(&component));
-        let status = self.view.status();
+        let is_standalone = (self
+            .context
+            .catalog
+            .read()
+            .projects
+            .containing(&component.name))
+        .is_none();
+        let (placement, needs) = (self.context.view.placement(), needs(&component));
+        let status = self.context.view.status();
         let counts = status.nodes.keys().filter_map(|node| {
             let load = status.load(&component.name, *node);
             let count = load.map_or(0, |load| load.ready + load.starting);
@@ -160,15 +175,15 @@ impl Monitor {
 
     /// The nodes that are down or stopped, by name, each with the time since when.
     pub(super) fn down_nodes(&self) -> BTreeMap<String, (NodeId, Wall)> {
-        let members = self.cluster.members.load();
+        let members = self.context.cluster.members.load();
         let nodes = members.known.others.iter().chain(members.stopped.keys());
         let down = nodes.filter_map(|node| {
             let since = match members.all.iter().find(|member| member.peer.node == *node) {
                 Some(member) if member.state.is_live() => return None,
-                Some(member) => self.wall_of(member.since, self.clock.now().wall),
+                Some(member) => self.wall_of(member.since, self.context.clock.now().wall),
                 None => self.started,
             };
-            Some((self.cluster.name_or_id(*node), (*node, since)))
+            Some((self.context.cluster.name_or_id(*node), (*node, since)))
         });
         down.collect()
     }
@@ -186,7 +201,7 @@ impl Monitor {
         }
         // The services of a project call each other without `uses`.
         let declared = |name: &ComponentName| {
-            let definitions = self.catalog.read();
+            let definitions = self.context.catalog.read();
             if definitions.projects.containing(name).is_some() {
                 return definitions.depends_on(name);
             }

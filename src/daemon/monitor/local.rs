@@ -1,4 +1,4 @@
-//! Detects node-local problems: outages, queue backlogs, low disk space and clock
+//! Detects node-local problems: outages, queue backlogs, low disk space, fencing and clock
 //! skew. They are published in the node status.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +17,7 @@ use crate::base::time::{Mono, Now};
 use crate::daemon::agent::task::{Message, NodeInfoUpdate};
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
+use crate::model::volume_restore::BootGate;
 use crate::node::status::NodeInfo;
 use crate::observe::events::{Subject, TEXT_MAX};
 use crate::observe::health::OutageDetector;
@@ -163,14 +164,15 @@ impl Monitor {
     /// Passes the last second's request outcomes to the outage detectors, and advances the window of
     /// the path metrics.
     pub(super) fn observe_outcomes(&self) {
-        let (now, mut all) = (self.clock.now(), Vec::new());
-        self.catalog
+        let (now, mut all) = (self.context.clock.now(), Vec::new());
+        self.context
+            .catalog
             .endpoint_sets
             .for_each(|endpoints| all.push(Arc::clone(endpoints)));
         for endpoints in all {
             endpoints.paths.tick(now.mono);
             let (name, outcomes) = (&endpoints.component, endpoints.outcomes.take());
-            let exists = self.catalog.read().versions(name).is_some();
+            let exists = self.context.catalog.read().versions(name).is_some();
             let outages = &mut self.local.lock().outages;
             let mut detector = outages.remove(name).unwrap_or_default();
             detector.observe(outcomes, now);
@@ -186,9 +188,14 @@ impl Monitor {
         let outliers = self.outlier_problems();
         let fencing = self.fencing_problems();
         let mut local = self.local.lock();
-        let mut found = local.find(self.name.as_str(), queues, disks, self.clock.now());
+        let mut found = local.find(
+            self.context.name.as_str(),
+            queues,
+            disks,
+            self.context.clock.now(),
+        );
         for (name, detector) in &local.outages {
-            let problem = detector.problem(self.name.as_str());
+            let problem = detector.problem(self.context.name.as_str());
             found.extend(problem.map(|(kind, since, text)| LocalProblem {
                 kind,
                 subject: name.to_string(),
@@ -198,30 +205,32 @@ impl Monitor {
         }
         found.extend(fencing);
         found.extend(
-            self.services
-                .tcp_problems
+            self.tcp_problems
                 .lock()
                 .iter()
                 .map(|(source, reason)| LocalProblem {
                     kind: ProblemKind::Listener,
                     subject: source.to_string(),
                     since: Clock::wall(),
-                    text: format!("Node {}: {reason}.", self.name),
+                    text: format!("Node {}: {reason}.", self.context.name),
                 }),
         );
         found.extend(outliers);
-        self.catalog.endpoint_sets.for_each(|set| {
+        self.context.catalog.endpoint_sets.for_each(|set| {
             found.extend(set.failed_check.lock().as_ref().map(|reason| LocalProblem {
                 kind: ProblemKind::Unhealthy,
                 subject: set.component.to_string(),
                 since: Clock::wall(),
-                text: format!("An instance on node {} keeps running: {reason}.", self.name),
+                text: format!(
+                    "An instance on node {} keeps running: {reason}.",
+                    self.context.name
+                ),
             }));
         });
         // A source has one problem of a kind, however many of its queues have it.
         let mut keys = BTreeSet::new();
-        found.retain(|one| keys.insert((one.kind, one.subject.clone())));
-        let now = self.clock.mono();
+        found.retain(|problem| keys.insert((problem.kind, problem.subject.clone())));
+        let now = self.context.clock.mono();
         let is_refresh_due = now.since(local.reported_at) >= TEXT_REFRESH_INTERVAL;
         found.truncate(PROBLEMS_MAX);
         let mut opened = Vec::new();
@@ -246,7 +255,12 @@ impl Monitor {
             info.problems = problems
         }));
         // If the node task is too busy, the next call tries again.
-        if self.messages.try_send(Message::UpdateInfo(change)).is_ok() {
+        if self
+            .agent
+            .messages
+            .try_send(Message::UpdateInfo(change))
+            .is_ok()
+        {
             (local.reported, local.reported_at) = (found, now);
             opened.iter().for_each(|problem| self.log_outage(problem));
             opened.iter().for_each(|problem| self.log_fencing(problem));
@@ -255,16 +269,17 @@ impl Monitor {
 
     fn outlier_problems(&self) -> Vec<LocalProblem> {
         let mut outliers = Vec::new();
-        (self.catalog.endpoint_sets).for_each(|set| outliers.extend_from_slice(&set.outliers()));
+        (self.context.catalog.endpoint_sets)
+            .for_each(|set| outliers.extend_from_slice(&set.outliers()));
         let mut texts = BTreeMap::<ComponentName, Vec<String>>::new();
-        for one in outliers {
-            let node = self.cluster.name(one.node);
+        for outlier in outliers {
+            let node = self.context.cluster.name(outlier.node);
             let text = format!(
                 "Instance {} on node {node} has a much higher error rate than the other instances.",
-                one.instance
+                outlier.instance
             );
             texts
-                .entry(one.instance.component())
+                .entry(outlier.instance.component())
                 .or_default()
                 .push(text);
         }
@@ -283,7 +298,7 @@ impl Monitor {
                 Subject::Component(problem.subject.clone()),
                 problem.subject.parse().ok(),
             );
-            self.event_log.note(
+            self.context.event_log.note(
                 EventKind::Errors,
                 subject,
                 component.as_ref(),
@@ -292,9 +307,70 @@ impl Monitor {
         }
     }
 
+    /// Reports this node's closed boot gate and its diverged volume copies.
+    fn fencing_problems(&self) -> Vec<LocalProblem> {
+        let (me, node) = (self.context.view.me(), &self.context.name);
+        let problem = |kind, text| LocalProblem {
+            kind,
+            subject: node.to_string(),
+            since: Clock::wall(),
+            text,
+        };
+        let volumes = self
+            .context
+            .view
+            .status()
+            .nodes
+            .get(&me)
+            .map(|info| info.volumes.clone());
+        let (definitions, mut problems) = (self.context.catalog.read(), Vec::new());
+        if self.context.view.boot_gate() == BootGate::Fenced
+            && (definitions.node_bindings.by_node().contains_key(&me)
+                || !definitions.volume_claims.on(me).is_empty())
+        {
+            let text = format!(
+                "The node will not start components with volumes until it has synced with a majority of \
+                 nodes, because its volumes may have been restored elsewhere. Start the other nodes. \
+                 If they are permanently lost and no volume was restored, run `maelctl node unfence {node}`."
+            );
+            problems.push(problem(ProblemKind::Fenced, text));
+        }
+        let diverged = Vec::from_iter(volumes.into_iter().flatten().filter(|volume| {
+            let last = definitions.volume_moves.get(volume);
+            last.is_some_and(|last| last.diverged.contains(&me))
+        }));
+        if let Some(first) = diverged.first() {
+            let text = format!(
+                "This node's diverged copy of volume {} may contain writes missing from the volume \
+                 restored on another node. On this node, `docker volume inspect {first}` shows its \
+                 directory. Copy what you need, then delete it with `maelctl volume rm {first} --on {node}`.",
+                diverged.join(", ")
+            );
+            problems.push(problem(ProblemKind::DivergedVolume, text));
+        }
+        problems
+    }
+
+    /// Logs a newly opened problem if it concerns fencing.
+    fn log_fencing(&self, problem: &LocalProblem) {
+        if matches!(
+            problem.kind,
+            ProblemKind::Fenced | ProblemKind::DivergedVolume
+        ) {
+            tracing::warn!(kind = %problem.kind, detail = problem.text, "this node is fenced or its copy of a volume has diverged from the active copy");
+            let (subject, text) = (
+                Subject::Node(problem.subject.clone()),
+                problem.text.trim_end_matches('.'),
+            );
+            self.context
+                .event_log
+                .note(EventKind::Fenced, subject, None, text);
+        }
+    }
+
     /// The median clock offset from a few peers, or `None` if none responded.
     pub(crate) async fn clock_skew(&self) -> Option<i64> {
-        let members = self.cluster.members.load_full();
+        let members = self.context.cluster.members.load_full();
         let live = members.all.iter().filter(|member| member.state.is_live());
         let seen = live
             .map(|member| member.peer.node)
@@ -309,7 +385,7 @@ impl Monitor {
     /// Measures this node's clock offset from a peer, in milliseconds. Positive if ahead.
     async fn clock_offset(&self, node: NodeId) -> Option<i64> {
         let sent_at = Clock::wall().0;
-        let theirs = i64::try_from(self.cluster.call(node, &GetTime).await.ok()?.0).ok()?;
+        let theirs = i64::try_from(self.context.cluster.call(node, &GetTime).await.ok()?.0).ok()?;
         // Discard round trips of a second or more: this process may have stalled, which would
         // distort the offset.
         let took = Clock::wall()

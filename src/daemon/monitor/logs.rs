@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio_util::codec::{FramedRead, LinesCodec, LinesCodecError};
 
@@ -18,13 +17,12 @@ use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::NodeName;
 use crate::base::time::Mono;
-use crate::daemon::cluster::rpc::stream::StreamRequest;
+use crate::daemon::cluster::rpc::stream::{LogRequest, StreamRequest};
 use crate::gossip::Peer;
 use crate::model::terminal::sanitized;
 use crate::proxy::PeerStream;
 use crate::runtime::logs::{
-    FollowEvent, LINE_MAX, Line, LogFilter, LogKind, LogStore, LogSubscription, Search,
-    SearchResult, Stream,
+    FollowEvent, LINE_MAX, Line, LogKind, LogStore, LogSubscription, Search, SearchResult, Stream,
 };
 use crate::transport::{DataReader, Transport};
 
@@ -59,14 +57,6 @@ const TAIL_MIN: usize = LINE_MAX + LINE_MAX / 4;
 
 /// Write buffer size in bytes.
 const WRITE_BUFFER_SIZE: usize = 16 * 1024;
-
-/// Selects log lines of a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LogRequest {
-    pub(crate) selection: LogFilter,
-    /// Whether to continue with new lines as they are written.
-    pub(crate) follow: bool,
-}
 
 impl LogRequest {
     /// Returns the per-node byte budget when querying `nodes` nodes.

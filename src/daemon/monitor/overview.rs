@@ -80,11 +80,11 @@ impl Monitor {
     ) -> Overview {
         self.update_problems();
         let now = Clock::wall();
-        let problem = |one: &ProblemView| match one.until {
-            None => (one.key.clone(), one.clone()),
-            Some(_) => (format!("{}@{}", one.key, one.since), one.clone()),
+        let problem = |view: &ProblemView| match view.until {
+            None => (view.key.clone(), view.clone()),
+            Some(_) => (format!("{}@{}", view.key, view.since), view.clone()),
         };
-        let events = self.event_log.read(&Filter::default());
+        let events = self.context.event_log.read(&Filter::default());
         let events = events[events.len().saturating_sub(RECENT_EVENTS_MAX)..]
             .iter()
             .map(|record| {
@@ -95,11 +95,11 @@ impl Monitor {
                 (key, event_summary(record))
             });
         let problems = self.problems.borrow().iter().map(problem).collect();
-        let old_key_expiry = self.catalog.cluster_key.keyring.borrow().deadline();
+        let old_key_expiry = self.context.catalog.cluster_key.keyring.borrow().deadline();
         let mut overview = Overview {
             at: now.0,
             rotating: old_key_expiry.is_some(),
-            node: self.node_name(self.cluster.me),
+            node: self.node_name(self.context.cluster.me),
             nodes: self.node_summaries(samples, now),
             rates: recent_rates(samples, MetricsWindow::TenSeconds),
             problems,
@@ -114,10 +114,10 @@ impl Monitor {
                 .add(queue.clone());
         }
         self.add_components(&mut overview, samples, now);
-        let volumes = status::statuses(&self.services).into_iter();
+        let volumes = status::statuses(&self.context).into_iter();
         overview.volumes = volumes
-            .filter(|one| one.is_enabled)
-            .map(|one| (one.name, one.backed_up_at.is_some()))
+            .filter(|volume| volume.is_enabled)
+            .map(|volume| (volume.name, volume.backed_up_at.is_some()))
             .collect();
         restrict(&mut overview, &is_visible);
         for (name, summary) in &mut overview.components {
@@ -127,7 +127,10 @@ impl Monitor {
                 None | Some(Fault::Stopped | Fault::BelowMinimum { actual: 1.., .. })
             );
         }
-        let open = overview.problems.values().filter(|one| one.until.is_none());
+        let open = overview
+            .problems
+            .values()
+            .filter(|view| view.until.is_none());
         overview.health = match (open.count(), recent_errors(&overview)) {
             // A problem opens only once failures have lasted, but "healthy" would be wrong until then.
             (0, Some(summary)) => HealthView {
@@ -145,8 +148,8 @@ impl Monitor {
         overview: &Overview,
         is_visible: impl Fn(&str) -> bool,
     ) -> Option<String> {
-        let (me, now) = (&overview.node, self.clock.now());
-        if self.cluster.members.load().known.is_joining {
+        let (me, now) = (&overview.node, self.context.clock.now());
+        if self.context.cluster.members.load().known.is_joining {
             return Some(format!("node {me} has not joined a cluster yet"));
         }
         let silent = overview
@@ -157,7 +160,7 @@ impl Monitor {
         if !silent.is_empty() {
             return Some(format!("no response from node {}", silent.join(", ")));
         }
-        if overview.nodes.len() > 1 && self.view.current_since(now).is_none() {
+        if overview.nodes.len() > 1 && self.context.view.current_since(now).is_none() {
             return Some(format!("node {me} is synchronizing with its peers"));
         }
         let faults = self.faults.lock();
@@ -168,22 +171,22 @@ impl Monitor {
     }
 
     fn node_name(&self, node: NodeId) -> String {
-        if self.cluster.is_name_reused(node) {
+        if self.context.cluster.is_name_reused(node) {
             return node.to_string();
         }
-        let status = self.view.status();
+        let status = self.context.view.status();
         let name = status
             .nodes
             .contains_key(&node)
             .then(|| status.node_name(node));
-        name.unwrap_or_else(|| self.cluster.name(node))
+        name.unwrap_or_else(|| self.context.cluster.name(node))
     }
 
     /// Converts a past monotonic time to wall time, truncated to seconds.
     pub(super) fn wall_of(&self, moment: Mono, now: Wall) -> Wall {
         let time = now
             .0
-            .saturating_sub(millis(self.clock.mono().since(moment)));
+            .saturating_sub(millis(self.context.clock.mono().since(moment)));
         Wall(time - time % 1000)
     }
 
@@ -192,7 +195,7 @@ impl Monitor {
         samples: &BTreeMap<NodeId, NodeSample>,
         now: Wall,
     ) -> BTreeMap<String, NodeSummary> {
-        let members = self.cluster.members.load();
+        let members = self.context.cluster.members.load();
         // Nodes known before the restart but not seen since are reported as down.
         let known = members
             .known
@@ -203,11 +206,13 @@ impl Monitor {
             .stopped
             .keys()
             .map(|node| (*node, (MemberState::Left, self.started)));
-        let seen = members
-            .all
-            .iter()
-            .map(|one| (one.peer.node, (one.state, self.wall_of(one.since, now))));
-        let me = (self.cluster.me, (MemberState::Alive, self.started));
+        let seen = members.all.iter().map(|member| {
+            (
+                member.peer.node,
+                (member.state, self.wall_of(member.since, now)),
+            )
+        });
+        let me = (self.context.cluster.me, (MemberState::Alive, self.started));
         let mut nodes = Vec::from_iter(BTreeMap::from_iter(
             known.chain(stopped).chain(seen).chain([me]),
         ));
@@ -215,10 +220,10 @@ impl Monitor {
         nodes.sort_by_key(|(_, (state, _))| state.is_live());
         let summary = |(node, (state, since)): (NodeId, (MemberState, Wall))| {
             let sample = samples.get(&node).filter(|_| state.is_live());
-            let rtt = sample.and_then(|_| self.cluster.transport.rtt(node));
+            let rtt = sample.and_then(|_| self.context.cluster.transport.rtt(node));
             let summary = NodeSummary {
                 state,
-                mode: self.catalog.node_mode(node),
+                mode: self.context.catalog.node_mode(node),
                 since: since.0,
                 answered: sample.is_some(),
                 version: sample.map(|sample| sample.version.clone()),
@@ -243,7 +248,7 @@ impl Monitor {
         now: Wall,
     ) {
         let (loads, names) = {
-            let status = self.view.status();
+            let status = self.context.view.status();
             let names = status
                 .nodes
                 .keys()
@@ -251,10 +256,10 @@ impl Monitor {
             (status.loads.clone(), BTreeMap::from_iter(names))
         };
         let mut summaries = self.summaries.lock();
-        let definitions = self.catalog.read();
+        let definitions = self.context.catalog.read();
         let schedules = summaries.schedules(&definitions, now).iter();
         overview.schedules = schedules
-            .map(|(name, one)| (name.to_string(), one.summary.clone()))
+            .map(|(name, schedule)| (name.to_string(), schedule.summary.clone()))
             .collect();
         for (name, project) in &*definitions.projects {
             let summary = ProjectSummary {
@@ -319,7 +324,10 @@ impl Monitor {
 /// Describes a component that has just failed most of its requests.
 fn recent_errors(overview: &Overview) -> Option<String> {
     let (name, rates) = overview.rates.iter().find(|(name, rates)| {
-        let is_stopped = overview.components.get(*name).is_none_or(|one| one.stopped);
+        let is_stopped = overview
+            .components
+            .get(*name)
+            .is_none_or(|component| component.stopped);
         !is_stopped && rates.errors >= ERROR_RATE_MIN.max(rates.requests / 2.0)
     })?;
     let percent = rates.errors / rates.requests * 100.0;
@@ -335,25 +343,29 @@ fn restrict(overview: &mut Overview, is_visible: &impl Fn(&str) -> bool) {
     overview.rates.retain(|name, _| is_visible(name));
     overview
         .instances
-        .retain(|_, one| is_visible(&one.component));
+        .retain(|_, instance| is_visible(&instance.component));
     overview
         .schedules
-        .retain(|_, one| is_visible(&one.component));
-    overview.queues.retain(|_, one| is_visible(&one.component));
+        .retain(|_, schedule| is_visible(&schedule.component));
+    overview
+        .queues
+        .retain(|_, queue| is_visible(&queue.component));
     overview
         .problems
-        .retain(|_, one| concerns(one.component.as_deref()));
+        .retain(|_, problem| concerns(problem.component.as_deref()));
     if concerns(None) {
-        overview.problems.retain(|_, one| one.down_node.is_none());
+        overview
+            .problems
+            .retain(|_, problem| problem.down_node.is_none());
     } else {
         // `is_visible` takes component names, and a project can be named like a foreign component.
         let components = overview.components.values();
-        let own = BTreeSet::from_iter(components.filter_map(|one| one.project.as_ref()));
+        let own = BTreeSet::from_iter(components.filter_map(|summary| summary.project.as_ref()));
         overview.projects.retain(|name, _| own.contains(name));
     }
     overview
         .events
-        .retain(|_, one| concerns(one.component.as_deref()));
+        .retain(|_, event| concerns(event.component.as_deref()));
 }
 
 /// A short label for a trigger: its address, schedule or queue.

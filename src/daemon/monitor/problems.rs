@@ -62,7 +62,7 @@ impl Monitor {
     /// Recomputes the open problems and marks the rest as resolved.
     pub(super) fn update_problems(&self) {
         let now = Clock::wall();
-        let events = self.event_log.read(&Filter {
+        let events = self.context.event_log.read(&Filter {
             since: Some(Wall(now.0.saturating_sub(millis(EVENT_LOOKBACK)))),
             ..Filter::default()
         });
@@ -77,7 +77,9 @@ impl Monitor {
         found.extend(self.failed_starts());
         found.extend(self.unavailable_components());
         found.extend(recent_failures(&events, now));
-        found.retain(|one| one.kind != ProblemKind::Crash || !self.is_on_trial(&one.subject));
+        found.retain(|problem| {
+            problem.kind != ProblemKind::Crash || !self.is_on_trial(&problem.subject)
+        });
         found.extend(self.offsite_problem(now));
         found.extend(self.schedule_problems(now));
         found.extend(self.dead_letters());
@@ -85,21 +87,21 @@ impl Monitor {
         found.extend(self.certificate_problems(now));
         let is_informed = now.since(self.started) >= STARTUP_GRACE_PERIOD || now < self.started;
         found.extend(self.dead_nodes(now, is_informed));
-        let volumes = status::statuses(&self.services);
+        let volumes = status::statuses(&self.context);
         found.extend(volumes.iter().filter_map(|volume| volume.problem(now)));
         // The first problem with a given key wins.
         let mut open: BTreeMap<String, LocalProblem> = BTreeMap::new();
-        for one in found {
-            open.entry(format!("{}/{}", one.kind, one.subject))
-                .or_insert(one);
+        for problem in found {
+            open.entry(format!("{}/{}", problem.kind, problem.subject))
+                .or_insert(problem);
         }
-        let views = open.values().map(|one| self.diagnose(one, &open));
+        let views = open.values().map(|problem| self.diagnose(problem, &open));
         let mut views = BTreeMap::from_iter(views.map(|view| (view.key.clone(), view)));
         self.attribute_to_nodes(&mut views, now);
-        let needs_force = takeover::is_degraded_pair(&self.services);
-        for (view, one) in views.values_mut().zip(open.values()) {
+        let needs_force = takeover::is_degraded_pair(&self.context);
+        for (view, problem) in views.values_mut().zip(open.values()) {
             let (recovery, command) =
-                status::recovery(&self.lost_volumes(one, &volumes), now, needs_force);
+                status::recovery(&self.lost_volumes(problem, &volumes), now, needs_force);
             view.text.push_str(&recovery);
             if let Some(command) = command {
                 let purpose = "restore volumes on another node (loses writes since the snapshot)";
@@ -123,14 +125,14 @@ impl Monitor {
         }
         all.extend(views.into_values());
         self.add_failed_rollouts(&mut all, &events);
-        all.sort_by_key(|one| std::cmp::Reverse(one.until.unwrap_or(u64::MAX)));
-        let open_count = all.iter().filter(|one| one.until.is_none()).count();
+        all.sort_by_key(|view| std::cmp::Reverse(view.until.unwrap_or(u64::MAX)));
+        let open_count = all.iter().filter(|view| view.until.is_none()).count();
         all.truncate(open_count + RESOLVED_MAX);
         // Expire resolved problems relative to the latest resolution time instead of the current
         // time, because the clock may be wrong.
-        let newest = all.iter().find_map(|one| one.until).unwrap_or_default();
-        all.retain(|one| {
-            one.until
+        let newest = all.iter().find_map(|view| view.until).unwrap_or_default();
+        all.retain(|view| {
+            view.until
                 .is_none_or(|until| Wall(newest).since(Wall(until)) < RESOLVED_RETENTION)
         });
         if **self.problems.borrow() != all {
@@ -150,7 +152,7 @@ impl Monitor {
         };
         let is_lost = |volume: &&VolumeStatus| match (problem.kind, volume.outage) {
             (ProblemKind::Node, Some(NodeOutage::Down)) => {
-                self.cluster.name_or_id(volume.node) == problem.subject
+                self.context.cluster.name_or_id(volume.node) == problem.subject
             }
             (ProblemKind::Unavailable, Some(_)) => bound_node() == Some(volume.node),
             _ => false,
@@ -162,13 +164,13 @@ impl Monitor {
         let problems = self.problems.borrow();
         problems
             .iter()
-            .any(|one| one.until.is_none() && one.kind == kind && one.subject == subject)
+            .any(|view| view.until.is_none() && view.kind == kind && view.subject == subject)
     }
 
     /// Whether a problem may have vanished only because the node that reported it has restarted or
     /// died. Detecting it again takes time, during which the cluster must not appear healthy.
     fn may_be_redetected(&self, problem: &ProblemView, now: Wall) -> bool {
-        let members = self.cluster.members.load();
+        let members = self.context.cluster.members.load();
         let changes = members
             .all
             .iter()
@@ -186,11 +188,11 @@ impl Monitor {
             let is_open = |key: &String| {
                 saved
                     .iter()
-                    .any(|one| one.until.is_none() && one.key == *key)
+                    .any(|view| view.until.is_none() && view.key == *key)
             };
             let new: Vec<ProblemView> = known
                 .iter()
-                .filter(|one| !is_open(&one.key))
+                .filter(|view| !is_open(&view.key))
                 .cloned()
                 .collect();
             saved.extend(new);
@@ -200,18 +202,18 @@ impl Monitor {
 
     /// The node-local problems reported by all nodes, oldest first.
     fn reported_problems(&self) -> Vec<LocalProblem> {
-        let status = self.view.status();
+        let status = self.context.view.status();
         let mut all: Vec<LocalProblem> = status
             .nodes
             .values()
             .flat_map(|info| info.problems.clone())
             .collect();
-        all.sort_by_key(|one| one.since);
+        all.sort_by_key(|problem| problem.since);
         all
     }
 
     fn failed_starts(&self) -> Vec<LocalProblem> {
-        let status = self.view.status();
+        let status = self.context.view.status();
         let loads = status
             .loads
             .iter()
@@ -237,8 +239,8 @@ impl Monitor {
     /// rollout fails, which is reported instead.
     fn is_on_trial(&self, component: &str) -> bool {
         component.parse().is_ok_and(|name| {
-            let revision = revisions::current_revision(&self.catalog.read(), &name);
-            revision.is_some_and(|one| one.number > 1 && one.is_pending())
+            let revision = revisions::current_revision(&self.context.catalog.read(), &name);
+            revision.is_some_and(|revision| revision.number > 1 && revision.is_pending())
                 && self.actual_state(&name).available > 0
         })
     }
@@ -256,10 +258,10 @@ impl Monitor {
             if let Some(initial) = text.get_mut(..1) {
                 initial.make_ascii_uppercase();
             }
-            let known = all.iter_mut().find(|one| {
-                one.kind == ProblemKind::Rollback
-                    && one.subject == *component
-                    && one.since.abs_diff(entry.at.0) < millis(SAME_ROLLOUT)
+            let known = all.iter_mut().find(|view| {
+                view.kind == ProblemKind::Rollback
+                    && view.subject == *component
+                    && view.since.abs_diff(entry.at.0) < millis(SAME_ROLLOUT)
             });
             match known {
                 Some(known) => known.text = text,
@@ -273,7 +275,9 @@ impl Monitor {
 
     fn schedule_problems(&self, now: Wall) -> Vec<LocalProblem> {
         let mut summaries = self.summaries.lock();
-        let schedules = summaries.schedules(&self.catalog.read(), now).iter();
+        let schedules = summaries
+            .schedules(&self.context.catalog.read(), now)
+            .iter();
         let problems = schedules.filter_map(|(name, schedule)| {
             let (kind, since, text) = schedule.problem.as_ref()?;
             let has_started = *since <= now || *kind == ProblemKind::FailedRun;
@@ -284,7 +288,7 @@ impl Monitor {
 
     fn lost_uploads(&self, now: Wall) -> Vec<LocalProblem> {
         let text = "No new instance can start. Start a node that has the upload, or deploy again.";
-        let lost = self.services.blobs.lost.lock();
+        let lost = self.agent.blobs.lost.lock();
         let lasting = (lost.iter()).filter(|(_, since)| now.since(**since) >= GRACE_PERIOD);
         let kind = ProblemKind::LostUpload;
         let problems =
@@ -294,7 +298,7 @@ impl Monitor {
 
     /// The embedded queues that have dead letters.
     fn dead_letters(&self) -> Vec<LocalProblem> {
-        let rows = &self.catalog.read().queued_events;
+        let rows = &self.context.catalog.read().queued_events;
         let problems = rows.dead_letters().filter_map(|(name, (count, _))| {
             let oldest = rows.list(name, EventState::Dead).next()?;
             let text = format!(
@@ -308,12 +312,12 @@ impl Monitor {
     }
 
     fn offsite_problem(&self, now: Wall) -> Option<LocalProblem> {
-        let (since, text) = offsite::status::problem(&self.catalog.read(), now)?;
+        let (since, text) = offsite::status::problem(&self.context.catalog.read(), now)?;
         Some(problem(ProblemKind::Offsite, "offsite", since, text))
     }
 
     fn certificate_problems(&self, now: Wall) -> Vec<LocalProblem> {
-        let definitions = self.catalog.read();
+        let definitions = self.context.catalog.read();
         let problems = definitions
             .certificates
             .0
@@ -328,7 +332,7 @@ impl Monitor {
     /// Reports nodes that are down, or have been stopped for longer than a restart takes. With
     /// `is_informed`, includes nodes not seen since startup.
     fn dead_nodes(&self, now: Wall, is_informed: bool) -> Vec<LocalProblem> {
-        let members = self.cluster.members.load();
+        let members = self.context.cluster.members.load();
         let dead = self.down_nodes().into_iter().filter_map(|(name, (node, since))| {
             let (is_due, text) = if members.stopped.contains_key(&node) {
                 let is_due =
@@ -343,10 +347,10 @@ impl Monitor {
                     "The node's instances are rescheduled to other nodes, except those that are pinned to it by a volume of theirs or of their project.",
                 )
             };
-            let text = if self.cluster.is_name_reused(node) {
+            let text = if self.context.cluster.is_name_reused(node) {
                 format!(
                     "Another node now uses the name {}. {text}",
-                    self.cluster.name(node)
+                    self.context.cluster.name(node)
                 )
             } else {
                 text.to_owned()
@@ -364,13 +368,14 @@ impl Monitor {
             "queue" => (problem.subject.strip_suffix(QUEUE_SUFFIX)).map(str::to_owned),
             "component" => Some(problem.subject.clone()),
             "volume" => self
+                .context
                 .catalog
                 .read()
                 .users(&problem.subject)
                 .first()
                 .map(ToString::to_string),
             "source" => problem.subject.parse().ok().and_then(|name| {
-                let definitions = self.catalog.read();
+                let definitions = self.context.catalog.read();
                 Some(definitions.sources.get(&name)?.value.component.to_string())
             }),
             _ => None,
@@ -379,15 +384,19 @@ impl Monitor {
 
     /// Describes a problem, starting with its cause if that is a node or a declared dependency.
     /// `open` holds all open problems by key.
-    fn diagnose(&self, one: &LocalProblem, open: &BTreeMap<String, LocalProblem>) -> ProblemView {
-        let mut view = self.problem_view(one);
-        if one.kind == ProblemKind::Overloaded
-            && let Some(limit) = self.scaling_limit(&one.subject)
+    fn diagnose(
+        &self,
+        problem: &LocalProblem,
+        open: &BTreeMap<String, LocalProblem>,
+    ) -> ProblemView {
+        let mut view = self.problem_view(problem);
+        if problem.kind == ProblemKind::Overloaded
+            && let Some(limit) = self.scaling_limit(&problem.subject)
         {
             view.text = format!("{limit} {}", view.text);
         }
         let component = view.component.as_ref().and_then(|name| name.parse().ok());
-        let Some(component) = component.filter(|_| one.kind != ProblemKind::Snapshot) else {
+        let Some(component) = component.filter(|_| problem.kind != ProblemKind::Snapshot) else {
             return view;
         };
         match self.root_cause(&component, open) {
@@ -444,9 +453,9 @@ impl Monitor {
 
     /// The release that a component runs, if there is an earlier one to go back to.
     fn last_release(&self, name: &ComponentName) -> Option<ReleaseSummary> {
-        let definitions = self.catalog.read();
+        let definitions = self.context.catalog.read();
         if let Some((project, row)) = definitions.projects.containing(name) {
-            let release = row.current().filter(|one| one.parent.is_some())?;
+            let release = row.current().filter(|release| release.parent.is_some())?;
             return Some(ReleaseSummary {
                 name: format!("release {} of project {project}", release.number),
                 at: release.began.0,
@@ -503,7 +512,7 @@ fn recent_failures(events: &[&EventRecord], now: Wall) -> Vec<LocalProblem> {
             EventKind::Put | EventKind::Removed | EventKind::RolledBack
         );
         if is_change && matches!(entry.subject, Subject::Component(_)) {
-            found.retain(|one| one.subject != *component);
+            found.retain(|problem| problem.subject != *component);
             unhealthy.remove(component.as_str());
         }
         let (kind, since, text) = if entry.what == EventKind::Crashed {

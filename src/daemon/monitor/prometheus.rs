@@ -8,6 +8,11 @@ use std::fmt::{Display, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
+use axum::extract::State;
+use axum::response::IntoResponse;
+use axum::routing::get;
+use http::header::CONTENT_TYPE;
 use strum::VariantArray as _;
 
 use super::Monitor;
@@ -66,7 +71,7 @@ fn seconds(micros: u64) -> f64 {
 
 impl Monitor {
     /// Takes a fresh sample and renders all metrics.
-    pub(crate) async fn render_prometheus(&self) -> String {
+    async fn render_prometheus(&self) -> String {
         self.measure().await;
         let mut text = TextEncoder::default();
         self.write_components(&mut text);
@@ -182,10 +187,10 @@ impl Monitor {
         for &kind in ProblemKind::VARIANTS {
             let open = problems
                 .iter()
-                .filter(|one| one.kind == kind && one.until.is_none());
+                .filter(|problem| problem.kind == kind && problem.until.is_none());
             text.sample(format_args!("{{kind=\"{kind}\"}}"), open.count());
         }
-        let members = self.cluster.members.load();
+        let members = self.context.cluster.members.load();
         let alive = members
             .all
             .iter()
@@ -207,7 +212,7 @@ impl Monitor {
             .map(|(name, ..)| name.clone())
             .collect();
         let mut summaries = self.summaries.lock();
-        let definitions = self.catalog.read();
+        let definitions = self.context.catalog.read();
         text.metric(
             "maelstrom_revision",
             "Increases with each rollout, by `component` (cluster-wide).",
@@ -232,7 +237,7 @@ impl Monitor {
     }
 
     fn write_volumes(&self, text: &mut TextEncoder) {
-        let (volumes, now) = (status::statuses(&self.services), Clock::wall());
+        let (volumes, now) = (status::statuses(&self.context), Clock::wall());
         text.metric(
             "maelstrom_volume_size_bytes",
             "Disk usage at the last snapshot attempt, by `volume` (cluster-wide).",
@@ -293,7 +298,7 @@ impl Monitor {
     fn write_node(&self, text: &mut TextEncoder) {
         let labels = format!(
             "{{node=\"{}\",version=\"{}\"}}",
-            self.name,
+            self.context.name,
             env!("CARGO_PKG_VERSION")
         );
         text.metric(
@@ -331,4 +336,16 @@ impl Monitor {
             .sample("", kibibytes * 1024);
         }
     }
+}
+
+/// The scrape endpoint.
+pub(crate) fn router(monitor: Arc<Monitor>) -> Router {
+    Router::new()
+        .route("/metrics", get(scrape))
+        .with_state(monitor)
+}
+
+async fn scrape(State(monitor): State<Arc<Monitor>>) -> impl IntoResponse {
+    let headers = [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    (headers, monitor.render_prometheus().await)
 }

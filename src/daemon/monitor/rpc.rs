@@ -1,4 +1,4 @@
-//! RPCs for metrics, events and clock checks.
+//! RPCs for metrics and clock checks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,11 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Monitor, NodeSample};
 use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, NodeId};
+use crate::base::id::ComponentName;
 use crate::base::time::Wall;
 use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::daemon::context::event_log::EventLog;
-use crate::observe::events::EventBlock;
 use crate::observe::metrics::blocks::MetricsRange;
 use crate::observe::metrics::paths::PathSummary;
 use crate::observe::metrics::{MetricCounters, MetricsWindow};
@@ -72,22 +70,5 @@ impl Rpc for GetTime {
 
     async fn handle(self, _: Arc<()>) -> RpcResult<Self> {
         Ok(Clock::wall())
-    }
-}
-
-/// Returns event log entries that their origin no longer publishes: entries of departed nodes, of
-/// earlier incarnations, and of the calling node, whose ID is the argument.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct GetPastEvents(pub(crate) NodeId);
-
-impl Rpc for GetPastEvents {
-    const METHOD: &'static str = "get_past_events";
-    /// The timeout allows for the many round trips needed to transfer a few hundred kilobytes.
-    const TIMEOUT: Duration = Duration::from_secs(2);
-    type Response = Vec<(NodeId, EventBlock)>;
-    type State = EventLog;
-
-    async fn handle(self, log: Arc<EventLog>) -> RpcResult<Self> {
-        Ok(log.past(self.0))
     }
 }

@@ -73,7 +73,7 @@ impl SummaryCache {
                 current: definitions.fingerprint(component),
                 numbers: all
                     .iter()
-                    .map(|one| (one.fingerprint.clone(), one.number))
+                    .map(|revision| (revision.fingerprint.clone(), revision.number))
                     .collect(),
             };
             self.revisions.insert(name.clone(), known);

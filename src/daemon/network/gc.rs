@@ -6,19 +6,16 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::base::id::NodeId;
-use crate::daemon::agent::Services;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
-use crate::registry::catalog::Catalog;
 use crate::runtime::docker::{NetworkOwner, ProjectNetworks};
 
 /// Minimum time between two passes, which bounds the load on Docker while definitions change.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct NetworkController {
-    me: NodeId,
+    context: Arc<Context>,
     networks: ProjectNetworks,
-    catalog: Arc<Catalog>,
     changes: watch::Receiver<u64>,
     /// Whether an unneeded network is left, usually because its containers are still stopping.
     is_pending: bool,
@@ -26,27 +23,27 @@ pub(crate) struct NetworkController {
 
 impl NetworkController {
     /// `None` if the runtime has no networks.
-    pub(crate) fn new(services: &Services) -> Option<Self> {
+    pub(crate) fn new(context: &Arc<Context>) -> Option<Self> {
         Some(Self {
-            me: services.me.node,
-            networks: services.runtime.networks()?,
-            catalog: Arc::clone(&services.catalog),
-            changes: services.catalog.changes(),
+            context: Arc::clone(context),
+            networks: context.runtime.networks()?,
+            changes: context.catalog.changes(),
             is_pending: false,
         })
     }
 
     /// A network outlives its containers, so that its services keep their addresses.
     fn is_needed(&self, owner: &NetworkOwner) -> bool {
-        if owner.node != self.me {
+        let (me, catalog) = (self.context.me.node, &self.context.catalog);
+        if owner.node != me {
             // Nodes can share an engine.
-            return !self.catalog.removed.borrow().contains(&owner.node);
+            return !catalog.removed.borrow().contains(&owner.node);
         }
-        let members = self.catalog.read().direct_services(&owner.project);
-        members.iter().any(|one| {
-            one.home.as_ref().is_none_or(|home| home.node == self.me)
-                && !one.overrides.is_stopped
-                && NetworkOwner::all_of(one, self.me).contains(owner)
+        let members = catalog.read().direct_services(&owner.project);
+        members.iter().any(|member| {
+            member.home.as_ref().is_none_or(|home| home.node == me)
+                && !member.overrides.is_stopped
+                && NetworkOwner::all_of(member, me).contains(owner)
         })
     }
 }

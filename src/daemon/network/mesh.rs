@@ -33,12 +33,12 @@ use crate::base::clock::Clock;
 use crate::base::connections::{Connections, Limits, Server};
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::{tcp_peer, workers};
-use crate::daemon::agent::Services;
-use crate::daemon::sources::lambda;
+use crate::daemon::agent::Agent;
 use crate::model::component::Kind;
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::ingress::{self, MeshRoute};
 use crate::proxy::{ConnectionInfo, Scheme, tcp};
+use crate::registry::access::Caller;
 use crate::runtime::mesh_names::{CALL_PORT, MeshNames};
 
 /// Maximum open mesh connections per node; further ones wait in the listen backlog. Each uses two
@@ -63,7 +63,7 @@ pub(crate) struct MeshServer {
 
 #[derive(Debug)]
 struct MeshState {
-    services: Arc<Services>,
+    agent: Arc<Agent>,
     /// The main runtime. Accepted sockets move to it, because a caller's thread ends with its instance.
     runtime: Handle,
     invoke_api: Router,
@@ -98,7 +98,7 @@ struct MeshClient {
 }
 
 impl MeshServer {
-    pub(crate) fn start(services: Arc<Services>, invoke_api: Router, drain: Duration) -> Self {
+    pub(crate) fn start(agent: Arc<Agent>, invoke_api: Router, drain: Duration) -> Self {
         let (options, stop) = (ingress::Options::default(), CancellationToken::new());
         let limits = Limits {
             name: "mesh server",
@@ -108,7 +108,7 @@ impl MeshServer {
         };
         let requests = Connections::data_plane(limits, stop.clone());
         let shared = Arc::new(MeshState {
-            services,
+            agent,
             runtime: Handle::current(),
             invoke_api,
             options,
@@ -150,7 +150,7 @@ impl MeshServer {
 impl MeshState {
     /// Spawns a thread for each instance that uses service names, including adopted instances.
     async fn find(self: &Arc<Self>) {
-        let Some(files) = self.services.runtime.files() else {
+        let Some(files) = self.agent.context.runtime.files() else {
             return;
         };
         let mut known: BTreeMap<InstanceId, JoinHandle<()>> = BTreeMap::new();
@@ -227,9 +227,9 @@ impl MeshState {
             let identity = if checks_user
                 && !tcp_peer::user_of(client, local).is_ok_and(|user| trusted.contains(&user))
             {
-                lambda::Caller::OtherUser
+                Caller::OtherUser
             } else {
-                lambda::Caller::Instance(caller.id.component())
+                Caller::Instance(caller.id.component())
             };
             self.serve(
                 stream,
@@ -248,7 +248,7 @@ impl MeshState {
         stream: TcpStream,
         connection_info: ConnectionInfo,
         caller: &InstanceId,
-        identity: lambda::Caller,
+        identity: Caller,
         target: &MeshDestination,
         permit: [OwnedSemaphorePermit; 2],
     ) {
@@ -265,7 +265,7 @@ impl MeshState {
                 drop(permit);
             });
         };
-        let Some(live) = self.services.catalog.live(callee) else {
+        let Some(live) = self.agent.context.catalog.live(callee) else {
             let failure = format!("component {callee} does not exist");
             return self.failed(&stream, connection_info.local, caller, &failure);
         };
@@ -284,10 +284,10 @@ impl MeshState {
                 caller: caller.component(),
                 callee: callee.clone(),
                 instance,
-                components: Arc::clone(&self.services.catalog) as Arc<_>,
+                components: Arc::clone(&self.agent.context.catalog) as Arc<_>,
             };
             return self.requests.serve(async move {
-                let forwarder = Arc::clone(&this.services.forwarder);
+                let forwarder = Arc::clone(&this.agent.forwarder);
                 (call.serve(
                     stream,
                     connection_info,
@@ -302,7 +302,7 @@ impl MeshState {
         let caller = caller.clone();
         workers::spawn("call", async move {
             let result = super::proxy_connection(
-                &this.services.forwarder,
+                &this.agent.forwarder,
                 stream,
                 live,
                 port,
@@ -328,7 +328,7 @@ impl MeshState {
     }
 
     fn note(&self, caller: &InstanceId, text: String) {
-        self.services.logs.system(Clock::wall(), caller, text);
+        self.agent.logs.system(Clock::wall(), caller, text);
     }
 }
 

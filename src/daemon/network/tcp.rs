@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use ppp::{v1, v2};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -15,8 +16,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::listeners::SourcePorts;
 use super::{accept, proxy_connection};
+use crate::base::id::SourceName;
 use crate::base::{telemetry, workers};
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
 use crate::model::Source;
 use crate::model::event_kind::EventKind;
 use crate::model::source::{ProxyProtocol, Tcp, Trigger};
@@ -31,12 +33,20 @@ const CONNECTIONS_MAX: usize = 10_000;
 /// Retry interval for ports that failed to bind.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The TCP sources whose port this node cannot bind, each with the reason.
+pub(crate) type BindErrors = Mutex<BTreeMap<SourceName, String>>;
+
 /// Reconciles listeners with the configured TCP sources until `stop` is cancelled.
-pub(crate) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: CancellationToken) {
-    let mut changes = services.catalog.changes();
+pub(crate) async fn serve(
+    agent: Arc<Agent>,
+    ports: SourcePorts,
+    errors: Arc<BindErrors>,
+    stop: CancellationToken,
+) {
+    let mut changes = agent.context.catalog.changes();
     let mut serving: BTreeMap<u16, (Arc<Source>, DropGuard)> = BTreeMap::new();
     loop {
-        let wanted = services.catalog.read().sources.tcp();
+        let wanted = agent.context.catalog.read().sources.tcp();
         serving.retain(|port, (source, _)| wanted.get(port) == Some(source));
         ports.retain(|port| wanted.contains_key(&port));
         let mut problems = BTreeMap::new();
@@ -48,7 +58,7 @@ pub(crate) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: Can
                 Ok(socket) => {
                     let cancel = stop.child_token();
                     serving.insert(port, (Arc::clone(&source), cancel.clone().drop_guard()));
-                    let listen = listen(Arc::clone(&services), socket, source);
+                    let listen = listen(Arc::clone(&agent), socket, source);
                     telemetry::spawn_supervised(
                         "tcp source",
                         cancel.run_until_cancelled_owned(listen),
@@ -62,14 +72,16 @@ pub(crate) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: Can
         }
         let has_problems = !problems.is_empty();
         {
-            let known = services.tcp_problems.lock();
-            let mut known = known;
+            let mut known = errors.lock();
             for (name, text) in problems
                 .iter()
                 .filter(|(name, _)| !known.contains_key(name))
             {
                 let subject = Subject::Source(name.to_string());
-                (services.event_log).note(EventKind::Failed, subject, None, text);
+                agent
+                    .context
+                    .event_log
+                    .note(EventKind::Failed, subject, None, text);
             }
             *known = problems;
         }
@@ -83,7 +95,7 @@ pub(crate) async fn serve(services: Arc<Services>, ports: SourcePorts, stop: Can
     }
 }
 
-async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source>) {
+async fn listen(agent: Arc<Agent>, socket: TcpListener, source: Arc<Source>) {
     let Trigger::Tcp(settings) = &source.trigger else {
         return;
     };
@@ -104,13 +116,14 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
         if !is_allowed || mesh_names::is_mesh_address(&local) {
             return reset();
         }
-        let Some(live) = services.catalog.live(&source.component) else {
+        let Some(live) = agent.context.catalog.live(&source.component) else {
             return reset();
         };
         let subject = Subject::Source(source.name.to_string());
         if settings.is_local_only(&live.0) && !client.ip().is_loopback() {
             local_only_logged.call_once(|| {
-                services
+                agent
+                    .context
                     .event_log
                     .note(EventKind::Failed, subject, None, Tcp::LOCAL_ONLY);
             });
@@ -119,16 +132,17 @@ async fn listen(services: Arc<Services>, socket: TcpListener, source: Arc<Source
         let Ok(preamble) = proxy_header(settings.proxy_protocol, (client, local)) else {
             return reset();
         };
-        let (services, has_logged) = (Arc::clone(&services), Arc::clone(&has_logged));
+        let (agent, has_logged) = (Arc::clone(&agent), Arc::clone(&has_logged));
         workers::spawn("tcp connection", async move {
             let result =
-                proxy_connection(&services.forwarder, stream, live, port, preamble, None).await;
+                proxy_connection(&agent.forwarder, stream, live, port, preamble, None).await;
             // Log only the first of consecutive failures, so that arbitrary clients cannot flood
             // the event log.
             let should_log = !has_logged.swap(result.is_err(), Ordering::Relaxed);
             if should_log && let Err(failure) = result {
                 let text = format!("a connection was reset: {failure}");
-                services
+                agent
+                    .context
                     .event_log
                     .note(EventKind::Failed, subject, None, &text);
             }

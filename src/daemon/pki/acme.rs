@@ -10,9 +10,8 @@ use tokio::sync::watch;
 use crate::base::clock::Clock;
 use crate::base::id::NodeId;
 use crate::base::time::{Backoff, Now};
-use crate::daemon::agent::Services;
 use crate::daemon::config::{AcmeConfig, Config};
-use crate::daemon::context::audit::AuditedWriter;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
 use crate::node::ClusterView;
 use crate::node::status::NodeInfo;
@@ -21,7 +20,6 @@ use crate::pki::certificates::{
 };
 use crate::placement::controller::Scope;
 use crate::placement::rendezvous::Key;
-use crate::registry::catalog::Catalog;
 use crate::registry::edit::EditError;
 use crate::registry::rows::certificates::{is_exposed, save};
 use crate::registry::rows::tls_keys::{TicketKeys, TlsKey as _};
@@ -58,11 +56,8 @@ fn election_key() -> Key {
 }
 
 pub(crate) struct AcmeController {
-    catalog: Arc<Catalog>,
+    context: Arc<Context>,
     changes: watch::Receiver<u64>,
-    writer: AuditedWriter,
-    view: Arc<ClusterView>,
-    clock: Clock,
     /// The ACME certificate authority. If `None`, the controller only rotates session ticket keys.
     authority: Option<AcmeConfig>,
     wanted: BTreeSet<String>,
@@ -70,15 +65,12 @@ pub(crate) struct AcmeController {
 }
 
 impl AcmeController {
-    pub(crate) fn new(services: &Services, config: &Config) -> Self {
+    pub(crate) fn new(context: &Arc<Context>, config: &Config) -> Self {
         Self {
-            catalog: Arc::clone(&services.catalog),
-            changes: services.catalog.changes(),
-            writer: services.audited_writer(),
-            view: Arc::clone(&services.view),
-            clock: services.clock,
+            context: Arc::clone(context),
+            changes: context.catalog.changes(),
             authority: config.acme(),
-            wanted: services.catalog.read().wanted_certificates(),
+            wanted: context.catalog.read().wanted_certificates(),
             made_progress: false,
         }
     }
@@ -95,7 +87,7 @@ impl Controller for AcmeController {
     }
 
     fn scope(&self, _: &SingletonKey) -> Scope {
-        match leader(&self.view, self.clock.now()) {
+        match leader(&self.context.view, self.context.clock.now()) {
             Some(_) => Scope::Leader(election_key()),
             // No node has a CA, but session ticket keys still need rotation. Every node may rotate
             // them; the last write wins.
@@ -110,13 +102,14 @@ impl Controller for AcmeController {
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         // Wait for a current cluster view: a restarted node that reaches no peer elects itself, but
         // its registry may be stale.
-        if self.view.current_since(self.clock.now()).is_none() {
+        let context = &self.context;
+        if context.view.current_since(context.clock.now()).is_none() {
             return Ok(());
         }
         if self.changes.borrow_and_update().has_changed() {
-            self.wanted = self.catalog.read().wanted_certificates();
+            self.wanted = context.catalog.read().wanted_certificates();
         }
-        self.made_progress = match reconcile(self, self.authority.as_ref(), &self.wanted).await {
+        self.made_progress = match reconcile(context, self.authority.as_ref(), &self.wanted).await {
             Err(EditError::Conflict) => true,
             result => result?,
         };
@@ -132,7 +125,7 @@ impl Controller for AcmeController {
 
 /// Runs one reconciliation step. Returns whether there was work to do.
 async fn reconcile(
-    context: &AcmeController,
+    context: &Context,
     authority: Option<&AcmeConfig>,
     wanted: &BTreeSet<String>,
 ) -> Result<bool, EditError> {
@@ -145,7 +138,7 @@ async fn reconcile(
             wanted,
             records,
             ca,
-            |name, one| is_exposed(key, name, one),
+            |name, record| is_exposed(key, name, record),
             now,
         );
         next.map(|(name, step)| (records.get(&name).cloned(), name, step))
@@ -180,13 +173,12 @@ async fn reconcile(
         fastrand::u64(..),
     );
     context
-        .writer
-        .edit(save(name, before, after))
+        .audited_edit(save(name, before, after))
         .await
         .map(|_| true)
 }
 
-async fn rotate_ticket_keys(context: &AcmeController) -> Result<(), EditError> {
+async fn rotate_ticket_keys(context: &Context) -> Result<(), EditError> {
     let (now, old) = (Clock::wall(), TicketKeys::load(&context.catalog));
     if old
         .as_ref()
@@ -204,5 +196,5 @@ async fn rotate_ticket_keys(context: &AcmeController) -> Result<(), EditError> {
         None => [random()?, random()?, random()?],
     };
     let edit = TicketKeys { keys, changed: now }.put(&context.catalog);
-    context.writer.edit(edit).await.map(drop)
+    context.audited_edit(edit).await.map(drop)
 }

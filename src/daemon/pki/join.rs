@@ -1,38 +1,26 @@
 //! Exchanges join tokens for the cluster secret.
 
-use tokio_util::sync::CancellationToken;
+use std::sync::Arc;
 
-use crate::base::id::NodeName;
-use crate::base::telemetry;
-use crate::daemon::agent::Services;
-use crate::daemon::config::Config;
-use crate::daemon::context::audit::AuditedWriter;
+use crate::daemon::context::Context;
 use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
 use crate::registry::edit::EditError;
 use crate::registry::rows::used_tickets;
-use crate::transport::Transport;
 use crate::transport::join::{JoinError, JoinRequest, OUTDATED};
 use crate::transport::token::Secret;
 
-pub(crate) fn start(config: &Config, services: &Services, stop: CancellationToken) {
-    let transport = services.cluster.transport.clone();
-    let serve = serve(transport, services.audited_writer(), config.name.clone());
-    telemetry::spawn_critical("joins", stop.run_until_cancelled_owned(serve));
-}
-
-async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
+pub(crate) async fn serve(context: Arc<Context>) {
     while let Some(JoinRequest {
         ticket,
         from,
         reply,
-    }) = transport.accept_join().await
+    }) = context.cluster.transport.accept_join().await
     {
         let secret =
-            Secret::from_bytes(writer.catalog.cluster_key.keyring.borrow().newest().secret);
+            Secret::from_bytes(context.catalog.cluster_key.keyring.borrow().newest().secret);
         let response = if ticket.is_signed(&secret) {
-            writer
-                .edit(used_tickets::redeem(ticket))
+            context
+                .audited_edit(used_tickets::redeem(ticket))
                 .await
                 .map(|_| secret)
         } else {
@@ -41,12 +29,7 @@ async fn serve(transport: Transport, writer: AuditedWriter, name: NodeName) {
         let response = match response {
             Ok(secret) => {
                 let text = format!("the host at {} used a join token", from.ip());
-                writer.event_log.note(
-                    EventKind::Action,
-                    Subject::Node(name.to_string()),
-                    None,
-                    &text,
-                );
+                context.note_node_event(EventKind::Action, &text);
                 Ok(secret)
             }
             Err(EditError::Rejected(reason)) => Err(JoinError::Rejected(reason)),

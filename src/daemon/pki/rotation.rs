@@ -8,19 +8,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use crate::base::disk::on_disk;
-use crate::base::id::NodeId;
-use crate::daemon::agent::Services;
-use crate::daemon::agent::task::{Message, NodeInfoUpdate};
-use crate::daemon::cluster::{Cluster, identity, join_token};
+use crate::daemon::agent::Agent;
+use crate::daemon::cluster::{identity, join_token};
 use crate::daemon::config::Config;
-use crate::daemon::context::audit::AuditedWriter;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
-use crate::node::ClusterView;
 use crate::pki::keyring::Keyring;
-use crate::registry::catalog::Catalog;
 use crate::registry::rows::keyring;
 use crate::transport::token::Secret;
 
@@ -29,10 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Installs the keyring in the transport, and advertises its newest secret to peers.
 pub(crate) struct KeyringController {
-    node: NodeId,
-    catalog: Arc<Catalog>,
-    cluster: Cluster,
-    messages: mpsc::Sender<Message>,
+    agent: Arc<Agent>,
     data_dir: PathBuf,
     keyring: watch::Receiver<Keyring>,
     /// The oldest secret that the transport accepts.
@@ -40,15 +33,13 @@ pub(crate) struct KeyringController {
 }
 
 impl KeyringController {
-    pub(crate) fn new(services: &Services, config: &Config) -> Self {
+    pub(crate) fn new(agent: &Arc<Agent>, config: &Config) -> Self {
+        let keyring = &agent.context.catalog.cluster_key.keyring;
         Self {
-            node: services.me.node,
-            catalog: Arc::clone(&services.catalog),
-            cluster: services.cluster.clone(),
-            messages: services.messages.clone(),
+            agent: Arc::clone(agent),
             data_dir: config.data_dir.clone(),
-            keyring: services.catalog.cluster_key.keyring.subscribe(),
-            oldest: services.catalog.cluster_key.keyring.borrow().live()[0].secret,
+            keyring: keyring.subscribe(),
+            oldest: keyring.borrow().live()[0].secret,
         }
     }
 }
@@ -63,22 +54,27 @@ impl Controller for KeyringController {
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+        let context = &self.agent.context;
         let keyring = self.keyring.borrow_and_update().clone();
-        let trust = identity::trust(self.catalog.cluster_key.cluster, &keyring, self.node)?;
-        self.cluster.transport.set_trust(trust)?;
+        let trust = identity::trust(
+            context.catalog.cluster_key.cluster,
+            &keyring,
+            context.me.node,
+        )?;
+        context.cluster.transport.set_trust(trust)?;
         let oldest = keyring.live()[0].secret;
         if std::mem::replace(&mut self.oldest, oldest) != oldest {
             // Close connections to all but live members, which have the new secret. The rest were
             // authenticated only with an expired secret.
-            let members = self.cluster.members.load();
-            self.cluster.transport.close_others(|node| {
+            let members = context.cluster.members.load();
+            context.cluster.transport.close_others(|node| {
                 members
                     .all
                     .iter()
-                    .any(|one| one.peer.node == node && one.state.is_live())
+                    .any(|member| member.peer.node == node && member.state.is_live())
             });
         }
-        let (data_dir, catalog) = (self.data_dir.clone(), Arc::clone(&self.catalog));
+        let (data_dir, catalog) = (self.data_dir.clone(), Arc::clone(&context.catalog));
         let write = move || {
             let newest =
                 || Secret::from_bytes(catalog.cluster_key.keyring.borrow().newest().secret);
@@ -88,8 +84,9 @@ impl Controller for KeyringController {
         };
         crate::base::telemetry::spawn("token file", on_disk(write));
         let newest = keyring.newest().id();
-        let change = NodeInfoUpdate(Box::new(move |info| info.secret_id = Some(newest)));
-        let _ = self.messages.send(Message::UpdateInfo(change)).await;
+        self.agent
+            .update_info(move |info| info.secret_id = Some(newest))
+            .await;
         Ok(())
     }
 
@@ -99,37 +96,22 @@ impl Controller for KeyringController {
 }
 
 /// Retires old secrets once all nodes have the newest one, or at the deadline.
-pub(crate) struct RotationController {
-    catalog: Arc<Catalog>,
-    cluster: Cluster,
-    view: Arc<ClusterView>,
-    writer: AuditedWriter,
-    keyring: watch::Receiver<Keyring>,
-}
+pub(crate) struct RotationController(pub(crate) Arc<Context>);
 
 impl RotationController {
-    pub(crate) fn new(services: &Services) -> Self {
-        Self {
-            catalog: Arc::clone(&services.catalog),
-            cluster: services.cluster.clone(),
-            view: Arc::clone(&services.view),
-            writer: services.audited_writer(),
-            keyring: services.catalog.cluster_key.keyring.subscribe(),
-        }
-    }
-
     /// The ID of each node's newest secret, or `None` for a node that is not live.
     fn holders(&self) -> Vec<Option<String>> {
+        let context = &self.0;
         // Include the nodes in node bindings, which after a restore from backup are the only record
         // of lost nodes.
         let mut nodes =
-            BTreeSet::from_iter(self.catalog.read().node_bindings.by_node().into_keys());
-        nodes.retain(|node| !self.catalog.removed.borrow().contains(node));
-        let members = self.cluster.members.load();
+            BTreeSet::from_iter(context.catalog.read().node_bindings.by_node().into_keys());
+        nodes.retain(|node| !context.catalog.removed.borrow().contains(node));
+        let members = context.cluster.members.load();
         nodes.extend(members.all.iter().map(|member| member.peer.node));
         nodes.extend(&members.known.others);
-        nodes.insert(self.view.me());
-        let status = self.view.status();
+        nodes.insert(context.view.me());
+        let status = context.view.status();
         nodes
             .iter()
             .map(|node| status.nodes.get(node)?.secret_id.clone())
@@ -143,18 +125,19 @@ impl Controller for RotationController {
     type State = ();
 
     fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        BTreeSet::from_iter(self.keyring.borrow().deadline().map(|_| SingletonKey))
+        let deadline = self.0.catalog.cluster_key.keyring.borrow().deadline();
+        BTreeSet::from_iter(deadline.map(|_| SingletonKey))
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
-        let edit = keyring::complete(Arc::clone(&self.catalog), self.holders());
-        self.writer.edit(edit).await?;
+        let edit = keyring::complete(Arc::clone(&self.0.catalog), self.holders());
+        self.0.audited_edit(edit).await?;
         Ok(())
     }
 
     async fn wait(&mut self) {
-        let _ = self
-            .keyring
+        let mut keyring = self.0.catalog.cluster_key.keyring.subscribe();
+        let _ = keyring
             .wait_for(|keyring| keyring.deadline().is_some())
             .await;
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,5 +1,9 @@
 //! Executes the releases of projects and single components. `deploy::release` decides the steps.
 
+mod component;
+mod health;
+mod snapshot;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -8,42 +12,29 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use self::health::HealthTracker;
 use super::rpc::GetLockHolder;
-use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::base::time::Mono;
 use crate::crdt::WritePrecondition;
-use crate::daemon::agent::Services;
-use crate::daemon::agent::deliveries::JobSearch;
+use crate::daemon::agent::Agent;
 use crate::daemon::agent::rpc::FindJob;
-use crate::daemon::cluster::Cluster;
-use crate::daemon::cluster::binding_resolver::BindingResolver;
-use crate::daemon::context::audit::AuditedWriter;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller};
-use crate::daemon::sources::cron_store::CronStore;
 use crate::deploy::ChangeReason;
 use crate::deploy::release::{
     Health, Project, ReleaseAction, ReleaseComponent, ReleaseFailure, Stage,
 };
 use crate::model::component::Kind;
 use crate::model::{Component, Source};
-use crate::node::ClusterView;
 use crate::placement::controller::Scope;
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError};
+use crate::registry::edit::{Edit, EditError, EditOutcome};
 use crate::registry::rollout_view;
 use crate::registry::rows::projects::{ObservedRelease, ReleaseOwner};
 use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind, dropped_sources};
 use crate::registry::rows::{components, revisions, snapshot_policies, sources};
 use crate::runtime::delivery::TerminationSignal;
-use crate::source::event_sender::EventSender;
-
-mod component;
-mod health;
-mod snapshot;
-
-use health::HealthTracker;
 
 /// Poll interval for in-progress releases. A new release waits one interval, so that a concurrent
 /// release from another node is detected before anything changes.
@@ -84,33 +75,17 @@ impl fmt::Display for ReleaseKey {
 }
 
 pub(crate) struct ReleaseController {
-    catalog: Arc<Catalog>,
+    agent: Arc<Agent>,
     changes: watch::Receiver<u64>,
-    writer: AuditedWriter,
-    view: Arc<ClusterView>,
-    node_bindings: BindingResolver,
-    cluster: Cluster,
-    jobs: Arc<JobSearch>,
-    clock: Clock,
-    event_sender: EventSender,
-    cron_store: Arc<CronStore>,
     /// The releases that were in progress at the start of this reconciliation pass.
     open: BTreeMap<ReleaseKey, Arc<Project>>,
 }
 
 impl ReleaseController {
-    pub(crate) fn new(services: &Services) -> Self {
+    pub(crate) fn new(agent: &Arc<Agent>) -> Self {
         Self {
-            catalog: Arc::clone(&services.catalog),
-            changes: services.catalog.changes(),
-            writer: services.audited_writer(),
-            view: Arc::clone(&services.view),
-            node_bindings: services.node_bindings.clone(),
-            cluster: services.cluster.clone(),
-            jobs: Arc::clone(&services.jobs),
-            clock: services.clock,
-            event_sender: services.event_sender.clone(),
-            cron_store: Arc::clone(&services.cron_store),
+            agent: Arc::clone(agent),
+            changes: agent.context.catalog.changes(),
             open: BTreeMap::new(),
         }
     }
@@ -124,7 +99,7 @@ impl Controller for ReleaseController {
     fn keys(&mut self) -> BTreeSet<ReleaseKey> {
         self.changes.mark_unchanged();
         self.open.clear();
-        for (owner, project) in self.catalog.read().projects.open() {
+        for (owner, project) in self.agent.context.catalog.read().projects.open() {
             let id = project.release.id;
             self.open
                 .insert(ReleaseKey { owner, id }, Arc::clone(project));
@@ -145,12 +120,13 @@ impl Controller for ReleaseController {
             name: key.owner.clone(),
             project: Arc::clone(&self.open[key]),
         };
-        let me = self.view.me();
+        let context = &self.agent.context;
+        let me = context.view.me();
         let result = if observed.project.release.driver == me {
-            driver.advance(self, &observed).await
+            driver.advance(&self.agent, &observed).await
         } else {
             let take_over = observed.with(None, move |_, project| project.release.driver = me);
-            self.writer.edit(take_over).await.map(drop)
+            context.audited_edit(take_over).await.map(drop)
         };
         match result {
             // A write conflict is not an error: the next pass rereads the updated release.
@@ -170,9 +146,10 @@ impl Controller for ReleaseController {
 impl ReleaseProgress {
     async fn advance(
         &mut self,
-        context: &ReleaseController,
+        agent: &Arc<Agent>,
         observed: &ObservedRelease,
     ) -> Result<(), EditError> {
+        let context = &*agent.context;
         let (release, now) = (&observed.project.release, context.clock.mono());
         let waited = now.since(*self.waiting_since.get_or_insert(now));
         let content = |side| {
@@ -194,8 +171,7 @@ impl ReleaseProgress {
                     text,
                 };
                 context
-                    .writer
-                    .edit(observed.enter(Stage::Failed(lost)))
+                    .audited_edit(observed.enter(Stage::Failed(lost)))
                     .await?;
             }
             return Ok(());
@@ -203,48 +179,47 @@ impl ReleaseProgress {
         if waited.is_zero() {
             return Ok(());
         }
-        let parts = self.parts(context, observed, &target);
+        let parts = self.parts(agent, observed, &target);
         for step in release.next(&parts, &mut self.ready_since, now) {
             let (component, done) = match step {
                 ReleaseAction::Snapshot => {
                     return self.snapshot(context, observed, &target, waited).await;
                 }
-                ReleaseAction::Lock => return context.lock(observed, waited).await,
+                ReleaseAction::Lock => return lock(context, observed, waited).await,
                 ReleaseAction::Put(name) if matches!(observed.name, ReleaseOwner::Component(_)) => {
                     let done = component::commit(context, observed, &name, &before, &target).await;
                     (Some(name), done)
                 }
                 ReleaseAction::Put(name) => (
                     Some(name.clone()),
-                    context.put_member(observed, &target, name).await,
+                    put_member(context, observed, &target, name).await,
                 ),
                 ReleaseAction::Run(name) => {
-                    self.run_job(context, observed, name);
+                    self.run_job(agent, observed, name);
                     continue;
                 }
                 ReleaseAction::Ran(name) => {
                     let edit =
                         observed.with(None, |_, project| _ = project.release.ran.insert(name));
-                    (None, context.writer.edit(edit).await.map(drop))
+                    (None, context.audited_edit(edit).await)
                 }
-                ReleaseAction::Finish => (None, context.finish(observed, &target).await),
+                ReleaseAction::Finish => (None, finish(context, observed, &target).await),
                 ReleaseAction::Abort(problem) => {
                     return context
-                        .writer
-                        .edit(observed.enter(Stage::GoingBack(problem)))
+                        .audited_edit(observed.enter(Stage::GoingBack(problem)))
                         .await
                         .map(drop);
                 }
                 ReleaseAction::Restore(names, problem) => {
-                    if !self.terminate_jobs(context, observed, &target).await {
+                    if !self.terminate_jobs(agent, observed, &target).await {
                         return Ok(());
                     }
-                    return context.restore(observed, &before, names, problem).await;
+                    return restore(context, observed, &before, names, problem).await;
                 }
             };
             if let Some(text) = permanent_failure(done)? {
                 let stage = Stage::GoingBack(ReleaseFailure { component, text });
-                return context.writer.edit(observed.enter(stage)).await.map(drop);
+                return context.audited_edit(observed.enter(stage)).await.map(drop);
             }
         }
         Ok(())
@@ -252,7 +227,7 @@ impl ReleaseProgress {
 
     fn parts(
         &mut self,
-        context: &ReleaseController,
+        agent: &Arc<Agent>,
         observed: &ObservedRelease,
         target: &ProjectSnapshot,
     ) -> BTreeMap<ComponentName, ReleaseComponent> {
@@ -263,7 +238,7 @@ impl ReleaseProgress {
                 // A single-component release ends when its definition is written, so the write is
                 // still pending while the release is open.
                 matches!(observed.name, ReleaseOwner::Component(_))
-                    || context.catalog.read().differs(name, wanted, members)
+                    || agent.context.catalog.read().differs(name, wanted, members)
             });
             let runs = target.jobs.contains(name);
             let health = match self.jobs.get(name) {
@@ -271,7 +246,7 @@ impl ReleaseProgress {
                 None if runs => Health::Pending,
                 None if observed.project.release.put.contains(name) => {
                     self.observer
-                        .health(context, &observed.project.release, name, differs)
+                        .health(agent, &observed.project.release, name, differs)
                 }
                 None => Health::Ready,
             };
@@ -294,12 +269,12 @@ impl ReleaseProgress {
     /// held until then, or the next migration would overlap with them.
     async fn terminate_jobs(
         &mut self,
-        context: &ReleaseController,
+        agent: &Agent,
         observed: &ObservedRelease,
         target: &ProjectSnapshot,
     ) -> bool {
         self.jobs.clear();
-        let (release, now) = (&observed.project.release, context.clock.mono());
+        let (release, now) = (&observed.project.release, agent.context.clock.mono());
         let mut is_running = false;
         for job in target.jobs.difference(&release.ran) {
             let request = FindJob {
@@ -310,19 +285,14 @@ impl ReleaseProgress {
                     .is_none()
                     .then_some(TerminationSignal::Terminate),
             };
-            let (found, _) = context.jobs.find(&request).await;
+            let (found, _) = agent.jobs.find(&request).await;
             is_running |= found.is_some_and(|found| found.is_running());
         }
         let waited = now.since(*self.terminating_since.get_or_insert(now));
         !is_running || waited >= TERMINATION_TIMEOUT
     }
 
-    fn run_job(
-        &mut self,
-        context: &ReleaseController,
-        observed: &ObservedRelease,
-        name: ComponentName,
-    ) {
+    fn run_job(&mut self, agent: &Agent, observed: &ObservedRelease, name: ComponentName) {
         if self.jobs.contains_key(&name) {
             return;
         }
@@ -331,7 +301,7 @@ impl ReleaseProgress {
         self.jobs
             .insert(name.clone(), (health, dropped.clone().drop_guard()));
         let (sender, delivery) = (
-            context.event_sender.clone(),
+            agent.event_sender.clone(),
             observed.project.release.delivery(&name),
         );
         telemetry::spawn("release job", async move {
@@ -348,9 +318,9 @@ impl ReleaseProgress {
 
 /// Classifies an edit result: a permanent failure becomes `Ok(Some(reason))`, and a transient one
 /// stays `Err`.
-fn permanent_failure(done: Result<(), EditError>) -> Result<Option<String>, EditError> {
+fn permanent_failure(done: Result<EditOutcome, EditError>) -> Result<Option<String>, EditError> {
     match done {
-        Ok(()) => Ok(None),
+        Ok(_) => Ok(None),
         Err(
             error @ (EditError::Disk(_)
             | EditError::Busy
@@ -362,201 +332,194 @@ fn permanent_failure(done: Result<(), EditError>) -> Result<Option<String>, Edit
     }
 }
 
-impl ReleaseController {
-    /// Marks the release as locked once the live nodes confirm that it holds the lock on its
-    /// components.
-    async fn lock(&self, observed: &ObservedRelease, waited: Duration) -> Result<(), EditError> {
-        let mut nodes = self.cluster.live_nodes();
-        // Skip nodes with a full disk, which can neither replicate this release nor start a
-        // competing one.
-        nodes.retain(|node| {
-            self.view
-                .status()
-                .nodes
-                .get(node)
-                .is_none_or(|info| !info.lacks_disk)
+/// Marks the release as locked once the live nodes confirm that it holds the lock on its
+/// components.
+async fn lock(
+    context: &Context,
+    observed: &ObservedRelease,
+    waited: Duration,
+) -> Result<(), EditError> {
+    let mut nodes = context.cluster.live_nodes();
+    // Skip nodes with a full disk, which can neither replicate this release nor start a
+    // competing one.
+    nodes.retain(|node| {
+        context
+            .view
+            .status()
+            .nodes
+            .get(node)
+            .is_none_or(|info| !info.lacks_disk)
+    });
+    let request = GetLockHolder(observed.project.members.components.clone());
+    let holders = context.cluster.broadcast(nodes, &request).await;
+    let is_confirmed = holders.values().all(|holder| match holder {
+        Ok(Some(holder)) if holder.release != observed.project.release.id => false,
+        Ok(Some(holder)) if holder.has_snapshots => true,
+        // After the timeout, treat a node that has not confirmed as partitioned, so that it
+        // cannot block all deploys.
+        Ok(_) | Err(_) => waited >= ROW_TIMEOUT,
+    });
+    if is_confirmed {
+        let lock = observed.with(None, |_, project| project.release.is_locked = true);
+        context.audited_edit(lock).await?;
+    }
+    Ok(())
+}
+
+/// Applies an edit only if the release is still in the observed state.
+async fn edit_in(
+    context: &Context,
+    observed: &ObservedRelease,
+    edit: Edit,
+) -> Result<EditOutcome, EditError> {
+    context
+        .audited_edit(observed.with(Some(edit), |_, _| {}))
+        .await
+}
+
+/// Reconciles a component to its state in `content`.
+async fn put_member(
+    context: &Context,
+    observed: &ObservedRelease,
+    content: &ProjectSnapshot,
+    name: ComponentName,
+) -> Result<EditOutcome, EditError> {
+    let Some(wanted) = content.components.get(&name) else {
+        let remove = components::remove(name.clone(), WritePrecondition::Any);
+        let edit = observed.with(Some(remove), |_, project| {
+            _ = project.release.put.insert(name)
         });
-        let request = GetLockHolder(observed.project.members.components.clone());
-        let holders = self.cluster.broadcast(nodes, &request).await;
-        let is_confirmed = holders.values().all(|holder| match holder {
-            Ok(Some(holder)) if holder.release != observed.project.release.id => false,
-            Ok(Some(holder)) if holder.has_snapshots => true,
-            // After the timeout, treat a node that has not confirmed as partitioned, so that it
-            // cannot block all deploys.
-            Ok(_) | Err(_) => waited >= ROW_TIMEOUT,
-        });
-        if is_confirmed {
-            let lock = observed.with(None, |_, project| project.release.is_locked = true);
-            self.writer.edit(lock).await?;
+        return context.audited_edit(edit).await;
+    };
+    let (new, co_deployed) = {
+        let definitions = context.catalog.read();
+        let others = content
+            .components
+            .iter()
+            .filter(|(other, _)| **other != name);
+        let others = others.filter_map(|(other, wanted)| definitions.wanted(other, wanted).ok());
+        (
+            definitions.wanted(&name, wanted),
+            Vec::<Component>::from_iter(others),
+        )
+    };
+    let new = new.map_err(EditError::Invalid)?;
+    if new.kind == Kind::Worker {
+        for source in member_sources(context, observed)
+            .iter()
+            .filter(|source| source.component == name)
+        {
+            edit_in(
+                context,
+                observed,
+                sources::remove(source.name.clone(), WritePrecondition::Any),
+            )
+            .await?;
         }
-        Ok(())
     }
+    let (component, binding) = context
+        .node_bindings()
+        .bind(new, &co_deployed, content.bindings.get(&name))
+        .map_err(|error| EditError::Rejected(error.message))?;
+    // Record a restored definition as an undo, so that neither an automatic rollback nor a later
+    // undo restores the bad revision.
+    let release = &observed.project.release;
+    let restored = revisions::matching(&context.catalog.read(), &component)
+        .filter(|_| release.stage != Stage::Rolling || release.undo_to.is_some());
+    let put = components::PutComponent {
+        why: restored.map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
+        component,
+        has_explicit_kind: true,
+        expect: WritePrecondition::Any,
+        ends: false,
+        home: binding,
+        serves: rollout_view::serves(&context.catalog, &context.view, &name),
+    };
+    context
+        .audited_edit(observed.put(name, wanted.clone(), put.into()))
+        .await
+}
 
-    /// Applies an edit only if the release is still in the observed state.
-    async fn edit_in(&self, observed: &ObservedRelease, edit: Edit) -> Result<(), EditError> {
-        self.writer
-            .edit(observed.with(Some(edit), |_, _| {}))
-            .await
-            .map(drop)
+fn member_sources(context: &Context, observed: &ObservedRelease) -> Vec<Source> {
+    let definitions = context.catalog.read();
+    let names = observed.project.members.sources.iter();
+    let found = names.filter_map(|name| definitions.sources.get(name));
+    found.map(|entry| Source::clone(&entry.value)).collect()
+}
+
+/// Reconciles the project's event sources to `content`.
+async fn put_sources(
+    context: &Context,
+    observed: &ObservedRelease,
+    content: &ProjectSnapshot,
+) -> Result<EditOutcome, EditError> {
+    let members = member_sources(context, observed);
+    let dropped =
+        Vec::from_iter(dropped_sources(members.iter(), content).map(|source| source.name.clone()));
+    let wanted = Result::from_iter(
+        content
+            .sources
+            .iter()
+            .map(|(name, doc)| Source::parse(name, doc)),
+    );
+    let apply = sources::apply(wanted.map_err(EditError::Invalid)?, dropped);
+    edit_in(context, observed, apply).await
+}
+
+async fn finish(
+    context: &Context,
+    observed: &ObservedRelease,
+    target: &ProjectSnapshot,
+) -> Result<EditOutcome, EditError> {
+    put_sources(context, observed, target).await?;
+    let members = observed.project.members.components.iter();
+    let pruned = members.filter(|name| target.prune && !target.components.contains_key(*name));
+    let pruned = context.catalog.read().removal_order(pruned);
+    for name in pruned {
+        // Failing to prune a component that is already gone or still needed does not fail the
+        // release.
+        permanent_failure(put_member(context, observed, target, name).await)?;
     }
+    context.audited_edit(observed.enter(Stage::Done)).await
+}
 
-    /// Reconciles a component to its state in `content`.
-    async fn put_member(
-        &self,
-        observed: &ObservedRelease,
-        content: &ProjectSnapshot,
-        name: ComponentName,
-    ) -> Result<(), EditError> {
-        let Some(wanted) = content.components.get(&name) else {
-            let remove = components::remove(name.clone(), WritePrecondition::Any);
-            let edit = observed.with(Some(remove), |_, project| {
-                _ = project.release.put.insert(name)
+async fn restore(
+    context: &Context,
+    observed: &ObservedRelease,
+    before: &ProjectSnapshot,
+    names: BTreeSet<ComponentName>,
+    mut problem: ReleaseFailure,
+) -> Result<(), EditError> {
+    let mut rollback_errors = Vec::new();
+    let names = context.catalog.read().removal_order(&names);
+    for name in names {
+        let current = context.catalog.read().component(&name).cloned();
+        let old = before.components.get(&name);
+        let old = old.and_then(|old| context.catalog.read().wanted(&name, old).ok());
+        if let Some(current) = &current
+            && let Some(reason) = observed.project.release.keeps(&current.value, old.as_ref())
+        {
+            let keep = observed.with(None, move |_, project| {
+                _ = project.release.kept.insert(name, reason)
             });
-            return self.writer.edit(edit).await.map(drop);
-        };
-        let (new, co_deployed) = {
-            let definitions = self.catalog.read();
-            let others = content
-                .components
-                .iter()
-                .filter(|(other, _)| **other != name);
-            let others =
-                others.filter_map(|(other, wanted)| definitions.wanted(other, wanted).ok());
-            (
-                definitions.wanted(&name, wanted),
-                Vec::<Component>::from_iter(others),
-            )
-        };
-        let new = new.map_err(EditError::Invalid)?;
-        if new.kind == Kind::Worker {
-            for source in self
-                .member_sources(observed)
-                .iter()
-                .filter(|one| one.component == name)
-            {
-                self.edit_in(
-                    observed,
-                    sources::remove(source.name.clone(), WritePrecondition::Any),
-                )
-                .await?;
-            }
+            context.audited_edit(keep).await?;
+        } else if current.is_some() || before.components.contains_key(&name) {
+            let why = permanent_failure(put_member(context, observed, before, name.clone()).await)?;
+            rollback_errors.extend(why.map(|why| format!("; failed to roll back {name}: {why}")));
         }
-        let (component, binding) = self
-            .node_bindings
-            .bind(
-                &self.catalog,
-                new,
-                &co_deployed,
-                content.bindings.get(&name),
-            )
-            .map_err(|error| EditError::Rejected(error.to_string()))?;
-        // Record a restored definition as an undo, so that neither an automatic rollback nor a later
-        // undo restores the bad revision.
-        let release = &observed.project.release;
-        let restored = revisions::matching(&self.catalog.read(), &component)
-            .filter(|_| release.stage != Stage::Rolling || release.undo_to.is_some());
-        let put = components::PutComponent {
-            why: restored.map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
-            component,
-            has_explicit_kind: true,
-            expect: WritePrecondition::Any,
-            ends: false,
-            home: binding,
-            serves: rollout_view::serves(&self.catalog, &self.view, &name),
-        };
-        self.writer
-            .edit(observed.put(name, wanted.clone(), put.into()))
-            .await
-            .map(drop)
     }
-
-    fn member_sources(&self, observed: &ObservedRelease) -> Vec<Source> {
-        let definitions = self.catalog.read();
-        let names = observed.project.members.sources.iter();
-        let found = names.filter_map(|name| definitions.sources.get(name));
-        found.map(|entry| Source::clone(&entry.value)).collect()
+    let why = permanent_failure(put_sources(context, observed, before).await)?;
+    rollback_errors.extend(why.map(|why| format!("; failed to roll back an event source: {why}")));
+    for (volume, update) in &before.policies {
+        let revert = snapshot_policies::put(volume.clone(), update.clone());
+        let why = permanent_failure(edit_in(context, observed, revert).await)?;
+        rollback_errors.extend(why.map(|why| {
+            format!("; failed to roll back the snapshot settings of volume {volume}: {why}")
+        }));
     }
-
-    /// Reconciles the project's event sources to `content`.
-    async fn put_sources(
-        &self,
-        observed: &ObservedRelease,
-        content: &ProjectSnapshot,
-    ) -> Result<(), EditError> {
-        let members = self.member_sources(observed);
-        let dropped = Vec::from_iter(
-            dropped_sources(members.iter(), content).map(|source| source.name.clone()),
-        );
-        let wanted = Result::from_iter(
-            content
-                .sources
-                .iter()
-                .map(|(name, doc)| Source::parse(name, doc)),
-        );
-        let apply = sources::apply(wanted.map_err(EditError::Invalid)?, dropped);
-        self.edit_in(observed, apply).await
-    }
-
-    async fn finish(
-        &self,
-        observed: &ObservedRelease,
-        target: &ProjectSnapshot,
-    ) -> Result<(), EditError> {
-        self.put_sources(observed, target).await?;
-        let members = observed.project.members.components.iter();
-        let pruned = members.filter(|name| target.prune && !target.components.contains_key(*name));
-        let pruned = self.catalog.read().removal_order(pruned);
-        for name in pruned {
-            // Failing to prune a component that is already gone or still needed does not fail the
-            // release.
-            permanent_failure(self.put_member(observed, target, name).await)?;
-        }
-        self.writer
-            .edit(observed.enter(Stage::Done))
-            .await
-            .map(drop)
-    }
-
-    async fn restore(
-        &self,
-        observed: &ObservedRelease,
-        before: &ProjectSnapshot,
-        names: BTreeSet<ComponentName>,
-        mut problem: ReleaseFailure,
-    ) -> Result<(), EditError> {
-        let mut rollback_errors = Vec::new();
-        let names = self.catalog.read().removal_order(&names);
-        for name in names {
-            let current = self.catalog.read().component(&name).cloned();
-            let old = before.components.get(&name);
-            let old = old.and_then(|old| self.catalog.read().wanted(&name, old).ok());
-            if let Some(current) = &current
-                && let Some(reason) = observed.project.release.keeps(&current.value, old.as_ref())
-            {
-                let keep = observed.with(None, move |_, project| {
-                    _ = project.release.kept.insert(name, reason)
-                });
-                self.writer.edit(keep).await?;
-            } else if current.is_some() || before.components.contains_key(&name) {
-                let why = permanent_failure(self.put_member(observed, before, name.clone()).await)?;
-                rollback_errors
-                    .extend(why.map(|why| format!("; failed to roll back {name}: {why}")));
-            }
-        }
-        let why = permanent_failure(self.put_sources(observed, before).await)?;
-        rollback_errors
-            .extend(why.map(|why| format!("; failed to roll back an event source: {why}")));
-        for (volume, update) in &before.policies {
-            let revert = snapshot_policies::put(volume.clone(), update.clone());
-            let why = permanent_failure(self.edit_in(observed, revert).await)?;
-            rollback_errors.extend(why.map(|why| {
-                format!("; failed to roll back the snapshot settings of volume {volume}: {why}")
-            }));
-        }
-        problem.text.extend(rollback_errors);
-        self.writer
-            .edit(observed.enter(Stage::Failed(problem)))
-            .await
-            .map(drop)
-    }
+    problem.text.extend(rollback_errors);
+    context
+        .audited_edit(observed.enter(Stage::Failed(problem)))
+        .await
+        .map(drop)
 }

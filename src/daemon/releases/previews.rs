@@ -1,29 +1,35 @@
-//! Removes expired previews, and deletes the volumes and snapshots of removed ones.
+//! Plans the release of a preview, removes expired previews, and deletes the volumes and snapshots of
+//! removed ones. `registry::access` keeps the references of a preview within its project.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::admin::api::NodeOutage;
+use serde_json::json;
+
+use crate::admin::api::{ApiError, ErrorCode, NodeOutage, ProjectSpec};
 use crate::base::clock::Clock;
 use crate::base::id::ProjectName;
-use crate::daemon::agent::Services;
 use crate::daemon::agent::rpc::ListInstances;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller};
-use crate::daemon::volumes::rpc::{FindData, RemoveVolume};
+use crate::daemon::volumes::rpc::{FindData, RemoveVolume, volume_users};
 use crate::daemon::volumes::status::outage;
+use crate::model::component::{VolumeKind, merge};
 use crate::model::snapshot::SnapshotHistory;
 use crate::placement::controller::Scope;
 use crate::placement::rendezvous::Key;
 use crate::registry::edit::{Edit, EditError};
 use crate::registry::rows::previews::{self, Preview};
-use crate::registry::rows::releases::SnapshotKind;
+use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind};
 use crate::registry::rows::{image_volumes, projects, snapshot_policies, snapshots, volume_claims};
 
 /// A pass only reads in-memory state, unless work is due.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) struct PreviewController(pub(crate) Arc<Services>);
+const TTL_MAX_SECONDS: u64 = 90 * 24 * 3600;
+
+pub(crate) struct PreviewController(pub(crate) Arc<Context>);
 
 fn is_due(preview: &Preview) -> bool {
     preview.is_terminating || preview.expires <= Clock::wall()
@@ -36,8 +42,12 @@ impl Controller for PreviewController {
 
     fn keys(&mut self) -> BTreeSet<ProjectName> {
         let definitions = self.0.catalog.read();
-        let due = definitions.previews.0.values().filter(|one| is_due(one));
-        due.map(|one| one.name.clone()).collect()
+        let due = definitions
+            .previews
+            .0
+            .values()
+            .filter(|preview| is_due(preview));
+        due.map(|preview| preview.name.clone()).collect()
     }
 
     fn scope(&self, name: &ProjectName) -> Scope {
@@ -98,9 +108,8 @@ impl Controller for PreviewController {
 
 impl PreviewController {
     async fn apply(&self, edits: Vec<Edit>) -> Result<(), BoxError> {
-        let writer = self.0.audited_writer();
         for edit in edits {
-            match writer.edit(edit).await {
+            match self.0.audited_edit(edit).await {
                 Ok(_) | Err(EditError::NotFound { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -110,25 +119,22 @@ impl PreviewController {
 
     /// Deletes every copy of a volume. Fails while the node of one is down.
     async fn delete_volume(&self, preview: &Preview, volume: &str) -> Result<(), BoxError> {
-        let (services, name) = (&*self.0, || volume.to_owned());
-        let found = services
-            .cluster
-            .gather_all(&FindData([name()].into()))
-            .await;
+        let (context, name) = (&*self.0, || volume.to_owned());
+        let found = context.cluster.gather_all(&FindData([name()].into())).await;
         let found = found
             .responses
             .into_iter()
             .filter(|(_, names)| !names.is_empty());
         let mut nodes = BTreeSet::from_iter(found.map(|(node, _)| node));
         {
-            let definitions = services.catalog.read();
+            let definitions = context.catalog.read();
             let is_replaced = definitions.previews.0.get(&preview.name) != Some(preview);
             // An admin may have shared the volume with another project.
             if is_replaced
                 || definitions
                     .users(volume)
                     .iter()
-                    .any(|one| definitions.component(one).is_some())
+                    .any(|user| definitions.component(user).is_some())
             {
                 return Ok(());
             }
@@ -137,19 +143,19 @@ impl PreviewController {
                 definitions
                     .node_bindings
                     .having(volume)
-                    .map(|(_, one)| one.node),
+                    .map(|(_, binding)| binding.node),
             );
             if let Some(last) = definitions.volume_moves.get(volume) {
                 nodes.extend(last.stale.iter().copied());
             }
         }
         for &node in &nodes {
-            if outage(services, node) != Some(NodeOutage::Removed) {
-                let removed = services.cluster.call(node, &RemoveVolume(name())).await;
+            if outage(context, node) != Some(NodeOutage::Removed) {
+                let removed = context.cluster.call(node, &RemoveVolume(name())).await;
                 removed.map_err(|error| {
                     format!(
                         "cannot delete volume {volume} on node {}: {error}",
-                        services.cluster.name(node)
+                        context.cluster.name(node)
                     )
                 })?;
             }
@@ -161,7 +167,7 @@ impl PreviewController {
             snapshot_policies::reset(name()),
         ];
         // An image may have declared a volume that no node created.
-        nodes.insert(services.me.node);
+        nodes.insert(context.me.node);
         for node in nodes {
             edits.extend([
                 volume_claims::release(node, name()),
@@ -170,4 +176,168 @@ impl PreviewController {
         }
         self.apply(edits).await
     }
+}
+
+fn conflict(message: String) -> ApiError {
+    ApiError::new(ErrorCode::Conflict, message)
+        .hint("nothing was changed; to deploy a separate environment, choose another name")
+}
+
+/// Makes `target` a preview if it has a TTL. Expiry deletes all that a preview owns, so it adopts
+/// nothing that exists. Returns the warnings of [`scale_to_zero`].
+pub(crate) async fn plan_preview(
+    context: &Context,
+    name: &ProjectName,
+    target: &mut ProjectSnapshot,
+    ttl_seconds: Option<u64>,
+) -> Result<Vec<(String, String)>, ApiError> {
+    let old = context.catalog.read().previews.0.get(name).cloned();
+    let exists = context.catalog.read().projects.contains_key(name);
+    let ttl = match (&old, ttl_seconds) {
+        (None, None) => return Ok(Vec::new()),
+        (Some(old), _) if old.is_terminating => {
+            let hint = "try again after the preview's instances and volumes are deleted; their nodes must be online";
+            return Err(ApiError::new(
+                ErrorCode::Conflict,
+                format!("preview environment {name} is being removed"),
+            )
+            .hint(hint));
+        }
+        (Some(_), None) => {
+            return Err(conflict(format!(
+                "project {name} is a preview environment; use `--preview` to update it"
+            )));
+        }
+        (None, Some(_)) if exists => {
+            return Err(conflict(format!(
+                "project {name} exists and is not a preview environment"
+            )));
+        }
+        (_, Some(seconds @ 1..=TTL_MAX_SECONDS)) => Duration::from_secs(seconds),
+        (_, Some(_)) => {
+            return Err(ApiError::invalid(
+                "the TTL of a preview environment must be between 1s and 90d",
+            ));
+        }
+    };
+    let prefix = format!("{name}-");
+    if !name.as_str().contains(ProjectSpec::PREVIEW_SEPARATOR)
+        || target
+            .components
+            .keys()
+            .any(|component| !component.as_str().starts_with(&prefix))
+    {
+        return Err(ApiError::invalid(
+            "a preview environment must be named PROJECT--NAME, and its components PROJECT--NAME-SERVICE",
+        ));
+    }
+    let (components, volumes) = old
+        .map(|old| (old.components, old.volumes))
+        .unwrap_or_default();
+    let mut preview = Preview {
+        name: name.clone(),
+        expires: Clock::wall().after(ttl),
+        is_terminating: false,
+        components,
+        volumes,
+    };
+    for component in target.components.keys() {
+        let definitions = context.catalog.read();
+        if preview.components.insert(component.clone())
+            && (definitions.previews.of(component).is_some()
+                || !definitions.image_volumes.of(component).is_empty())
+        {
+            return Err(conflict(format!(
+                "name conflict: component {component} belongs to another preview environment or already has volumes"
+            )));
+        }
+    }
+    let named = target
+        .mounts()
+        .filter(|mount| mount.kind == VolumeKind::Volume);
+    let mut new = BTreeSet::from_iter(named.map(|mount| mount.source));
+    new.retain(|volume| {
+        preview.is_prefix_of(volume)
+            && !preview.volumes.contains(volume)
+            && !target.external_volumes.contains(volume)
+    });
+    check_volumes_are_new(context, &new).await?;
+    preview.volumes.extend(new);
+    target.preview = Some(preview);
+    let warnings = scale_to_zero(target);
+    for (name, wanted) in &target.components {
+        let parsed = context.catalog.read().wanted(name, wanted);
+        parsed.map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
+    }
+    Ok(warnings)
+}
+
+/// Fails if a volume that a preview claims exists already.
+async fn check_volumes_are_new(
+    context: &Context,
+    volumes: &BTreeSet<String>,
+) -> Result<(), ApiError> {
+    if volumes.is_empty() {
+        return Ok(());
+    }
+    let found = context.cluster.gather_all(&FindData(volumes.clone())).await;
+    let mut taken = BTreeSet::from_iter(found.responses.into_values().flatten());
+    taken.extend(volume_users(&context.catalog).into_keys());
+    let definitions = context.catalog.read();
+    let has_snapshots = |name: &str| {
+        definitions
+            .snapshots
+            .get(name)
+            .is_some_and(|history| !history.snapshots.is_empty())
+    };
+    match volumes
+        .iter()
+        .find(|volume| taken.contains(*volume) || has_snapshots(volume))
+    {
+        Some(volume) => Err(conflict(format!(
+            "name conflict: volume {volume} already exists and does not belong to this preview environment"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Leaves only requests to start instances. Returns warnings, each after the name of its resource.
+fn scale_to_zero(target: &mut ProjectSnapshot) -> Vec<(String, String)> {
+    let mut warnings = Vec::new();
+    for (name, wanted) in &mut target.components {
+        let doc = &mut wanted.doc;
+        // Published ports need an instance.
+        if doc.get("publish").is_some() {
+            continue;
+        }
+        merge(doc, &json!({"instances": {"min": 0, "global": null}}));
+        if doc["queue"] == 0 {
+            merge(doc, &json!({"queue": null}));
+        }
+        if doc["kind"] == "worker" {
+            let warning = format!(
+                "worker {name} is scaled to zero in a preview environment; start it with `maelctl scale {name} 1`"
+            );
+            warnings.push((name.to_string(), warning));
+        } else if doc["kind"] == "service" {
+            // A service that has completed would not start for the next request.
+            merge(doc, &json!({"restart_policy": null}));
+        }
+    }
+    target.sources.retain(|name, doc| {
+        if doc.get("http").is_some() {
+            return true;
+        }
+        doc["enabled"] = false.into();
+        // Unlike a queue or port, a schedule is the preview's own, and may be enabled for a test.
+        let is_kept = doc.get("cron").is_some();
+        // A plan never lists an omitted source, so its component stands for it.
+        let component = doc["component"].as_str().filter(|_| !is_kept);
+        warnings.push((
+            component.map_or_else(|| name.to_string(), str::to_owned),
+            format!("event source {name} is disabled in a preview environment"),
+        ));
+        is_kept
+    });
+    warnings
 }

@@ -6,16 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::crdt::Version;
-use crate::daemon::agent::Services;
-use crate::daemon::context::audit::AuditedWriter;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller};
 use crate::deploy::{CHECK_INTERVAL, Revision, RolloutDecision, RolloutTracker, decide};
-use crate::node::ClusterView;
 use crate::placement::controller::Scope;
-use crate::registry::catalog::Catalog;
 use crate::registry::edit::Edit;
 use crate::registry::rows::{components, revisions};
 
@@ -23,22 +19,16 @@ use crate::registry::rows::{components, revisions};
 type Versions = (Version, Option<Version>, Option<String>);
 
 pub(crate) struct RolloutController {
-    view: Arc<ClusterView>,
-    catalog: Arc<Catalog>,
-    writer: AuditedWriter,
-    clock: Clock,
+    context: Arc<Context>,
     /// The components whose rollout has its final outcome.
     settled: BTreeMap<ComponentName, Versions>,
     tracker: RolloutTracker,
 }
 
 impl RolloutController {
-    pub(crate) fn new(services: &Services) -> Self {
+    pub(crate) fn new(context: &Arc<Context>) -> Self {
         Self {
-            view: Arc::clone(&services.view),
-            catalog: Arc::clone(&services.catalog),
-            writer: services.audited_writer(),
-            clock: services.clock,
+            context: Arc::clone(context),
             settled: BTreeMap::new(),
             tracker: RolloutTracker::default(),
         }
@@ -47,7 +37,7 @@ impl RolloutController {
     /// Whether a rollout needs evaluation; `None` for an unknown component. Every node caches this, so
     /// that a settled component costs neither an election nor parsing its revisions.
     fn is_open(&mut self, name: &ComponentName) -> Option<bool> {
-        let definitions = self.catalog.read();
+        let definitions = self.context.catalog.read();
         let (version, revisions) = definitions.versions(name)?;
         let component = &definitions.component(name)?.value;
         let versions = (version, revisions, definitions.settings.mark(component));
@@ -67,7 +57,7 @@ impl RolloutController {
 
     /// The edit that records the outcome of a rollout, once there is one.
     fn evaluate(&mut self, name: &ComponentName) -> Option<Edit> {
-        let (definitions, now) = (self.catalog.read(), self.clock.now());
+        let (definitions, now) = (self.context.catalog.read(), self.context.clock.now());
         let component = Arc::clone(&definitions.component(name)?.value);
         let (revision, all) = (
             revisions::current_revision(&definitions, name)?,
@@ -76,7 +66,7 @@ impl RolloutController {
         drop(definitions);
         let (number, fingerprint) = (revision.number, &revision.fingerprint);
         let age = now.wall.since(revision.at());
-        let status = self.view.status();
+        let status = self.context.view.status();
         let (instances, failures) = (status.instance_reports(name), status.start_failures(name));
         let observed = self
             .tracker
@@ -84,7 +74,12 @@ impl RolloutController {
         let bake = status.bake(name, fingerprint);
         drop(status);
         let is_other = |good: &Revision| {
-            revisions::has_different_definition(&self.catalog.read(), name, good, fingerprint)
+            revisions::has_different_definition(
+                &self.context.catalog.read(),
+                name,
+                good,
+                fingerprint,
+            )
         };
         let RolloutDecision { outcome, back_to } = decide(
             &component,
@@ -112,11 +107,14 @@ impl Controller for RolloutController {
     type State = ();
 
     fn keys(&mut self) -> BTreeSet<ComponentName> {
-        let now = self.clock.now();
-        if self.tracker.are_outdated(self.view.current_since(now)) {
+        let now = self.context.clock.now();
+        if self
+            .tracker
+            .are_outdated(self.context.view.current_since(now))
+        {
             return BTreeSet::new();
         }
-        let mut names = BTreeSet::from_iter(self.view.status().loads.keys().cloned());
+        let mut names = BTreeSet::from_iter(self.context.view.status().loads.keys().cloned());
         self.settled.retain(|name, _| names.contains(name));
         self.tracker.retain(|name| names.contains(name));
         names.retain(|name| self.is_open(name) == Some(true));
@@ -129,7 +127,7 @@ impl Controller for RolloutController {
 
     async fn reconcile(&mut self, name: &ComponentName, (): &mut ()) -> Result<(), BoxError> {
         if let Some(edit) = self.evaluate(name) {
-            self.writer.edit(edit).await?;
+            self.context.audited_edit(edit).await?;
         }
         Ok(())
     }

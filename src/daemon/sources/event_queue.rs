@@ -1,11 +1,10 @@
-//! The embedded queue's admission control and registry writes. `controllers::event_queue` delivers
-//! the events.
+//! The embedded queue's admission control and registry writes. [`controller`] delivers the events.
 //!
 //! Anonymous clients can cause these writes, so they are batched and paced: at most one batch of new
 //! events and one of results wait for the registry writer, ahead of a deploy or a scheduled run.
 
+pub(crate) mod admin;
 pub(crate) mod controller;
-pub(crate) mod rpc;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,21 +12,21 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
-use self::rpc::FindMissingEvents;
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::time::{Backoff, Wall};
 use crate::base::{telemetry, wire};
 use crate::crdt::row::ROW_MAX;
 use crate::crdt::{Key, Kind};
-use crate::daemon::cluster::Cluster;
+use crate::daemon::cluster::rpc::{Rpc, RpcResult};
+use crate::daemon::context::Context;
 use crate::proxy::deferred::{DeferredRequest, Enqueue, EnqueueError, REQUEST_MAX};
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::queued_events::{self, EventKey, EventState, QueuedEvent};
-use crate::registry::writer::RegistryWriter;
 
 /// Appended to a component's name to name its queue. SQS allows no such name.
 pub(crate) const QUEUE_SUFFIX: &str = ".async";
@@ -36,12 +35,12 @@ pub(crate) const QUEUE_SUFFIX: &str = ".async";
 
 /// Stored events, which every node keeps in memory. Dead letters have the same limits separately, so
 /// that they can hold a whole backlog and never block new events.
-pub(crate) const COMPONENT_BACKLOG_MAX: (usize, usize) = (10_000, 16 << 20);
-pub(crate) const BACKLOG_MAX: (usize, usize) = (40_000, 64 << 20);
+const COMPONENT_BACKLOG_MAX: (usize, usize) = (10_000, 16 << 20);
+const BACKLOG_MAX: (usize, usize) = (40_000, 64 << 20);
 /// New events that wait on this node for their batch.
 const COMPONENT_PENDING_MAX: (usize, usize) = (256, 2 << 20);
 const PENDING_MAX: (usize, usize) = (1024, 8 << 20);
-pub(crate) const BATCH_MAX: (usize, usize) = (128, ROW_MAX);
+const BATCH_MAX: (usize, usize) = (128, ROW_MAX);
 /// Writes per second.
 const RATE_MAX: (f64, f64) = (1000.0, 4e6);
 
@@ -58,21 +57,18 @@ const ENQUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(crate) struct EventQueue {
-    catalog: Arc<Catalog>,
-    writer: RegistryWriter,
-    cluster: Cluster,
-    clock: Clock,
+    context: Arc<Context>,
     inserts: Batcher<QueuedEvent>,
     /// Bounded by the claims, and by one batch per admin request.
     updates: Batcher<(EventKey, Option<QueuedEvent>)>,
     /// The events that this node is delivering.
-    pub(crate) claims: Mutex<BTreeMap<ComponentName, BTreeMap<EventKey, Claim>>>,
+    claims: Mutex<BTreeMap<ComponentName, BTreeMap<EventKey, Claim>>>,
     /// Deliveries and other work of event sources, which a shutdown waits for.
-    pub(crate) tasks: TaskTracker,
+    pub(super) tasks: TaskTracker,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Claim {
+enum Claim {
     Delivering,
     /// The result is being written.
     Settling,
@@ -80,18 +76,9 @@ pub(crate) enum Claim {
 
 impl EventQueue {
     /// `producer` must be random.
-    pub(crate) fn start(
-        catalog: &Arc<Catalog>,
-        writer: &RegistryWriter,
-        cluster: &Cluster,
-        clock: Clock,
-        producer: u64,
-    ) -> Arc<Self> {
+    pub(super) fn start(context: &Arc<Context>, producer: u64) -> Arc<Self> {
         let queue = Arc::new(Self {
-            catalog: Arc::clone(catalog),
-            writer: writer.clone(),
-            cluster: cluster.clone(),
-            clock,
+            context: Arc::clone(context),
             inserts: Batcher::new(),
             updates: Batcher::new(),
             claims: Mutex::default(),
@@ -104,7 +91,7 @@ impl EventQueue {
 
     /// Batches that are being written or replicated can exceed the limits.
     pub(crate) fn is_full(&self, component: &ComponentName) -> bool {
-        let rows = &self.catalog.read().queued_events;
+        let rows = &self.context.catalog.read().queued_events;
         reaches(rows.usage(component), COMPONENT_BACKLOG_MAX)
             || reaches(rows.total_usage(), BACKLOG_MAX)
     }
@@ -113,6 +100,7 @@ impl EventQueue {
     pub(crate) fn request(&self, event: &QueuedEvent) -> Option<DeferredRequest> {
         let key = associated_data(&event.component, &event.id)?;
         let bytes = self
+            .context
             .catalog
             .cluster_key
             .decrypt(&key, &event.request)
@@ -164,7 +152,7 @@ impl EventQueue {
         }
         let (id, now) = (request_id(), Clock::wall());
         let request = associated_data(component, &id)
-            .and_then(|key| self.catalog.cluster_key.encrypt(&key, &bytes).ok());
+            .and_then(|key| self.context.catalog.cluster_key.encrypt(&key, &bytes).ok());
         let (state, at) = match due {
             Some(due) if due > now => (EventState::Delayed, due),
             _ => (EventState::Ready, now),
@@ -187,8 +175,9 @@ impl EventQueue {
             (0, usize::from(fastrand::u16(..)), BTreeMap::new());
         loop {
             let (mut events, replies, interval) = self.inserts.next().await;
-            let started_at = self.clock.mono();
+            let started_at = self.context.clock.mono();
             let slots = self
+                .context
                 .catalog
                 .read()
                 .queued_events
@@ -198,7 +187,12 @@ impl EventQueue {
                 event.key = EventKey { sequence, slot };
             }
             let keys = events.iter().map(|event| event.key).collect();
-            let result = match self.writer.edit(queued_events::insert(events)).await {
+            let result = match self
+                .context
+                .registry_writer
+                .edit(queued_events::insert(events))
+                .await
+            {
                 Ok(_) => {
                     tokio::time::timeout(REPLICATION_TIMEOUT, self.replicated(keys, &mut peer))
                         .await
@@ -208,14 +202,15 @@ impl EventQueue {
             };
             replies.into_iter().for_each(|reply| _ = reply.send(result));
             // Every node stores every event, so the nodes that accept events share the rate.
-            let latest = self.catalog.read().queued_events.producers.clone();
+            let latest = self.context.catalog.read().queued_events.producers.clone();
             let active = latest
                 .iter()
                 .filter(|(id, at)| seen.get(*id) != Some(*at))
                 .count();
             seen = latest;
             let interval = interval.mul_f64(active.max(1) as f64);
-            self.clock
+            self.context
+                .clock
                 .sleep_until(Some(started_at.after(interval)))
                 .await;
         }
@@ -225,19 +220,20 @@ impl EventQueue {
     /// selects the peer to ask, and stays with one that keeps up.
     async fn replicated(&self, mut keys: Vec<EventKey>, peer: &mut usize) {
         for round in 1..u32::MAX {
-            let peers = self.cluster.live_peers();
+            let peers = self.context.cluster.live_peers();
             if keys.is_empty() || peers.is_empty() {
                 return;
             }
             tokio::time::sleep(REPLICATION_POLL.pause(round, fastrand::u64(..))).await;
             let request = FindMissingEvents(keys.clone());
             let response = self
+                .context
                 .cluster
                 .call_peer(peers[*peer % peers.len()], &request)
                 .await;
             let has_failed = response.is_err();
             keys = response.unwrap_or(keys);
-            let definitions = self.catalog.read();
+            let definitions = self.context.catalog.read();
             keys.retain(|key| definitions.queued_events.contains(key));
             if has_failed || (round > 3 && !keys.is_empty()) {
                 *peer += 1;
@@ -250,7 +246,8 @@ impl EventQueue {
             let (changes, replies, interval) = self.updates.next().await;
             let edit = queued_events::update(changes.into_iter().collect());
             let result = self
-                .writer
+                .context
+                .registry_writer
                 .edit(edit)
                 .await
                 .map(drop)
@@ -342,6 +339,42 @@ impl<T> Batcher<T> {
             replies,
             Duration::from_secs_f64(seconds).max(BATCH_INTERVAL),
         )
+    }
+}
+
+/// Returns those of the caller's events that the node does not have. The others are on its disk,
+/// because replicated rows enter the catalog only after their commit.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FindMissingEvents(Vec<EventKey>);
+
+impl Rpc for FindMissingEvents {
+    const METHOD: &'static str = "find_missing_events";
+    type Response = Vec<EventKey>;
+    type State = Catalog;
+
+    async fn handle(mut self, catalog: Arc<Catalog>) -> RpcResult<Self> {
+        let definitions = catalog.read();
+        self.0
+            .retain(|key| !definitions.queued_events.contains(key));
+        Ok(self.0)
+    }
+}
+
+/// Returns the number of events that the node is delivering to each component.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CountDeliveries;
+
+impl Rpc for CountDeliveries {
+    const METHOD: &'static str = "count_deliveries";
+    type Response = BTreeMap<ComponentName, u64>;
+    type State = EventQueue;
+
+    async fn handle(self, queue: Arc<EventQueue>) -> RpcResult<Self> {
+        let claims = queue.claims.lock();
+        Ok(claims
+            .iter()
+            .map(|(name, events)| (name.clone(), events.len() as u64))
+            .collect())
     }
 }
 

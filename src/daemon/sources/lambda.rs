@@ -18,21 +18,18 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::{Value, json};
 
-use super::event_queue::{EventQueue, request_id};
+use super::Sources;
+use super::event_queue::request_id;
 use crate::admin::api::{ApiError, ErrorCode, INVOKE_BODY_MAX};
 use crate::admin::server::{Json, LimitedBody};
-use crate::base::id::ComponentName;
-use crate::daemon::agent::Services;
 use crate::model::Component;
 use crate::model::component::{Kind, Workload, function_arn};
 use crate::model::failure::{Failure, Phase};
 use crate::proxy::components::ComponentLookup as _;
 use crate::proxy::deferred::{DeferredRequest, Enqueue as _, EnqueueError};
 use crate::proxy::{self, EVENT, RUN_ID};
-use crate::registry::access::{Denied, check_invoke};
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::Definitions;
-use crate::source::event_sender::{Event, EventSender};
+use crate::registry::access::{Caller, Denied};
+use crate::source::event_sender::Event;
 use crate::supervisor::NOT_STARTED;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
@@ -46,43 +43,10 @@ const LOG_TYPE: HeaderName = HeaderName::from_static("x-amz-log-type");
 /// The version reported for every function, since Lambda function versioning is not supported.
 const VERSION: HeaderValue = HeaderValue::from_static("$LATEST");
 
-struct InvokeApi {
-    catalog: Arc<Catalog>,
-    event_sender: EventSender,
-    event_queue: Arc<EventQueue>,
-}
+type InvokeApiState = State<Arc<Sources>>;
 
-type InvokeApiState = State<Arc<InvokeApi>>;
-
-/// The sender of a request. The router requires it as an extension.
-#[derive(Debug, Clone)]
-pub(crate) enum Caller {
-    /// A client of the `lambda_api` listener.
-    Listener,
-    Instance(ComponentName),
-    /// Another user's process that connected to the socket of an instance on the host network.
-    OtherUser,
-}
-
-impl Caller {
-    fn authorize(&self, definitions: &Definitions, function: &Component) -> Result<(), Denied> {
-        match self {
-            Self::Listener => Ok(()),
-            Self::Instance(caller) => check_invoke(definitions, caller, &function.name),
-Self::OtherUser => Err(Denied {
-message: "access denied: this Lambda API endpoint belongs to an instance that runs as another user".to_owned(),
-hint: "use the calling instance's own `AWS_ENDPOINT_URL_LAMBDA`, or the node's `lambda_api` address".to_owned(),
-}),
-        }
-    }
-}
-
-pub(crate) fn router(services: &Services) -> Router {
-    let context = Arc::new(InvokeApi {
-        catalog: Arc::clone(&services.catalog),
-        event_sender: services.event_sender.clone(),
-        event_queue: Arc::clone(&services.event_queue),
-    });
+/// The router requires the [`Caller`] of each request as an extension.
+pub(crate) fn router(sources: Arc<Sources>) -> Router {
     Router::new()
         .route("/2015-03-31/functions/{name}/invocations", post(invoke))
         .route("/2015-03-31/functions/{name}", get(get_function))
@@ -97,7 +61,7 @@ pub(crate) fn router(services: &Services) -> Router {
             let message = "this endpoint only supports invoking, getting and listing functions";
             LambdaError::new(StatusCode::NOT_FOUND, "UnknownOperationException", message)
         })
-        .with_state(context)
+        .with_state(sources)
 }
 
 /// An error response in AWS format.
@@ -185,12 +149,12 @@ impl From<Denied> for LambdaError {
 
 async fn invoke(
     Extension(caller): Extension<Caller>,
-    State(context): InvokeApiState,
+    State(sources): InvokeApiState,
     Path(name): Path<String>,
     headers: HeaderMap,
     content: Result<LimitedBody<INVOKE_BODY_MAX>, ApiError>,
 ) -> Result<Response, LambdaError> {
-    let function = context.function(&caller, &name)?;
+    let function = sources.function(&caller, &name)?;
     let LimitedBody(body) = content?;
     let body = if body.is_empty() {
         Bytes::from_static(b"{}")
@@ -211,9 +175,9 @@ async fn invoke(
         .and_then(|kind| kind.to_str().ok())
         .unwrap_or("RequestResponse");
     let response = match kind {
-        "RequestResponse" => context.call(&function, &headers, &id, body).await?,
+        "RequestResponse" => sources.call_now(&function, &headers, &id, body).await?,
         "Event" => {
-            id = context.call_later(&function, &headers, body).await?;
+            id = sources.call_later(&function, &headers, body).await?;
             StatusCode::ACCEPTED.into_response()
         }
         "DryRun" => StatusCode::NO_CONTENT.into_response(),
@@ -230,10 +194,10 @@ async fn invoke(
 
 async fn get_function(
     Extension(caller): Extension<Caller>,
-    State(context): InvokeApiState,
+    State(sources): InvokeApiState,
     Path(name): Path<String>,
 ) -> Result<Json<Value>, LambdaError> {
-    let function = context.function(&caller, &name)?;
+    let function = sources.function(&caller, &name)?;
     Ok(Json(
         json!({"Configuration": configuration(&function), "Code": {}}),
     ))
@@ -241,17 +205,17 @@ async fn get_function(
 
 async fn get_configuration(
     Extension(caller): Extension<Caller>,
-    State(context): InvokeApiState,
+    State(sources): InvokeApiState,
     Path(name): Path<String>,
 ) -> Result<Json<Value>, LambdaError> {
-    Ok(Json(configuration(&*context.function(&caller, &name)?)))
+    Ok(Json(configuration(&*sources.function(&caller, &name)?)))
 }
 
 async fn list_functions(
     Extension(caller): Extension<Caller>,
-    State(context): InvokeApiState,
+    State(sources): InvokeApiState,
 ) -> Json<Value> {
-    let definitions = context.catalog.read();
+    let definitions = sources.context.catalog.read();
     let functions = definitions
         .components()
         .filter(|entry| entry.value.kind == Kind::Function)
@@ -261,8 +225,8 @@ async fn list_functions(
 }
 
 /// Handles Lambda's `GetAccountSettings` action, which functions use as a connectivity check.
-async fn get_account_settings(State(context): InvokeApiState) -> Json<Value> {
-    let definitions = context.catalog.read();
+async fn get_account_settings(State(sources): InvokeApiState) -> Json<Value> {
+    let definitions = sources.context.catalog.read();
     let functions = definitions
         .components()
         .filter(|entry| entry.value.kind == Kind::Function);
@@ -298,18 +262,19 @@ fn function_name(text: &str) -> String {
     after.unwrap_or(first).to_ascii_lowercase()
 }
 
-impl InvokeApi {
+impl Sources {
     /// Finds a function that the caller may use.
     fn function(&self, caller: &Caller, name: &str) -> Result<Arc<Component>, LambdaError> {
         let unknown = |message| {
             let kind = "ResourceNotFoundException";
             LambdaError::new(StatusCode::NOT_FOUND, kind, message)
         };
+        let catalog = &self.context.catalog;
         let found = function_name(name).parse().ok();
-        let found = found.and_then(|name| self.catalog.live(&name));
+        let found = found.and_then(|name| catalog.live(&name));
         match found {
             Some((component, _)) if component.kind == Kind::Function => {
-                caller.authorize(&self.catalog.read(), &component)?;
+                caller.authorize(&catalog.read(), &component)?;
                 Ok(component)
             }
             Some(_) => Err(unknown(format!("component {name} is not a function"))),
@@ -318,7 +283,7 @@ impl InvokeApi {
     }
 
     /// Calls a function and waits for its result.
-    async fn call(
+    async fn call_now(
         &self,
         function: &Component,
         headers: &HeaderMap,

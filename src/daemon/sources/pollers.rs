@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::Sources;
 use crate::admin::api::PollerView;
 use crate::base::id::SourceName;
-use crate::daemon::agent::Services;
 use crate::daemon::cluster::rpc::{Rpc, RpcResult};
 use crate::source::sqs::status::QueueStatuses;
 
@@ -17,11 +17,12 @@ pub(crate) struct ListPollers(pub(crate) SourceName);
 impl Rpc for ListPollers {
     const METHOD: &'static str = "list_pollers";
     type Response = Vec<PollerView>;
-    type State = Services;
+    type State = Sources;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        let node = services.view.status().node_name(services.me.node);
-        let statuses = services.queue_statuses.of(&self.0).into_iter();
+    async fn handle(self, sources: Arc<Sources>) -> RpcResult<Self> {
+        let context = &sources.context;
+        let node = context.view.status().node_name(context.me.node);
+        let statuses = sources.queue_statuses.of(&self.0).into_iter();
         let views = statuses.map(|status| PollerView {
             node: node.clone(),
             partition: status.partition,

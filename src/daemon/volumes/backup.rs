@@ -13,8 +13,8 @@ use crate::base::clock;
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
 use crate::crdt::{Registry, Write};
-use crate::daemon::DaemonError;
 use crate::daemon::cluster::identity::{self, SECRET_METADATA_KEY};
+use crate::daemon::error::DaemonError;
 use crate::model::component::Kind;
 use crate::registry::edit::EditError;
 use crate::registry::rows::offsite::{self, Lineage};
@@ -93,24 +93,20 @@ pub(crate) fn restore_as(
             };
             let now = clock::Clock::wall();
             let writes = runs::restored(&definitions, now);
-            let refused = |error: &dyn std::fmt::Display| DaemonError::Io {
-                doing: "prepare the backup for the new node".to_owned(),
-                source: std::io::Error::other(error.to_string()),
-            };
-            let mut writes = writes.map_err(|error| refused(&error))?;
+            let mut writes = writes.map_err(refused)?;
             match original.get() {
                 Some(original) if is_copy => {
                     let moved = definitions.node_bindings.moved(original, node);
-                    writes.extend(moved.map_err(|error| refused(&error))?);
+                    writes.extend(moved.map_err(refused)?);
                     let claims = &definitions.volume_claims;
                     let claims = claims.transfer(&claims.on(original), original, node);
-                    writes.extend(claims.map_err(|error| refused(&error))?);
+                    writes.extend(claims.map_err(refused)?);
                     let stopped = stop_workers(&definitions, now);
-                    writes.extend(stopped.map_err(|error| refused(&error))?);
+                    writes.extend(stopped.map_err(refused)?);
                 }
                 _ => {
                     let node_bindings = node_bindings::restored(&definitions);
-                    writes.extend(node_bindings.map_err(|error| refused(&error))?);
+                    writes.extend(node_bindings.map_err(refused)?);
                 }
             }
             let sealed = origin
@@ -121,16 +117,21 @@ pub(crate) fn restore_as(
                         .send_replace(key.keyring_with(&definitions.keyring.0));
                     seal(&key, origin)
                 });
-            let sealed = sealed.transpose().map_err(|error| refused(&error))?;
+            let sealed = sealed.transpose().map_err(refused)?;
             let offsite = offsite::restored(&definitions, Lineage(node.0), sealed, now);
-            writes.extend(offsite.map_err(|error| refused(&error))?);
-            let written = registry
-                .write(writes, now)
-                .map_err(|error| refused(&error))?;
+            writes.extend(offsite.map_err(refused)?);
+            let written = registry.write(writes, now).map_err(refused)?;
             Ok::<_, DaemonError>(store.commit(&written.changed, registry.hlc())?)
         },
     )?;
     Ok(restored)
+}
+
+fn refused(error: impl ToString) -> DaemonError {
+    DaemonError::Io {
+        doing: "prepare the backup for the new node".to_owned(),
+        source: std::io::Error::other(error.to_string()),
+    }
 }
 
 /// Builds the writes that stop all workers until they are started manually. In a standalone copy,

@@ -4,34 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::base::id::ComponentName;
-use crate::daemon::agent::Services;
-use crate::daemon::cluster::binding_resolver::BindingResolver;
-use crate::daemon::context::audit::AuditedWriter;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller};
 use crate::deploy::CHECK_INTERVAL;
 use crate::placement::controller::Scope;
-use crate::registry::catalog::Catalog;
 use crate::registry::edit::Edit;
 use crate::registry::rows::node_bindings;
 
-pub(crate) struct BindingController {
-    catalog: Arc<Catalog>,
-    node_bindings: BindingResolver,
-    writer: AuditedWriter,
-}
+pub(crate) struct BindingController(pub(crate) Arc<Context>);
 
 impl BindingController {
-    pub(crate) fn new(services: &Services) -> Self {
-        Self {
-            catalog: Arc::clone(&services.catalog),
-            node_bindings: services.node_bindings.clone(),
-            writer: services.audited_writer(),
-        }
-    }
-
     /// Binds a component to the node that holds its data or is named in its definition.
     fn resolve_binding(&self, name: &ComponentName) -> Option<Edit> {
-        let component = Arc::clone(&self.catalog.read().component(name)?.value);
+        let component = Arc::clone(&self.0.catalog.read().component(name)?.value);
         if component.named_node().is_none()
             && component.volumes.is_empty()
             && component.image_volumes.is_empty()
@@ -42,16 +27,16 @@ impl BindingController {
         // A release also pins components that it leaves unchanged, such as the reader of a host path
         // that gets a writer.
         if component.home.is_none()
-            && let Some(planned) = self.catalog.read().planned_binding(name)
+            && let Some(planned) = self.0.catalog.read().planned_binding(name)
             && component.needs_binding(planned)
         {
             return Some(node_bindings::bind(name.clone(), None, planned.clone()));
         }
         let (sharers, placement) = (
-            self.catalog.read().sharers(&component),
-            self.node_bindings.view.placement(),
+            self.0.catalog.read().sharers(&component),
+            self.0.view.placement(),
         );
-        let binding = self.node_bindings.with(|directory| {
+        let binding = self.0.node_bindings().with(|directory| {
             let shared = directory.shared_binding(&component, &sharers, &placement);
             shared
                 .ok()
@@ -69,11 +54,11 @@ impl Controller for BindingController {
     type State = ();
 
     fn keys(&mut self) -> BTreeSet<ComponentName> {
-        let mut names = BTreeSet::from_iter(self.node_bindings.view.status().loads.keys().cloned());
+        let mut names = BTreeSet::from_iter(self.0.view.status().loads.keys().cloned());
         {
             // Also include unbound components, which may report no load because they cannot start
             // without a node binding.
-            let (definitions, removed) = (self.catalog.read(), self.node_bindings.removed.borrow());
+            let (definitions, removed) = (self.0.catalog.read(), self.0.catalog.removed.borrow());
             names.extend(
                 definitions
                     .unbound_components(|node| removed.contains(&node))
@@ -91,7 +76,7 @@ impl Controller for BindingController {
 
     async fn reconcile(&mut self, name: &ComponentName, (): &mut ()) -> Result<(), BoxError> {
         if let Some(edit) = self.resolve_binding(name) {
-            self.writer.edit(edit).await?;
+            self.0.audited_edit(edit).await?;
         }
         Ok(())
     }

@@ -7,18 +7,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use crate::base::id::NodeId;
-use crate::daemon::agent::Services;
-use crate::daemon::agent::task::{Message, NodeInfoUpdate};
-use crate::daemon::agent::volume_guard::VolumeGuard;
-use crate::daemon::cluster::binding_resolver::BindingResolver;
+use crate::daemon::agent::Agent;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
 use crate::node::binding::infer_former_ids;
-use crate::registry::catalog::Catalog;
-use crate::registry::writer::RegistryWriter;
-use crate::runtime::Runtime;
 
 /// Volume listing interval, absent definition changes and node removals. A listing takes Docker a
 /// few milliseconds.
@@ -31,25 +26,17 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const NAMES_MAX: usize = 16 << 10;
 
 pub(crate) struct VolumeController {
-    runtime: Arc<dyn Runtime>,
-    catalog: Arc<Catalog>,
+    agent: Arc<Agent>,
     changes: watch::Receiver<u64>,
-    node_bindings: BindingResolver,
-    registry: RegistryWriter,
-    messages: mpsc::Sender<Message>,
-    guard: Arc<VolumeGuard>,
+    removed: watch::Receiver<BTreeSet<NodeId>>,
 }
 
 impl VolumeController {
-    pub(crate) fn new(services: &Services) -> Self {
+    pub(crate) fn new(agent: &Arc<Agent>) -> Self {
         Self {
-            runtime: Arc::clone(&services.runtime),
-            catalog: Arc::clone(&services.catalog),
-            changes: services.catalog.changes(),
-            node_bindings: services.node_bindings.clone(),
-            registry: services.registry_writer.clone(),
-            messages: services.messages.clone(),
-            guard: Arc::clone(&services.volume_guard),
+            agent: Arc::clone(agent),
+            changes: agent.context.catalog.changes(),
+            removed: agent.context.catalog.removed.subscribe(),
         }
     }
 }
@@ -64,19 +51,18 @@ impl Controller for VolumeController {
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
-        let Some(volumes) = self.runtime.volumes().await else {
+        let (agent, context) = (&self.agent, &self.agent.context);
+        let Some(volumes) = context.runtime.volumes().await else {
             return Ok(());
         };
         let volumes = fitting(volumes, |name| {
-            self.catalog.read().node_bindings.has_users(name)
+            context.catalog.read().node_bindings.has_users(name)
         });
-        let former =
-            former_nodes(&*self.runtime, &self.catalog, &self.node_bindings, &volumes).await;
-        let report = (volumes.clone(), former);
-        let change = NodeInfoUpdate(Box::new(move |info| (info.volumes, info.formerly) = report));
-        // Ignore a send error: the node task's channel closes only on daemon shutdown.
-        let _ = self.messages.send(Message::UpdateInfo(change)).await;
-        self.guard.reconcile(&volumes, &self.registry).await;
+        let report = (volumes.clone(), former_nodes(context, &volumes).await);
+        agent
+            .update_info(move |info| (info.volumes, info.formerly) = report)
+            .await;
+        agent.volume_guard.reconcile(&volumes).await;
         Ok(())
     }
 
@@ -85,7 +71,7 @@ impl Controller for VolumeController {
         tokio::select! {
             // `changed` cannot fail, because the watch senders live as long as the catalog.
             _ = self.changes.changed() => {}
-            _ = self.node_bindings.removed.changed() => {}
+            _ = self.removed.changed() => {}
             () = tokio::time::sleep(INTERVAL) => {}
         }
     }
@@ -93,18 +79,13 @@ impl Controller for VolumeController {
 
 /// Infers this machine's previous node IDs from its volumes. Removes the containers left by those
 /// removed nodes before returning, as they may still use the volumes.
-async fn former_nodes(
-    runtime: &dyn Runtime,
-    catalog: &Catalog,
-    node_bindings: &BindingResolver,
-    volumes: &BTreeSet<String>,
-) -> BTreeSet<NodeId> {
-    let met = node_bindings.cluster.members.load().known.met.clone();
+async fn former_nodes(context: &Context, volumes: &BTreeSet<String>) -> BTreeSet<NodeId> {
+    let met = context.cluster.members.load().known.met.clone();
     let found = {
-        let definitions = catalog.read();
+        let definitions = context.catalog.read();
         infer_former_ids(
             definitions.node_bindings.iter().map(|(_, binding)| binding),
-            &node_bindings.removed.borrow(),
+            &context.catalog.removed.borrow(),
             &met,
             volumes,
         )
@@ -112,7 +93,7 @@ async fn former_nodes(
     if found.is_empty() {
         return found;
     }
-    match runtime.remove_left_by(&found).await {
+    match context.runtime.remove_left_by(&found).await {
         Ok(()) => found,
         Err(error) => {
             tracing::debug!(%error, "cannot clean up instances that belonged to removed nodes; will retry");
@@ -141,7 +122,7 @@ mod tests {
     fn published_volumes_fit_limit_and_prefer_those_in_use() {
         let name = |n: usize| format!("{n:0>64}");
         let names = |count: usize| (0..count).map(name).collect();
-        let is_used = |one: &String| *one == name(999);
+        let is_used = |volume: &String| *volume == name(999);
         assert_eq!(fitting(names(100), is_used).len(), 100);
         let published = fitting(names(1000), is_used);
         assert_eq!(published.len(), NAMES_MAX / 64);

@@ -1,4 +1,4 @@
-//! RPCs of the restore quorum and the boot gate.
+//! The RPCs of the restore quorum, and the boot gate.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,13 +7,17 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
 use crate::daemon::agent::task::Message;
 use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
-use crate::model::volume_restore::VolumeEpochs;
+use crate::daemon::context::Context;
+use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::model::volume_restore::{BootGate, VolumeEpochs};
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::{volume_moves, volume_restores};
 use crate::runtime::VolumeState;
+
+const BOOT_GATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the restore epochs of these volumes in the node's replica.
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,11 +61,11 @@ impl Rpc for FindForeignVolume {
     /// The timeout allows for a busy container engine.
     const TIMEOUT: Duration = Duration::from_secs(10);
     type Response = Option<String>;
-    type State = Services;
+    type State = Context;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
         for volume in self.0 {
-            let state = services.runtime.volume_state(&volume).await;
+            let state = context.runtime.volume_state(&volume).await;
             if state.map_err(RpcError::remote)? == VolumeState::Unmarked {
                 return Ok(Some(volume));
             }
@@ -77,12 +81,70 @@ pub(crate) struct Unfence;
 impl Rpc for Unfence {
     const METHOD: &'static str = "unfence";
     type Response = ();
-    type State = Services;
+    type State = Agent;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
+    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
         let (done, opened) = oneshot::channel();
         // Ignore a send error: if the node task has exited, awaiting the reply fails.
-        let _ = services.messages.send(Message::Unfence { done }).await;
+        let _ = agent.messages.send(Message::Unfence { done }).await;
         opened.await.map_err(|_| RpcError::Stopping)
+    }
+}
+
+/// Whether this node's boot gate is closed, so that its volumes may be stale.
+pub(super) fn is_fenced(context: &Context) -> bool {
+    context.view.boot_gate() != BootGate::Open
+}
+
+/// Helps a booting node to its majority if it reaches some peers only through a relay.
+///
+/// Replication needs a direct connection, so two nodes behind NAT never sync with each other. RPCs are
+/// relayed, and a peer that agrees on the owners of all volumes knows of no restore that this node
+/// has missed.
+pub(crate) struct BootGateController(pub(crate) Arc<Agent>);
+
+impl Controller for BootGateController {
+    const NAME: &str = "boot-gate";
+    type Key = SingletonKey;
+    /// This node's ownership digest at the previous pass.
+    type State = Option<u64>;
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        BTreeSet::from_iter(is_fenced(&self.0.context).then_some(SingletonKey))
+    }
+
+    async fn reconcile(
+        &mut self,
+        _: &SingletonKey,
+        last: &mut Option<u64>,
+    ) -> Result<(), BoxError> {
+        let own = volume_moves::ownership_digest(&self.0.context.catalog.read());
+        // Let the node task see new rows first. Most gates have also opened by the second pass.
+        if last.replace(own) != Some(own) {
+            return Ok(());
+        }
+        let mut digests = self
+            .0
+            .context
+            .cluster
+            .gather_all(&GetOwnership)
+            .await
+            .responses;
+        digests.retain(|_, digest| *digest == own);
+        // Ignore a send error: the node task's channel closes only on daemon shutdown.
+        let _ = self
+            .0
+            .messages
+            .send(Message::Synced(digests.into_keys().collect()))
+            .await;
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        if !is_fenced(&self.0.context) {
+            // An open gate never closes.
+            std::future::pending::<()>().await;
+        }
+        tokio::time::sleep(BOOT_GATE_INTERVAL).await;
     }
 }

@@ -7,125 +7,169 @@
 //!
 //! `model::volume_move` defines which copy may be used at each stage.
 
+pub(crate) mod rpc;
+pub(super) mod source;
+pub(crate) mod target;
+
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
-use tokio_util::sync::CancellationToken;
+use futures_util::TryFutureExt as _;
+use tokio::io::AsyncWrite;
 
-use self::error::MoveError;
-use crate::base::id::NodeId;
-use crate::daemon::deadline::{STALL_TIMEOUT, within};
-use crate::daemon::shutdown::Shutdown;
-use crate::node::ClusterView;
-use crate::registry::catalog::Catalog;
-use crate::runtime::Runtime;
-use crate::runtime::docker::VolumeCopier;
-
-pub(crate) mod controller;
-pub(crate) mod error;
-pub(crate) mod rpc;
-pub(crate) mod source;
-pub(crate) mod target;
-
-/// The largest frame in bytes.
-pub(crate) const FRAME_MAX: usize = 1 << 20;
-
-/// Timeout for acquiring the move lock, whose holder may just be cleaning up.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+use super::VolumeManager;
+use super::snapshots::SnapshotError;
+use crate::base::id::{ComponentName, NodeId};
+use crate::daemon::agent::Agent;
+use crate::daemon::agent::seeds::VolumeError;
+use crate::daemon::agent::volume_guard::MountError;
+use crate::daemon::cluster::rpc::frames::{self, FrameReader};
+use crate::daemon::context::Context;
+use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::deadline::{STALL_TIMEOUT, StepTimeout, within};
+use crate::registry::edit::EditError;
+use crate::registry::rows::volume_moves;
+use crate::runtime::RuntimeError;
+use crate::runtime::docker::CopyError;
 
 /// Poll interval for conditions that a move waits on.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Volume move state shared by the sending and receiving sides on this node. Never writes to the
-/// registry.
-#[derive(Debug)]
-pub(crate) struct VolumeMover {
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) view: Arc<ClusterView>,
-    /// Copies Docker volumes. `None` with the process runtime.
-    pub(crate) copier: Option<VolumeCopier>,
-    /// Lock that limits this node to one move at a time.
-    pub(crate) move_lock: Arc<Mutex<()>>,
-    /// The volumes that this node is moving away, and how many bytes it has sent.
-    sending: watch::Sender<(BTreeSet<String>, u64)>,
-    stop: CancellationToken,
+/// Reconciliation interval. Short, because a component stays stopped until its interrupted move is
+/// aborted, and a pass only reads in-memory state.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An error from moving a volume. Nodes are identified by name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MoveError {
+    #[error(
+        "cannot save the stale copy of volume {name} as a snapshot before replacing it: {cause}. If the copy is not needed, remove it with `maelctl volume rm {name} --on {node}`"
+    )]
+    StaleCopy {
+        name: String,
+        node: String,
+        cause: Box<SnapshotError>,
+    },
+    #[error(
+        "volume {0} already exists on the target node and will not be overwritten: either an unrelated volume has the same name, or both nodes share one Docker engine"
+    )]
+    Exists(String),
+    #[error("cannot run {0}: {1}")]
+    Image(ComponentName, CopyError),
+    #[error("the source node is unavailable")]
+    SourceGone,
+    #[error("node {0} is unavailable")]
+    TargetGone(String),
+    #[error("the source node is stopping")]
+    SourceStopping,
+    #[error("the target node is stopping")]
+    TargetStopping,
+    #[error("the peer node aborted the transfer")]
+    Abandoned,
+    #[error("operation canceled: the volume was restored on another node")]
+    Superseded,
+    #[error("the volume move failed; see the maelstromd log")]
+    Panicked,
+    #[error("the connection was lost ({0})")]
+    Disconnected(io::Error),
+    #[error("protocol error: frame too large")]
+    FrameTooLarge,
+    #[error("protocol error: unexpected response before the volume transfer finished")]
+    EarlyResponse,
+    /// An error message from the target node.
+    #[error("{0}")]
+    Remote(String),
+    #[error("node {0}: {1}")]
+    OnNode(String, Box<Self>),
+    #[error(transparent)]
+    Timeout(#[from] StepTimeout),
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+    #[error(transparent)]
+    Edit(#[from] EditError),
+    #[error(transparent)]
+    Mount(#[from] MountError),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
 
-impl VolumeMover {
-    pub(crate) fn new(
-        catalog: &Arc<Catalog>,
-        view: &Arc<ClusterView>,
-        runtime: &dyn Runtime,
-        shutdown: &Shutdown,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            catalog: Arc::clone(catalog),
-            view: Arc::clone(view),
-            copier: runtime.copier(),
-            move_lock: Arc::default(),
-            sending: watch::Sender::default(),
-            stop: shutdown.sources.clone(),
-        })
-    }
-
+impl VolumeManager {
     /// Bytes sent so far, if this node is moving `volume` away. `Some` until the result is durable.
-    pub(crate) fn sent(&self, volume: &str) -> Option<u64> {
+    fn sent(&self, volume: &str) -> Option<u64> {
         let (volumes, bytes) = &*self.sending.borrow();
         volumes.contains(volume).then_some(*bytes)
     }
 
-    pub(crate) async fn acquire_lock(&self) -> Result<OwnedMutexGuard<()>, MoveError> {
-        let move_lock =
-            tokio::time::timeout(LOCK_TIMEOUT, Arc::clone(&self.move_lock).lock_owned());
-        move_lock.await.map_err(|_| MoveError::Busy)
-    }
-
-    pub(crate) fn copier(&self) -> Result<&VolumeCopier, MoveError> {
-        self.copier.as_ref().ok_or(MoveError::Unsupported)
-    }
-
-    /// Removes a move's temporary Docker resources. On failure, the next move retries.
-    pub(crate) async fn clear(&self) {
-        if let Some(copier) = &self.copier
-            && let Err(error) = copier.clear().await
-        {
-            tracing::info!(%error, "cannot remove temporary Docker resources after a volume move");
-        }
-    }
-
     /// Resolves when `node` is down or has left, well before its stream would fail.
-    pub(crate) async fn gone(&self, node: NodeId) {
-        while self.view.status().nodes.contains_key(&node) {
+    pub(super) async fn gone(&self, node: NodeId) {
+        while self.context.view.status().nodes.contains_key(&node) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-pub(crate) async fn write_frame(
-    send: &mut (impl AsyncWrite + Unpin),
-    bytes: &[u8],
-) -> Result<(), MoveError> {
-    let write = async {
-        send.write_u32(bytes.len() as u32).await?;
-        send.write_all(bytes).await
-    };
-    let write = async { write.await.map_err(MoveError::Disconnected) };
+async fn write_frame(send: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), MoveError> {
+    let write = frames::write(send, bytes).map_err(MoveError::Disconnected);
     within(STALL_TIMEOUT, "sending volume data", write).await
 }
 
-pub(crate) async fn read_frame(receive: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, MoveError> {
-    let length = receive.read_u32().await.map_err(MoveError::Disconnected)? as usize;
-    if length > FRAME_MAX {
-        return Err(MoveError::FrameTooLarge(length));
+async fn read_frame(receive: &mut FrameReader) -> Result<Bytes, MoveError> {
+    match frames::read(receive).await {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(MoveError::FrameTooLarge),
+        read => read.map_err(MoveError::Disconnected),
     }
-    let mut bytes = vec![0; length];
-    receive
-        .read_exact(&mut bytes)
-        .await
-        .map_err(MoveError::Disconnected)?;
-    Ok(bytes.into())
+}
+
+/// Aborts the moves that this node no longer executes, and removes what a previous daemon left of them.
+pub(crate) struct MoveController(pub(crate) Arc<Agent>);
+
+impl Controller for MoveController {
+    const NAME: &str = "volume-moves";
+    type Key = SingletonKey;
+    /// Whether the leftovers of a previous daemon have been removed.
+    type State = bool;
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
+    }
+
+    async fn reconcile(
+        &mut self,
+        _: &SingletonKey,
+        is_cleaned_up: &mut bool,
+    ) -> Result<(), BoxError> {
+        // Wait for any running move to finish, so that it is not aborted.
+        let _lock = self.0.move_lock.lock().await;
+        let problem = "the daemon on the source node was stopped or upgraded";
+        let repaired = repair(&self.0.context, problem).await;
+        // Clean up even if the registry edit failed, because a partial volume copy may have filled
+        // the disk.
+        if !*is_cleaned_up && let Some(copier) = &self.0.copier {
+            copier.clear().await?;
+            *is_cleaned_up = true;
+        }
+        Ok(repaired?)
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(REPAIR_INTERVAL).await;
+    }
+}
+
+/// Aborts this node's unfinished moves. The caller must hold the move lock.
+async fn repair(context: &Context, problem: &str) -> Result<(), EditError> {
+    let me = context.me.node;
+    let name = context.node_bindings().name(me);
+    let edit = volume_moves::repair(&context.catalog.read(), me, &name, problem);
+    if let Some(edit) = edit {
+        context.registry_writer.edit(edit).await?;
+    }
+    Ok(())
 }

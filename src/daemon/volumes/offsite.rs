@@ -7,6 +7,11 @@
 //! tagged with its cluster's lineage, and a cluster deletes only its own. A restored cluster does not
 //! write at all until the operator configures the repository again.
 
+mod backup;
+mod maintenance;
+pub(crate) mod recovery;
+pub(crate) mod status;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
@@ -15,24 +20,25 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::status::{BACKUP_INTERVAL, CHECK_INTERVAL, PRUNE_INTERVAL};
+use super::VolumeManager;
+use super::snapshots::operation::Progress;
 use super::snapshots::restic::{Repository, Restic, ResticError};
 use crate::base::clock::Clock;
-use crate::base::time::Wall;
-use crate::daemon::agent::Services;
+use crate::base::time::{Backoff, Mono, Wall};
+use crate::daemon::context::Context;
+use crate::daemon::context::controller::{BoxError, Controller};
 use crate::model::snapshot::Location;
+use crate::node::status::NodeInfo;
+use crate::placement::controller::Scope;
+use crate::placement::rendezvous::Key;
 use crate::registry::catalog::Catalog;
 use crate::registry::edit::EditError;
 use crate::registry::rows::Rows as _;
-use crate::registry::rows::offsite::{Lineage, OffsiteConfig, OffsiteRows, RowName};
+use crate::registry::rows::offsite::{Lineage, OffsiteConfig, OffsiteRows, OffsiteStatus, RowName};
 use crate::registry::secrets::{ClusterKey, SecretError, row_of};
 use crate::registry::store::StoreError;
 use crate::runtime::volume::ByteCounter;
-
-mod backup;
-pub(crate) mod controller;
-mod maintenance;
-pub(crate) mod recovery;
-pub(crate) mod status;
 
 /// The environment variables that may be passed to restic. Others can make it run a program, read
 /// local files or contact another server.
@@ -52,7 +58,7 @@ pub(crate) const CREDENTIALS: [&str; 13] = [
     "RESTIC_REST_PASSWORD",
 ];
 
-pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Deadline for opening a repository while an operator waits.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -67,6 +73,14 @@ const STATE_TAG: &str = "state";
 const STATE_FILE: &str = "maelstrom.backup";
 const MANIFEST_FILE: &str = "manifest.json";
 const BLOBS_DIR: &str = "blobs";
+
+/// Also the delay until a new volume snapshot becomes recoverable from the repository alone.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often other changes are backed up. The run history of schedules can change constantly.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(600);
+
+const PRUNE_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OffsiteError {
@@ -112,23 +126,23 @@ pub(crate) enum OffsiteError {
 }
 
 /// The repository to upload to. `None` if there is none, or if this cluster only reads it.
-pub(crate) fn repository(services: &Services) -> Option<Repository> {
-    let config = services.catalog.read().offsite.writable()?.clone();
-    unseal(&services.catalog.cluster_key, &config).ok()
+pub(crate) fn repository(context: &Context) -> Option<Repository> {
+    let config = context.catalog.read().offsite.writable()?.clone();
+    unseal(&context.catalog.cluster_key, &config).ok()
 }
 
 /// The repository to restore from.
-pub(crate) fn readable_repository(services: &Services) -> Option<Repository> {
-    let config = services.catalog.read().offsite.config.clone()?;
-    unseal(&services.catalog.cluster_key, &config).ok()
+pub(crate) fn readable_repository(context: &Context) -> Option<Repository> {
+    let config = context.catalog.read().offsite.config.clone()?;
+    unseal(&context.catalog.cluster_key, &config).ok()
 }
 
 /// Opens or creates a repository, and returns the configuration for it.
 pub(crate) async fn prepare(
-    services: &Services,
+    manager: &VolumeManager,
     repository: &Repository,
 ) -> Result<OffsiteConfig, OffsiteError> {
-    let restic = services.snapshots.restic().await?;
+    let restic = manager.snapshots.restic().await?;
     let repository_id = match probe(&restic, repository).await {
         // restic does not distinguish a missing repository from an inaccessible one, but `init`
         // never overwrites a repository.
@@ -145,8 +159,8 @@ pub(crate) async fn prepare(
             id
         }
     };
-    let key = &services.catalog.cluster_key;
-    let lineage = services.catalog.read().offsite.lineage(key.cluster);
+    let key = &manager.context.catalog.cluster_key;
+    let lineage = manager.context.catalog.read().offsite.lineage(key.cluster);
     Ok(OffsiteConfig {
         sealed: seal(key, repository)?,
         repository_id,
@@ -171,27 +185,31 @@ fn unseal(key: &ClusterKey, config: &OffsiteConfig) -> Result<Repository, Offsit
 
 /// Write access to the configured repository.
 pub(crate) struct Offsite<'a> {
-    services: &'a Services,
+    manager: &'a VolumeManager,
     config: OffsiteConfig,
     pub(super) repository: Repository,
     restic: Restic,
 }
 
 impl<'a> Offsite<'a> {
-    pub(crate) async fn open(services: &'a Services) -> Result<Self, OffsiteError> {
+    pub(crate) async fn open(manager: &'a VolumeManager) -> Result<Self, OffsiteError> {
         let config = {
-            let rows = &services.catalog.read().offsite;
+            let rows = &manager.context.catalog.read().offsite;
             rows.config.as_ref().ok_or(OffsiteError::NotConfigured)?;
             rows.writable().ok_or(OffsiteError::ReadOnly)?.clone()
         };
-        let repository = unseal(&services.catalog.cluster_key, &config)?;
-        let restic = services.snapshots.restic().await?;
+        let repository = unseal(&manager.context.catalog.cluster_key, &config)?;
+        let restic = manager.snapshots.restic().await?;
         Ok(Self {
-            services,
+            manager,
             config,
             repository,
             restic,
         })
+    }
+
+    fn status(&self) -> OffsiteStatus {
+        self.manager.context.catalog.read().offsite.status()
     }
 
     /// Like [`Restic::backup`], but tags the snapshot  as this cluster's.
@@ -216,7 +234,7 @@ impl<'a> Offsite<'a> {
         command: impl Fn() -> F,
     ) -> Result<String, OffsiteError> {
         let id = retry_locked(&self.restic, &self.repository, command).await?;
-        let current = self.services.catalog.read().offsite.config.clone();
+        let current = self.manager.context.catalog.read().offsite.config.clone();
         if current.is_none_or(|current| current.repository_id != self.config.repository_id) {
             let reason = "the repository was replaced during the upload".to_owned();
             return Err(OffsiteError::Incomplete(vec![reason]));
@@ -360,6 +378,64 @@ fn lock_age_minutes(error: &str) -> Option<u32> {
     Some(both.map_or(0, |(hours, minutes)| {
         hours.saturating_mul(60).saturating_add(minutes)
     }))
+}
+
+/// Keeps the backup of the cluster state current, and prunes and checks the repository.
+pub(crate) struct OffsiteController(pub(crate) Arc<VolumeManager>);
+
+impl Controller for OffsiteController {
+    const NAME: &str = "offsite";
+    const BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, COMPARE_INTERVAL);
+    /// The time of the configuration, so that a new one resets the backoff.
+    type Key = Wall;
+    /// When the cluster state was last compared with its backup.
+    type State = Option<Mono>;
+
+    fn keys(&mut self) -> BTreeSet<Wall> {
+        let definitions = self.0.context.catalog.read();
+        BTreeSet::from_iter(definitions.offsite.writable().map(|config| config.since))
+    }
+
+    fn scope(&self, _: &Wall) -> Scope {
+        Scope::Leader(Key::controller(Self::NAME, ""))
+    }
+
+    fn is_eligible(node: &NodeInfo) -> bool {
+        node.snapshots.can_store()
+    }
+
+    async fn reconcile(&mut self, _: &Wall, compared: &mut Option<Mono>) -> Result<(), BoxError> {
+        let offsite = Offsite::open(&self.0).await?;
+        let (status, now) = (offsite.status(), self.0.context.clock.now());
+        let mut is_due = status
+            .backup
+            .is_due(BACKUP_INTERVAL, Duration::ZERO, now.wall)
+            || offsite.have_replicas_changed();
+        if compared.is_none_or(|at| now.mono.since(at) >= COMPARE_INTERVAL) {
+            is_due = is_due || offsite.has_state_changed().await?;
+            *compared = Some(now.mono);
+        }
+        let mut result = Ok(());
+        if is_due {
+            result = offsite.back_up_state(&Progress::default()).await;
+        }
+        // Also after a failed backup, whose cause may be a full repository.
+        if status
+            .prune
+            .is_due(PRUNE_INTERVAL, PRUNE_RETRY_DELAY, Clock::wall())
+        {
+            result = result.and(offsite.prune().await);
+        }
+        result?;
+        if status.check.is_due(CHECK_INTERVAL, DAY, Clock::wall()) {
+            offsite.check().await?;
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 #[cfg(test)]

@@ -3,38 +3,43 @@
 //! The new data is written beside the volumes while the application keeps running, and is swapped in
 //! only once it is complete. An interrupted restore can therefore simply be repeated.
 
+pub(crate) mod plan;
 pub(crate) mod takeover;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::moves::error::MoveError;
+use super::moves::MoveError;
 use super::moves::rpc::{FitError, check_fit};
+use super::moves::source::check_no_foreign_writer;
 use super::snapshots::operation::Progress;
 use super::snapshots::rpc::StartRestore;
-use super::snapshots::{SnapshotError, VolumeLock, capture};
+use super::snapshots::{self, SnapshotError, VolumeLock, capture};
+use super::{VolumeManager, note};
 use crate::activation::ActivationInput;
 use crate::admin::api::{ApiError, OperationView, RestoredVolume, VolumeContent};
 use crate::base::id::{ComponentName, NodeId};
-use crate::daemon::agent::Services;
 use crate::daemon::agent::task::Message;
+use crate::daemon::context::Context;
 use crate::daemon::deadline::{STEP_TIMEOUT, within};
 use crate::model::Component;
 use crate::model::component::{VolumeKind, Workload};
 use crate::model::event_kind::EventKind;
 use crate::model::snapshot::{Snapshot, SnapshotSupport, Trigger};
-use crate::observe::events::Subject;
+use crate::node::binding::NodeDirectory;
+use crate::node::status::StatusView;
+use crate::placement::PlacementSnapshot;
 use crate::registry::rows::{Definitions, volume_restores};
 use crate::runtime::docker::CopyError;
 use takeover::{Takeover, TakeoverError};
 
 /// An error from restoring volumes. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RestoreError {
+enum RestoreError {
     #[error(
         "node {0} is busy with another restore or move; try again when that operation finishes"
     )]
@@ -70,9 +75,73 @@ pub(crate) enum RestoreError {
     Takeover(#[from] TakeoverError),
 }
 
+/// The state of the nodes, against which restores are planned and checked. A copy, so that planning
+/// does not block the node task.
+#[derive(Debug, Default)]
+struct Nodes {
+    live: BTreeSet<NodeId>,
+    /// The nodes that count for the quorum.
+    members: BTreeSet<NodeId>,
+    /// Only `nodes` is copied.
+    status: StatusView,
+    placement: Arc<PlacementSnapshot>,
+    names: BTreeMap<NodeId, String>,
+    /// Like `names`, but with this node and those that have left.
+    member_names: BTreeMap<NodeId, String>,
+    removed: BTreeSet<NodeId>,
+}
+
+impl Nodes {
+    fn of(context: &Context) -> Self {
+        let (cluster, mut status) = (&context.cluster, StatusView::default());
+        status.nodes.clone_from(&context.view.status().nodes);
+        let members = cluster.members.load();
+        let named = members.names.keys().chain(members.stopped.keys());
+        Self {
+            live: cluster.live_nodes(),
+            members: members.known.members(cluster.me),
+            status,
+            placement: context.view.placement(),
+            names: members.names.clone(),
+            member_names: named
+                .chain([&cluster.me])
+                .map(|node| (*node, cluster.name(*node)))
+                .collect(),
+            removed: context.catalog.removed.borrow().clone(),
+        }
+    }
+
+    fn directory(&self) -> NodeDirectory<'_> {
+        NodeDirectory {
+            status: &self.status,
+            names: &self.names,
+            removed: &self.removed,
+        }
+    }
+
+    /// The name that a node reports, or its ID if the name is unknown.
+    fn name(&self, node: NodeId) -> String {
+        let name = self.directory().name(node);
+        name.unwrap_or_else(|| node.to_string())
+    }
+
+    /// The name of a node in the membership, or its ID if the name is unknown.
+    fn member_name(&self, node: NodeId) -> String {
+        let name = self.member_names.get(&node).cloned();
+        name.unwrap_or_else(|| node.to_string())
+    }
+
+    /// The live nodes whose container engine reports a volume with this name, managed or not.
+    fn with_volume(&self, volume: &str) -> BTreeSet<NodeId> {
+        let nodes = self.status.nodes.iter();
+        let nodes = nodes.filter(|(_, info)| info.volumes.contains(volume));
+        nodes.map(|(node, _)| *node).collect()
+    }
+}
+
 /// Starts a restore on this node.
 pub(crate) fn start(
-    services: &Arc<Services>,
+    manager: &Arc<VolumeManager>,
     request: StartRestore,
 ) -> Result<OperationView, ApiError> {
     let names = BTreeSet::from_iter(
@@ -82,19 +151,19 @@ pub(crate) fn start(
             .iter()
             .map(|volume| volume.name.clone()),
     );
-    let (operations, services) = (&services.snapshots.operations, Arc::clone(services));
+    let (operations, manager) = (&manager.snapshots.operations, Arc::clone(manager));
     operations.spawn(names.clone(), |progress| async move {
-        let busy = |_| RestoreError::Busy(services.cluster.name(services.me.node));
+        let busy = |_| RestoreError::Busy(manager.context.cluster.name(manager.context.me.node));
         // Fail fast if the node is busy, but wait for the volumes without the move lock. Otherwise a
         // slow snapshot would block the restores of all other volumes.
-        drop(services.moves.acquire_lock().await.map_err(busy)?);
+        drop(manager.agent.acquire_move_lock().await.map_err(busy)?);
         progress.phase("waiting for snapshots to finish", None);
-        let lock = services.snapshots.lock(names.clone()).await;
-        let _move_lock = services.moves.acquire_lock().await.map_err(busy)?;
-        let result = Box::pin(execute(&services, &request, &names, lock, &progress)).await;
-        services.moves.clear().await;
+        let lock = manager.snapshots.lock(names.clone()).await;
+        let _move_lock = manager.agent.acquire_move_lock().await.map_err(busy)?;
+        let result = Box::pin(execute(&manager, &request, &names, lock, &progress)).await;
+        manager.agent.clear_copier().await;
         for volume in &request.step.volumes {
-            record_event(&services, volume, result.as_ref().err());
+            record_event(&manager.context, volume, result.as_ref().err());
         }
         result
     })
@@ -102,18 +171,14 @@ pub(crate) fn start(
 
 /// A precondition for optimistic concurrency control, which changes when a volume is created,
 /// removed, moved or restored.
-pub(crate) fn version(definitions: &Definitions, volume: &str) -> String {
+fn version(definitions: &Definitions, volume: &str) -> String {
     let owner = volume_restores::owners(definitions, volume).pop_first();
-    let version =
-        owner.map(|node| format!("{node}-{:x}", super::snapshots::epoch(definitions, volume)));
+    let version = owner.map(|node| format!("{node}-{:x}", snapshots::epoch(definitions, volume)));
     version.unwrap_or_default()
 }
 
 /// The components that mount any of `volumes`.
-pub(crate) fn components(
-    definitions: &Definitions,
-    volumes: &BTreeSet<String>,
-) -> Vec<Arc<Component>> {
+fn components(definitions: &Definitions, volumes: &BTreeSet<String>) -> Vec<Arc<Component>> {
     let group = definitions.group(volumes.clone()).components.into_values();
     group
         .filter(|component| {
@@ -125,16 +190,16 @@ pub(crate) fn components(
 }
 
 /// Checks that `node` can write `volumes` and run the components that would move there with them.
-pub(crate) fn check_target(
-    services: &Services,
+fn check_target(
+    definitions: &Definitions,
+    nodes: &Nodes,
     volumes: &BTreeSet<String>,
     node: NodeId,
     needs_restic: bool,
 ) -> Result<(), RestoreError> {
-    let name = services.node_bindings.name(node);
-    let support = services
-        .view
-        .status()
+    let name = nodes.name(node);
+    let support = nodes
+        .status
         .nodes
         .get(&node)
         .filter(|info| !info.is_runtime_lost)
@@ -146,8 +211,7 @@ pub(crate) fn check_target(
         Some(SnapshotSupport::NoRestic) if !needs_restic => {}
         Some(support) => return Err(RestoreError::Unsupported(name, support)),
     }
-    let components = components(&services.catalog.read(), volumes);
-    for component in components {
+    for component in components(definitions, volumes) {
         if component
             .home
             .as_ref()
@@ -158,34 +222,33 @@ pub(crate) fn check_target(
             component
                 .volumes
                 .retain(|mount| mount.kind != VolumeKind::Bind);
-            check_fit(services, &component, node, &name)?;
+            check_fit(&nodes.placement, &component, node, &name)?;
         }
     }
     Ok(())
 }
 
 async fn execute(
-    services: &Arc<Services>,
+    manager: &VolumeManager,
     StartRestore { step, options }: &StartRestore,
     names: &BTreeSet<String>,
     mut lock: VolumeLock,
     progress: &Progress,
 ) -> Result<(), RestoreError> {
-    let (copier, me) = (super::snapshots::copier(services)?, services.me.node);
-    progress.phase(
-        format!("preparing node {}", services.cluster.name(me)),
-        None,
-    );
+    let context = &manager.context;
+    let (copier, me) = (snapshots::copier(manager)?, context.me.node);
+    progress.phase(format!("preparing node {}", context.cluster.name(me)), None);
     copier.check_access()?;
     copier.clear().await?;
     for volume in &step.volumes {
-        if version(&services.catalog.read(), &volume.name) != volume.version {
+        if version(&context.catalog.read(), &volume.name) != volume.version {
             return Err(RestoreError::Outdated(volume.name.clone()));
         }
     }
-    check_target(services, names, me, false)?;
-    let mut takeover = Takeover::begin(services, names, options.force).await?;
-    let components = components(&services.catalog.read(), names);
+    let nodes = Nodes::of(context);
+    check_target(&context.catalog.read(), &nodes, names, me, false)?;
+    let mut takeover = Takeover::begin(context, &nodes, names, options.force).await?;
+    let components = components(&context.catalog.read(), names);
     for component in &components {
         if let Workload::Image(image) = &component.workload {
             let fetch = async { copier.fetch(image).await.map_err(MoveError::Copy) };
@@ -197,7 +260,12 @@ async fn execute(
     for name in names {
         // A volume that was recreated empty cannot be snapshotted, and has nothing to preserve.
         if copier.has(name).await?
-            && (services.volume_guard.check_not_missing(name).await.is_ok()
+            && (manager
+                .agent
+                .volume_guard
+                .check_not_missing(name)
+                .await
+                .is_ok()
                 || copier.usage(name).await?.apparent_bytes > 0)
         {
             existing.push(name.clone());
@@ -207,18 +275,18 @@ async fn execute(
     lock.volumes
         .retain(|volume| existing.contains(volume) && !options.no_snapshot);
     let names = Vec::from_iter(names.iter().cloned());
-    let writers = services.check_no_foreign_writer(&names).await;
+    let writers = check_no_foreign_writer(context, &names).await;
     writers.map_err(TakeoverError::Stop)?;
     let snapshots = step
         .volumes
         .iter()
-        .map(|volume| find_snapshot(services, volume));
+        .map(|volume| find_snapshot(context, volume));
     let snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
-    if !fits_beside_staging(services, &snapshots, &existing, &lock).await? {
+    if !fits_beside_staging(manager, &snapshots, &existing, &lock).await? {
         // The snapshot of the current data needs the staging copies, so it has to come first.
         if !lock.volumes.is_empty() {
             progress.warn("disk space is short, so the volume is unavailable during the download");
-            displace(services, &mut takeover, &mut lock, progress).await?;
+            displace(manager, &mut takeover, &mut lock, progress).await?;
         }
         for name in &existing {
             copier.discard_staging(name).await?;
@@ -227,34 +295,34 @@ async fn execute(
     let import = copier.begin_import(&names).await?;
     for (volume, snapshot) in step.volumes.iter().zip(&snapshots) {
         populate(
-            services,
+            manager,
             snapshot.as_ref(),
             &import.dir(&volume.name),
             progress,
         )
         .await?;
     }
-    displace(services, &mut takeover, &mut lock, progress).await?;
+    displace(manager, &mut takeover, &mut lock, progress).await?;
     progress.phase("committing", None);
     copier.keep(import).await?;
     takeover.commit().await?;
     for component in components {
         let reset = Message::Input(component.name.clone(), ActivationInput::ResetBackoff);
         // A send error means that the node is stopping.
-        let _ = services.messages.send(reset).await;
+        let _ = manager.agent.messages.send(reset).await;
     }
     Ok(())
 }
 
 /// Returns the snapshot that a volume receives, with the name of the volume that it was taken of.
 fn find_snapshot(
-    services: &Services,
+    context: &Context,
     target: &RestoredVolume,
 ) -> Result<Option<(String, Snapshot)>, RestoreError> {
     let VolumeContent::Snapshot { volume, id, .. } = target.content.clone() else {
         return Ok(None);
     };
-    let definitions = services.catalog.read();
+    let definitions = context.catalog.read();
     match definitions
         .snapshots
         .get(&volume)
@@ -271,12 +339,12 @@ fn find_snapshot(
 /// # Errors
 /// The restore is bound to fail, and should do so before the application stops.
 async fn fits_beside_staging(
-    services: &Services,
+    manager: &VolumeManager,
     snapshots: &[Option<(String, Snapshot)>],
     existing: &[String],
     displaced: &VolumeLock,
 ) -> Result<bool, RestoreError> {
-    let copier = super::snapshots::copier(services)?;
+    let copier = snapshots::copier(manager)?;
     let Some(first) = existing.first() else {
         return Ok(true);
     };
@@ -287,15 +355,15 @@ async fn fits_beside_staging(
         if displaced.volumes.contains(name) {
             growth += complete.saturating_sub(present);
             let bytes = copier.usage(name).await?.expanded_bytes;
-            let expansion = capture::check_expansion(services, name, bytes).await;
+            let expansion = capture::check_expansion(manager, name, bytes).await;
             expansion.map_err(RestoreError::UndoSnapshot)?;
         }
     }
-    let restic = services.snapshots.restic().await;
-    let size = |(_, one): &(_, Snapshot)| {
+    let restic = manager.snapshots.restic().await;
+    let size = |(_, snapshot): &(_, Snapshot)| {
         restic
             .as_ref()
-            .map_or(0, |restic| restic.restored_size(one))
+            .map_or(0, |restic| restic.restored_size(snapshot))
     };
     let needed: u64 = snapshots.iter().flatten().map(size).sum();
     let spare = copier.disk_space(first).await?.spare;
@@ -311,15 +379,15 @@ async fn fits_beside_staging(
 
 /// Stops the writers, and takes a snapshot of the locked volumes unless that was done already.
 async fn displace(
-    services: &Services,
-    takeover: &mut Takeover,
+    manager: &VolumeManager,
+    takeover: &mut Takeover<'_>,
     lock: &mut VolumeLock,
     progress: &Progress,
 ) -> Result<(), RestoreError> {
     progress.phase("stopping instances that write to the volume", None);
-    takeover.stop_writers().await?;
+    takeover.stop_writers(&manager.agent).await?;
     if !lock.volumes.is_empty() {
-        let created = super::snapshots::create(services, lock, Trigger::Restore, progress).await;
+        let created = snapshots::create(manager, lock, Trigger::Restore, progress).await;
         created.map_err(RestoreError::UndoSnapshot)?;
         lock.volumes.clear();
     }
@@ -328,13 +396,13 @@ async fn displace(
 
 /// Writes a volume's new contents to `dir/data`.
 async fn populate(
-    services: &Services,
+    manager: &VolumeManager,
     snapshot: Option<&(String, Snapshot)>,
     dir: &Path,
     progress: &Progress,
 ) -> Result<(), RestoreError> {
     if let Some((volume, snapshot)) = snapshot {
-        return Ok(super::snapshots::download(services, volume, snapshot, dir, progress).await?);
+        return Ok(snapshots::download(manager, volume, snapshot, dir, progress).await?);
     }
     let tree = dir.join("data");
     tokio::fs::create_dir(&tree).await?;
@@ -342,7 +410,7 @@ async fn populate(
     Ok(tokio::fs::set_permissions(tree, Permissions::from_mode(0o755)).await?)
 }
 
-fn record_event(services: &Services, target: &RestoredVolume, error: Option<&RestoreError>) {
+fn record_event(context: &Context, target: &RestoredVolume, error: Option<&RestoreError>) {
     let action = match &target.content {
         VolumeContent::Snapshot { volume, id, .. } => {
             format!("restored from snapshot {id} of volume {volume}")
@@ -354,11 +422,5 @@ fn record_event(services: &Services, target: &RestoredVolume, error: Option<&Res
         Some(error) => (EventKind::Failed, format!("could not be {action}: {error}")),
     };
     tracing::info!(volume = target.name, "{text}");
-    let component = services.catalog.read().users(&target.name).pop_first();
-    services.event_log.note(
-        kind,
-        Subject::Volume(target.name.clone()),
-        component.as_ref(),
-        &text,
-    );
+    note(context, &target.name, kind, &text);
 }

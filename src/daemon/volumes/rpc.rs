@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::is_stale;
 use super::status::outage;
 use crate::admin::api::VolumeView;
 use crate::base::disk::on_disk;
 use crate::base::id::ComponentName;
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
 use crate::daemon::agent::volume_guard::{MountError, VolumeGuard};
 use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::daemon::context::Context;
 use crate::model::component::VolumeKind;
-use crate::model::volume_move::VolumeAccess;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::node_bindings;
 use crate::runtime::{ComposeMount, VolumeState};
@@ -31,20 +32,21 @@ impl Rpc for ListVolumes {
     /// starts.
     const TIMEOUT: Duration = Duration::from_secs(3);
     type Response = Vec<VolumeView>;
-    type State = Services;
+    type State = Agent;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        let found = services.runtime.volume_uses().await;
+    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
+        let (context, me) = (&agent.context, agent.context.me.node);
+        let found = context.runtime.volume_uses().await;
         let mut volumes = found.map_err(RpcError::remote)?;
-        let users = volume_users(&services.catalog);
-        let claimed = if services.runtime.copier().is_some() {
-            services.catalog.read().volume_claims.on(services.me.node)
+        let users = volume_users(&context.catalog);
+        let claimed = if context.runtime.copier().is_some() {
+            context.catalog.read().volume_claims.on(me)
         } else {
             Vec::new()
         };
         let (mut absent, mut recreated) = (BTreeSet::new(), BTreeSet::new());
         for name in claimed {
-            match services.volume_guard.check_not_missing(&name).await {
+            match agent.volume_guard.check_not_missing(&name).await {
                 Err(MountError::Missing { volume, .. }) => _ = absent.insert(volume),
                 Err(MountError::Recreated { volume, .. }) => _ = recreated.insert(volume),
                 Ok(()) | Err(MountError::InUse { .. } | MountError::Runtime(_)) => {}
@@ -53,24 +55,22 @@ impl Rpc for ListVolumes {
         }
         let mut left_behind = BTreeSet::new();
         for (name, in_use) in &volumes {
-            if !in_use && is_left_behind(&services, name).await {
+            if !in_use && is_left_behind(context, name).await {
                 left_behind.insert(name.clone());
             }
         }
-        let definitions = services.catalog.read();
-        let moves = &definitions.volume_moves;
+        let definitions = context.catalog.read();
         let volumes = volumes.into_iter().map(|(name, in_use)| VolumeView {
-            stale: left_behind.contains(&name)
-                || (moves.get(&name))
-                    .is_some_and(|last| last.access(services.me.node) == VolumeAccess::Stale),
-            moving: moves.get(&name).is_some_and(|last| {
-                last.is_in_progress() && [last.from, last.to].contains(&services.me.node)
-            }),
+            stale: left_behind.contains(&name) || is_stale(&definitions, &name, me),
+            moving: definitions
+                .volume_moves
+                .get(&name)
+                .is_some_and(|last| last.is_in_progress() && [last.from, last.to].contains(&me)),
             missing: absent.contains(&name) || recreated.contains(&name),
             recreated: recreated.contains(&name),
             components: users.get(&name).into_iter().flatten().cloned().collect(),
-            node: services.cluster.name(services.me.node),
-            node_id: services.me.node.to_string(),
+            node: context.cluster.name(me),
+            node_id: me.to_string(),
             name,
             in_use,
             ..VolumeView::default()
@@ -84,25 +84,28 @@ impl Rpc for ListVolumes {
 /// Whether a local volume is stale although no move or restore says so: its components were pinned
 /// to another node, or this host got a new node ID. The volume's owner must be live: otherwise this
 /// host could be the owner, with the current data.
-async fn is_left_behind(services: &Services, volume: &str) -> bool {
+async fn is_left_behind(context: &Context, volume: &str) -> bool {
     let owner = {
-        let definitions = services.catalog.read();
+        let definitions = context.catalog.read();
         let group = definitions.group([volume.to_owned()]);
         let [owner] = Vec::from_iter(group.nodes())[..] else {
             return false;
         };
         // An unbound component has a volume of its own on each node.
-        if group.components.values().any(|one| one.home.is_none())
+        if group
+            .components
+            .values()
+            .any(|component| component.home.is_none())
             || !definitions.volume_claims.claimants(volume).contains(&owner)
         {
             return false;
         }
         owner
     };
-    owner != services.me.node
-        && outage(services, owner).is_none()
+    owner != context.me.node
+        && outage(context, owner).is_none()
         && matches!(
-            services.runtime.volume_state(volume).await,
+            context.runtime.volume_state(volume).await,
             Ok(VolumeState::Marked)
         )
 }
@@ -141,13 +144,13 @@ impl Rpc for FindData {
     const METHOD: &'static str = "find_data";
     const TIMEOUT: Duration = ListVolumes::TIMEOUT;
     type Response = BTreeSet<String>;
-    type State = Services;
+    type State = Context;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        if services.runtime.copier().is_none() {
+    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
+        if context.runtime.copier().is_none() {
             return Ok(BTreeSet::new());
         }
-        let volumes = services.runtime.volumes().await;
+        let volumes = context.runtime.volumes().await;
         let volumes = volumes.ok_or_else(|| RpcError::remote("cannot list the node's volumes"))?;
         let exists = move |source: &String| {
             let path = Path::new(source);
@@ -171,10 +174,10 @@ impl Rpc for FindComposeMounts {
     const METHOD: &'static str = "find_compose_mounts";
     const TIMEOUT: Duration = ListVolumes::TIMEOUT;
     type Response = Vec<ComposeMount>;
-    type State = Services;
+    type State = Context;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        let found = services.runtime.compose_mounts(&self.0).await;
+    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
+        let found = context.runtime.compose_mounts(&self.0).await;
         let mut mounts = found.map_err(RpcError::remote)?;
         // Compose records `$PWD`, whereas `maelctl` reports its directory without symlinks.
         let resolved = on_disk(move || {
@@ -200,10 +203,10 @@ impl Rpc for RemoveVolume {
     /// The timeout exceeds the minute that the handler may wait for the container engine.
     const TIMEOUT: Duration = Duration::from_secs(65);
     type Response = ();
-    type State = Services;
+    type State = Context;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        let removed = services.runtime.remove_volume(&self.0).await;
+    async fn handle(self, context: Arc<Context>) -> RpcResult<Self> {
+        let removed = context.runtime.remove_volume(&self.0).await;
         removed.map_err(RpcError::remote)
     }
 }

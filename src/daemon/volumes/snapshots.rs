@@ -4,6 +4,17 @@
 //! changes. restic then backs that copy up to repositories on other nodes, so it never reads a tree
 //! that a container controls. [`crate::model::snapshot`] defines the schedule and retention.
 
+pub(crate) mod capture;
+pub(crate) mod controller;
+mod gateway;
+pub(crate) mod maintenance;
+pub(crate) mod operation;
+mod replicas;
+pub(crate) mod restic;
+pub(crate) mod rpc;
+mod session;
+mod store;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
@@ -16,32 +27,22 @@ use self::operation::Operations;
 use self::restic::{Restic, ResticError};
 use self::session::StoreError;
 use self::store::RepositoryStore;
+use super::VolumeManager;
 use crate::base::id::NodeId;
-use crate::daemon::agent::Services;
 use crate::daemon::agent::volume_guard::MountError;
 use crate::daemon::config::Config;
+use crate::daemon::context::Context;
 use crate::daemon::shutdown::Shutdown;
 use crate::model::snapshot::SnapshotSupport;
 use crate::model::units::round_bytes;
-use crate::registry::catalog::Catalog;
+use crate::node::ClusterView;
 use crate::registry::edit::EditError;
 use crate::registry::rows::Definitions;
 use crate::runtime::docker::{CopyError, VolumeCopier};
 use crate::transport::token::RngError;
 
-pub(crate) mod capture;
-pub(crate) mod controller;
-mod gateway;
-pub(crate) mod maintenance;
-pub(crate) mod operation;
-mod replicas;
-pub(crate) mod restic;
-pub(crate) mod rpc;
-pub(crate) mod session;
-pub(crate) mod store;
-
-pub(crate) use capture::{create, observe};
-pub(crate) use replicas::{download, is_under_replicated};
+pub(crate) use capture::create;
+pub(crate) use replicas::download;
 
 /// An error from taking, storing or reading a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -133,19 +134,15 @@ pub(crate) struct VolumeLock {
 }
 
 impl Snapshots {
-    pub(crate) fn new(
-        config: &Config,
-        node: NodeId,
-        catalog: &Arc<Catalog>,
-        shutdown: &Shutdown,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            operations: Operations::new(node, config.name.to_string(), shutdown.sources.clone()),
-            store: RepositoryStore::new(&config.data_dir, catalog),
+    pub(super) fn new(config: &Config, context: &Context, shutdown: &Shutdown) -> Self {
+        let (node, name) = (context.me.node, context.name.to_string());
+        Self {
+            operations: Operations::new(node, name, shutdown.sources.clone()),
+            store: RepositoryStore::new(&config.data_dir, &context.catalog),
             offsite_dir: config.data_dir.join("offsite").into(),
             restic: OnceCell::new(),
             locks: Mutex::default(),
-        })
+        }
     }
 
     /// Finds restic. A failure is not cached, so installing it needs no restart.
@@ -177,8 +174,8 @@ impl Snapshots {
     }
 }
 
-pub(crate) fn copier(services: &Services) -> Result<&VolumeCopier, SnapshotError> {
-    let copier = services.moves.copier.as_ref();
+pub(crate) fn copier(manager: &VolumeManager) -> Result<&VolumeCopier, SnapshotError> {
+    let copier = manager.agent.copier.as_ref();
     copier.ok_or(SnapshotError::NoEngine)
 }
 
@@ -228,21 +225,21 @@ pub(crate) fn owners(definitions: &Definitions) -> BTreeMap<String, NodeId> {
 }
 
 /// Adds the local volumes that are mounted together with `volumes` and have snapshots turned on.
-pub(crate) fn with_group(services: &Services, mut volumes: BTreeSet<String>) -> BTreeSet<String> {
-    let definitions = services.catalog.read();
+fn with_group(context: &Context, mut volumes: BTreeSet<String>) -> BTreeSet<String> {
+    let definitions = context.catalog.read();
     let (group, owners) = (definitions.group(volumes.clone()), owners(&definitions));
     volumes.extend(group.volumes.into_iter().filter(|volume| {
         owners
             .get(volume)
-            .is_none_or(|node| *node == services.me.node)
+            .is_none_or(|node| *node == context.me.node)
             && definitions.wants_snapshots(volume)
     }));
     volumes
 }
 
 /// Why `node` cannot take snapshots, if it has reported a reason.
-pub(crate) fn unsupported(services: &Services, node: NodeId) -> Option<SnapshotSupport> {
-    let support = services.view.status().nodes.get(&node)?.snapshots;
+pub(crate) fn unsupported(view: &ClusterView, node: NodeId) -> Option<SnapshotSupport> {
+    let support = view.status().nodes.get(&node)?.snapshots;
     (support != SnapshotSupport::Available && !support.is_unknown()).then_some(support)
 }
 

@@ -8,9 +8,11 @@ use crate::admin::api::{NodeOutage, ProtectionView, SnapshotView, rfc3339};
 use crate::base::clock::Clock;
 use crate::base::id::NodeId;
 use crate::base::time::Wall;
-use crate::daemon::agent::Services;
+use crate::daemon::context::Context;
 use crate::model::alert::{LocalProblem, ProblemKind};
-use crate::model::snapshot::{Location, REPLICAS, RETIRED_RETENTION, Replica, Snapshot};
+use crate::model::snapshot::{
+    Location, REPLICAS, RETIRED_RETENTION, Replica, Snapshot, SnapshotPolicy,
+};
 use crate::model::units::format_duration;
 
 /// The snapshot status of one volume.
@@ -34,11 +36,11 @@ pub(crate) struct VolumeStatus {
 }
 
 /// Returns the status of every volume that gets snapshots.
-pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
-    let owners = snapshots::owners(&services.catalog.read());
-    let removed = services.node_bindings.removed.borrow().clone();
+pub(crate) fn statuses(context: &Context) -> Vec<VolumeStatus> {
+    let owners = snapshots::owners(&context.catalog.read());
+    let removed = context.catalog.removed.borrow().clone();
     let status = |(name, node): (String, NodeId)| {
-        let outage = outage(services, node);
+        let outage = outage(context, node);
         let counts = |replica: &Replica| match replica.location {
             Location::Node(at) if removed.contains(&at) => false,
             at @ (Location::Node(_) | Location::Offsite) => {
@@ -46,11 +48,11 @@ pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
             }
         };
         let is_reachable = |location| match location {
-            Location::Node(at) => self::outage(services, at).is_none(),
-            Location::Offsite => services.catalog.read().offsite.config.is_some(),
+            Location::Node(at) => self::outage(context, at).is_none(),
+            Location::Offsite => context.catalog.read().offsite.config.is_some(),
         };
         let (history, every, failure) = {
-            let definitions = services.catalog.read();
+            let definitions = context.catalog.read();
             let every = definitions.snapshot_policies.get(&name).every;
             (
                 definitions
@@ -62,11 +64,15 @@ pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
                 snapshots::failure(&definitions, &name),
             )
         };
-        let points = || history.restore_points().filter(|one| one.retired.is_none());
-        let latest = points().find(|one| one.replicas.iter().any(counts));
-        let backup = points().find(|one| one.locations_outside(node).any(is_reachable));
-        let (node_name, status) = (node_name(services, &name, node), history.status.as_ref());
-        let (error, has_stopped) = match (every, snapshots::unsupported(services, node)) {
+        let points = || {
+            history
+                .restore_points()
+                .filter(|snapshot| snapshot.retired.is_none())
+        };
+        let latest = points().find(|snapshot| snapshot.replicas.iter().any(counts));
+        let backup = points().find(|snapshot| snapshot.locations_outside(node).any(is_reachable));
+        let (node_name, status) = (node_name(context, &name, node), history.status.as_ref());
+        let (error, has_stopped) = match (every, snapshots::unsupported(&context.view, node)) {
             (None, _) => (None, false),
             // Without earlier snapshots this is a choice of setup, as on a developer's machine.
             (Some(_), Some(why)) => (Some(format!("{why} on node {node_name}")), latest.is_some()),
@@ -78,11 +84,11 @@ pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
         };
         VolumeStatus {
             bytes: status
-                .and_then(|one| one.bytes)
-                .or_else(|| latest.map(|one| one.bytes)),
+                .and_then(|status| status.bytes)
+                .or_else(|| latest.map(|snapshot| snapshot.bytes)),
             is_enabled: every.is_some(),
-            backed_up_at: backup.map(|one| one.verified),
-            snapshot: latest.map(|one| snapshot_view(services, &name, one)),
+            backed_up_at: backup.map(|snapshot| snapshot.verified),
+            snapshot: latest.map(|snapshot| snapshot_view(context, &name, snapshot)),
             error,
             has_stopped,
             name,
@@ -95,40 +101,38 @@ pub(crate) fn statuses(services: &Services) -> Vec<VolumeStatus> {
 }
 
 /// Whether a node is down or removed.
-pub(crate) fn outage(services: &Services, node: NodeId) -> Option<NodeOutage> {
-    if services.node_bindings.removed.borrow().contains(&node) {
+pub(crate) fn outage(context: &Context, node: NodeId) -> Option<NodeOutage> {
+    if context.catalog.removed.borrow().contains(&node) {
         return Some(NodeOutage::Removed);
     }
-    let is_live = node == services.me.node || services.cluster.live_peer(node).is_some();
+    let is_live = node == context.me.node || context.cluster.live_peer(node).is_some();
     (!is_live).then_some(NodeOutage::Down)
 }
 
 /// The name of a volume's node. The node binding remembers it after the node was removed.
-pub(crate) fn node_name(services: &Services, volume: &str, node: NodeId) -> String {
-    let binding = services
+pub(crate) fn node_name(context: &Context, volume: &str, node: NodeId) -> String {
+    let binding = context
         .catalog
         .read()
         .node_bindings
         .having(volume)
-        .find(|(_, one)| one.node == node);
+        .find(|(_, binding)| binding.node == node);
     match binding {
-        Some((_, binding)) => services.node_bindings.with(|nodes| nodes.name_of(&binding)),
-        None => services.cluster.name(node),
+        Some((_, binding)) => context
+            .node_bindings()
+            .with(|nodes| nodes.name_of(&binding)),
+        None => context.cluster.name(node),
     }
 }
 
-pub(crate) fn snapshot_view(
-    services: &Services,
-    volume: &str,
-    snapshot: &Snapshot,
-) -> SnapshotView {
+pub(crate) fn snapshot_view(context: &Context, volume: &str, snapshot: &Snapshot) -> SnapshotView {
     let (mut stored_on, mut unavailable_on, mut damaged_on) = (Vec::new(), Vec::new(), Vec::new());
     for replica in &snapshot.replicas {
         let (name, is_down) = match replica.location {
-            Location::Node(node) => match outage(services, node) {
+            Location::Node(node) => match outage(context, node) {
                 Some(NodeOutage::Removed) => continue,
-                Some(_) if services.cluster.is_name_reused(node) => continue,
-                outage => (services.cluster.name(node), outage.is_some()),
+                Some(_) if context.cluster.is_name_reused(node) => continue,
+                outage => (context.cluster.name(node), outage.is_some()),
             },
             Location::Offsite => ("off-site".to_owned(), false),
         };
@@ -161,17 +165,12 @@ pub(crate) fn snapshot_view(
 }
 
 impl VolumeStatus {
-    pub(crate) fn view(&self, services: &Services) -> ProtectionView {
+    pub(crate) fn view(&self, policy: SnapshotPolicy) -> ProtectionView {
         ProtectionView {
             backed_up_at: self.backed_up_at.map(rfc3339),
             error: self.error.clone(),
             snapshot: self.snapshot.clone(),
-            policy: services
-                .catalog
-                .read()
-                .snapshot_policies
-                .get(&self.name)
-                .into(),
+            policy: policy.into(),
         }
     }
 

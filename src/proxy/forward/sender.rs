@@ -266,7 +266,8 @@ impl ProtocolSender for HttpSender<'_> {
         };
         let admission = &*self.forwarder.admission;
         let outstanding = delivery.begin_hop(node);
-        let attempt = outstanding.map(|one| Attempt::remote(admission, one, delivery.is_balanced));
+        let attempt = outstanding
+            .map(|outstanding| Attempt::remote(admission, outstanding, delivery.is_balanced));
         let result = hop.send(request).await;
         if let Some(mut attempt) = attempt {
             let outcome = match &result {

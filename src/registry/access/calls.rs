@@ -34,15 +34,42 @@ pub(crate) fn visible_names(
     names
 }
 
+/// The sender of a request to the Lambda API.
+#[derive(Debug, Clone)]
+pub(crate) enum Caller {
+    /// A client of the `lambda_api` listener.
+    Listener,
+    Instance(ComponentName),
+    /// Another user's process that connected to the socket of an instance on the host network.
+    OtherUser,
+}
+
+impl Caller {
+    pub(crate) fn authorize(
+        &self,
+        definitions: &Definitions,
+        function: &Component,
+    ) -> Result<(), Denied> {
+        match self {
+            Self::Listener => Ok(()),
+            Self::Instance(caller) => check_invoke(definitions, caller, &function.name),
+            Self::OtherUser => Err(Denied {
+                message: "access denied: this Lambda API endpoint belongs to an instance that runs as another user".to_owned(),
+                hint: "use the calling instance's own `AWS_ENDPOINT_URL_LAMBDA`, or the node's `lambda_api` address".to_owned(),
+            }),
+        }
+    }
+}
+
 /// Authorizes an instance's request to the Lambda API.
-pub(crate) fn check_invoke(
+pub(super) fn check_invoke(
     definitions: &Definitions,
     caller: &ComponentName,
     function: &ComponentName,
 ) -> Result<(), Denied> {
     let is_known = |caller: &Component| {
-        caller.uses.iter().any(|one| one.component == *function)
-            || (visible_names(definitions, caller).values()).any(|one| one == function)
+        caller.uses.iter().any(|used| used.component == *function)
+            || (visible_names(definitions, caller).values()).any(|name| name == function)
     };
     if definitions.project_of(caller) == definitions.project_of(function)
         || (definitions.component(caller)).is_some_and(|entry| is_known(&entry.value))

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::{Principal, Token, check_invoke};
+use super::calls::check_invoke;
+use super::{Principal, Token};
 use crate::admin::api::Role;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::rng::Rng;

@@ -7,13 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
-use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
-use crate::daemon::agent::Services;
-use crate::daemon::agent::task::{Message, NodeInfoUpdate};
+use crate::daemon::agent::Agent;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
 use crate::model::component::Workload;
 use crate::model::image::ImageRef;
@@ -39,23 +37,17 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) struct ImageController {
-    runtime: Arc<dyn Runtime>,
-    catalog: Arc<Catalog>,
+    agent: Arc<Agent>,
     changes: watch::Receiver<u64>,
-    messages: mpsc::Sender<Message>,
-    clock: Clock,
     gc_candidates: GcCandidates,
     next_cleanup: Mono,
 }
 
 impl ImageController {
-    pub(crate) fn new(services: &Services) -> Self {
+    pub(crate) fn new(agent: &Arc<Agent>) -> Self {
         Self {
-            runtime: Arc::clone(&services.runtime),
-            catalog: Arc::clone(&services.catalog),
-            changes: services.catalog.changes(),
-            messages: services.messages.clone(),
-            clock: services.clock,
+            agent: Arc::clone(agent),
+            changes: agent.context.catalog.changes(),
             gc_candidates: GcCandidates::default(),
             next_cleanup: Mono(0),
         }
@@ -72,21 +64,22 @@ impl Controller for ImageController {
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
-        let Some(names) = self.runtime.images().await else {
+        let context = &self.agent.context;
+        let Some(names) = context.runtime.images().await else {
             return Ok(());
         };
         let hashes: BTreeSet<u32> = names.iter().filter_map(|name| image_hash(name)).collect();
         let hashes = hashes.into_iter().take(MAX_PUBLISHED).collect();
-        let change = NodeInfoUpdate(Box::new(move |info| info.images = hashes));
-        // Ignore a send error: the node task's channel closes only on daemon shutdown.
-        let _ = self.messages.send(Message::UpdateInfo(change)).await;
-        let now = self.clock.mono();
+        self.agent
+            .update_info(move |info| info.images = hashes)
+            .await;
+        let now = context.clock.mono();
         if self.next_cleanup <= now {
             self.next_cleanup = now.after(CLEANUP_INTERVAL);
-            let catalog = Arc::clone(&self.catalog);
+            let catalog = Arc::clone(&context.catalog);
             let needed = tokio::task::spawn_blocking(move || needed(&catalog)).await?;
             for name in self.gc_candidates.due(&names, &needed, now) {
-                remove(&*self.runtime, &name).await;
+                remove(&*context.runtime, &name).await;
             }
         }
         Ok(())

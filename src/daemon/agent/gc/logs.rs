@@ -5,20 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
-use crate::base::id::NodeName;
 use crate::base::time::Mono;
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
 use crate::daemon::config::Config;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
-use crate::daemon::context::event_log::EventLog;
 use crate::model::event_kind::EventKind;
 use crate::model::units::round_bytes;
-use crate::observe::events::Subject;
-use crate::registry::catalog::Catalog;
 use crate::runtime::ballast::BallastFile;
-use crate::runtime::logs::{LogStore, PruneSummary};
+use crate::runtime::logs::PruneSummary;
 
 /// Poll interval for free disk space. Only a log flood could fill the last gigabyte between two
 /// polls.
@@ -32,25 +27,17 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub(crate) struct LogController {
-    catalog: Arc<Catalog>,
-    clock: Clock,
-    node: NodeName,
-    logs: Arc<LogStore>,
+    agent: Arc<Agent>,
     reserve: BallastFile,
-    event_log: Arc<EventLog>,
     swept_at: Option<Mono>,
     reported_at: Option<Mono>,
 }
 
 impl LogController {
-    pub(crate) fn new(services: &Services, config: &Config) -> Self {
+    pub(crate) fn new(agent: &Arc<Agent>, config: &Config) -> Self {
         Self {
-            catalog: Arc::clone(&services.catalog),
-            clock: services.clock,
-            node: config.name.clone(),
-            logs: Arc::clone(&services.logs),
+            agent: Arc::clone(agent),
             reserve: BallastFile::new(&config.data_dir),
-            event_log: Arc::clone(&services.event_log),
             swept_at: None,
             reported_at: None,
         }
@@ -67,8 +54,7 @@ impl LogController {
             round_bytes(pruned.bytes),
             pruned.complete_since
         );
-        let subject = Subject::Node(self.node.to_string());
-        self.event_log.note(EventKind::Pruned, subject, None, &text);
+        self.agent.context.note_node_event(EventKind::Pruned, &text);
     }
 }
 
@@ -82,11 +68,11 @@ impl Controller for LogController {
     }
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
-        let logs = Arc::clone(&self.logs);
+        let logs = Arc::clone(&self.agent.logs);
         let disk_space = on_disk(move || logs.disk_space()).await.flatten();
         let (now, period) = (
-            self.clock.mono(),
-            self.logs.retention().period().min(SWEEP_INTERVAL),
+            self.agent.context.clock.mono(),
+            self.agent.logs.retention().period().min(SWEEP_INTERVAL),
         );
         let passed = self.swept_at.map(|at| now.since(at));
         let has_free_space = disk_space.is_none_or(|disk_space| disk_space.shortfall() == 0);
@@ -94,8 +80,8 @@ impl Controller for LogController {
             return Ok(());
         }
         self.swept_at = Some(now);
-        let known = self.catalog.read().names().cloned().collect();
-        let (reserve, logs) = (self.reserve.clone(), Arc::clone(&self.logs));
+        let known = self.agent.context.catalog.read().names().cloned().collect();
+        let (reserve, logs) = (self.reserve.clone(), Arc::clone(&self.agent.logs));
         let passed = passed.unwrap_or_default();
         let sweep = move || {
             let pruned = logs.sweep(passed, logs.disk_space(), &known);
@@ -114,6 +100,6 @@ impl Controller for LogController {
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(self.logs.retention().period().min(POLL_INTERVAL)).await;
+        tokio::time::sleep(self.agent.logs.retention().period().min(POLL_INTERVAL)).await;
     }
 }

@@ -9,20 +9,19 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::base::id::NodeId;
-use crate::daemon::agent::Services;
+use crate::daemon::context::Context;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
-use crate::runtime::Runtime;
 
 pub(crate) struct OrphanController {
-    runtime: Arc<dyn Runtime>,
+    context: Arc<Context>,
     removed: watch::Receiver<BTreeSet<NodeId>>,
 }
 
 impl OrphanController {
-    pub(crate) fn new(services: &Services) -> Self {
+    pub(crate) fn new(context: &Arc<Context>) -> Self {
         Self {
-            runtime: Arc::clone(&services.runtime),
-            removed: services.catalog.removed.subscribe(),
+            context: Arc::clone(context),
+            removed: context.catalog.removed.subscribe(),
         }
     }
 }
@@ -38,7 +37,7 @@ impl Controller for OrphanController {
 
     async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
         let removed = self.removed.borrow_and_update().clone();
-        Ok(self.runtime.remove_left_by(&removed).await?)
+        Ok(self.context.runtime.remove_left_by(&removed).await?)
     }
 
     async fn wait(&mut self) {

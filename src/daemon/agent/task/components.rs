@@ -18,8 +18,8 @@ use crate::placement::assignments::Output as Assignment;
 use crate::proxy::admission::WaitResult;
 
 impl NodeTask {
-    pub(crate) fn execute_effect(&mut self, component: &ComponentName, effect: Effect) {
-        let context = &self.context.worker_context;
+    pub(super) fn execute_effect(&mut self, component: &ComponentName, effect: Effect) {
+        let agent = &self.agent;
         match effect {
             Effect::Start(id, component, fingerprint) => self.send_command(
                 &id,
@@ -49,8 +49,8 @@ impl NodeTask {
                 self.send_command(&id, WorkerCommand::Stop(None));
                 self.workers.remove(&id);
             }
-            Effect::Check(id, component, address) => context.check(id, component, address),
-            Effect::SampleUsage(id) => context.sample_usage(id),
+            Effect::Check(id, component, address) => agent.check(id, component, address),
+            Effect::SampleUsage(id) => agent.sample_usage(id),
             Effect::Grant(ticket, endpoint) => self.grant(ticket, endpoint),
             Effect::Reject(ticket, failure) => drop(self.reply_to_waiter(ticket, Err(failure))),
             Effect::Forward(ticket) => {
@@ -62,7 +62,7 @@ impl NodeTask {
                 }
             }
             Effect::Log(instance, kind, text) => {
-                context.note(component, instance.as_ref(), &text);
+                agent.note(component, instance.as_ref(), &text);
                 let event_log = &self.context.event_log;
                 match (kind, &instance) {
                     (Some(kind), Some(instance)) => {
@@ -76,7 +76,7 @@ impl NodeTask {
                 }
             }
             Effect::Forget(id) => {
-                context.forget(&id);
+                agent.forget(&id);
                 // Dropping the handle lets the instance worker finish its queued commands and exit.
                 self.workers.remove(&id);
             }
@@ -108,29 +108,35 @@ impl NodeTask {
     }
 
     fn send_command(&mut self, id: &InstanceId, command: WorkerCommand) {
-        let context = &self.context.worker_context;
         let worker = self
             .workers
             .entry(id.clone())
-            .or_insert_with(|| InstanceWorker::start(id.clone(), Arc::clone(context)));
+            .or_insert_with(|| InstanceWorker::start(id.clone(), Arc::clone(&self.agent)));
         worker.send(command);
     }
 
     /// Stops instances without replacing them. Except for a single component, the node must be
     /// draining.
-    pub(crate) fn stop_instances(&mut self, done: oneshot::Sender<()>, scope: &StopScope) {
+    pub(super) fn stop_instances(&mut self, done: oneshot::Sender<()>, scope: &StopScope) {
         if let StopScope::Component(name) = scope {
             let now = self.context.clock.now();
             self.node.handle_input(name, ActivationInput::Drain, now);
         }
-        let all = self.node.instances().iter().filter(|one| match scope {
-            StopScope::All => true,
-            StopScope::StrictSingletons => one.component().singleton == Singleton::Strict,
-            StopScope::Component(name) => one.component().name == *name,
-        });
-        let instances = all.flat_map(|one| {
-            let component = one.component();
-            one.instances()
+        let all = self
+            .node
+            .instances()
+            .iter()
+            .filter(|activation| match scope {
+                StopScope::All => true,
+                StopScope::StrictSingletons => {
+                    activation.component().singleton == Singleton::Strict
+                }
+                StopScope::Component(name) => activation.component().name == *name,
+            });
+        let instances = all.flat_map(|activation| {
+            let component = activation.component();
+            activation
+                .instances()
                 .map(move |shown| (shown.id, Arc::clone(component)))
         });
         let instances: Vec<_> = instances.collect();
@@ -148,11 +154,11 @@ impl NodeTask {
             self.workers.values().for_each(InstanceWorker::abandon);
             stopped.extend(std::mem::take(&mut self.workers).into_values());
         }
-        self.context.worker_context.finish(stopped, done);
+        InstanceWorker::finish(stopped, done);
     }
 
-    pub(crate) fn execute_assignment(&mut self, assignment: Assignment) {
-        let workers = &mut self.context.source_workers;
+    pub(super) fn execute_assignment(&mut self, assignment: Assignment) {
+        let workers = &mut self.source_workers;
         match assignment {
             Assignment::Start(name, partition) => {
                 if !workers.start(name.clone(), partition) {
@@ -169,14 +175,14 @@ impl NodeTask {
         }
     }
 
-    pub(crate) fn handle_report(&mut self, report: WorkerReport) {
+    pub(super) fn handle_report(&mut self, report: WorkerReport) {
         match report {
             WorkerReport::PartitionCount(name, count) => {
                 self.node.set_partition_count(&name, count)
             }
             WorkerReport::Ended(name, partition) => {
                 let now = self.context.clock.now();
-                self.context.source_workers.remove(name.clone(), partition);
+                self.source_workers.remove(name.clone(), partition);
                 self.sources_due = Some(now.mono);
                 self.node.handle_worker_stopped(&name, partition, now);
             }

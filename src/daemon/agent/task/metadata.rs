@@ -4,15 +4,16 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use super::Message;
 use crate::base::id::NodeId;
 use crate::base::telemetry;
+use crate::daemon::agent::Agent;
 use crate::daemon::cluster::{KNOWN_NODES_KEY, NODE_NAMES_KEY, PEERS_KEY, join_token};
 use crate::node::KnownNodes;
-use crate::registry::writer::RegistryWriter;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PeerMetadata {
@@ -26,14 +27,10 @@ pub(crate) struct PeerMetadata {
 impl PeerMetadata {
     /// Spawns the writer task. It persists each update, and confirms changes to known nodes with
     /// [`Message::KnownSaved`].
-    pub(crate) fn start(
-        self,
-        writer: RegistryWriter,
-        messages: mpsc::Sender<Message>,
-        data_dir: PathBuf,
-    ) -> watch::Sender<Self> {
+    pub(super) fn start(self, agent: Arc<Agent>, data_dir: PathBuf) -> watch::Sender<Self> {
         let (sender, mut changes) = watch::channel(self);
         telemetry::spawn_critical("notes", async move {
+            let writer = &agent.context.registry_writer;
             let mut stored = Self::default();
             while changes.changed().await.is_ok() {
                 let peer_metadata = changes.borrow_and_update().clone();
@@ -43,10 +40,8 @@ impl PeerMetadata {
                         voter = !peer_metadata.known.is_newcomer,
                         "saved the cluster member list to disk"
                     );
-                    // Confirm the write to the node task. Its channel closes only on daemon
-                    // shutdown, so a send error is ignored.
                     let known = peer_metadata.known.clone();
-                    let _ = messages.send(Message::KnownSaved(known)).await;
+                    agent.send(Message::KnownSaved(known)).await;
                 }
                 if peer_metadata.names != stored.names {
                     writer.note(NODE_NAMES_KEY, &peer_metadata.names).await;

@@ -5,17 +5,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Message, NodeContext, NodeTask};
+use super::{Message, NodeTask};
 use crate::base::clock::Clock;
 use crate::base::id::NodeId;
 use crate::base::time::{Mono, Now, Wall};
 use crate::base::{telemetry, wire};
 use crate::crdt::PeerChange;
-use crate::daemon::DaemonError;
 use crate::daemon::cluster::rpc::codec::{self, Envelope};
 use crate::daemon::cluster::rpc::server::Responder;
 use crate::daemon::cluster::{Members, NODE_REMOVED_MESSAGE};
 use crate::daemon::context::event_log::PublishMode;
+use crate::daemon::error::DaemonError;
 use crate::gossip::{DisconnectReason, Event, Member, Peer, State};
 use crate::model::event_kind::EventKind;
 use crate::node::{Output, Request};
@@ -60,7 +60,7 @@ fn evidence(close_reason: &CloseReason, awake: Option<Duration>) -> DisconnectRe
 }
 
 /// Timers of periodic and one-shot maintenance actions.
-pub(crate) struct MaintenanceTimers {
+pub(super) struct MaintenanceTimers {
     renewed: Wall,
     /// Deadline for warning about unreachable known nodes.
     missing_peer_deadline: Option<Mono>,
@@ -71,8 +71,7 @@ pub(crate) struct MaintenanceTimers {
 }
 
 impl MaintenanceTimers {
-    pub(crate) fn new(context: &NodeContext) -> Self {
-        let now = context.clock.mono();
+    pub(super) fn new(now: Mono) -> Self {
         Self {
             renewed: Clock::wall(),
             missing_peer_deadline: Some(now.after(MISSING_PEER_WARN_DELAY)),
@@ -83,7 +82,7 @@ impl MaintenanceTimers {
 }
 
 impl NodeTask {
-    pub(crate) fn receive(&mut self, incoming: TransportEvent) {
+    pub(super) fn receive(&mut self, incoming: TransportEvent) {
         let now = self.context.clock.now();
         match incoming {
             TransportEvent::Datagram { from, bytes } => {
@@ -105,7 +104,7 @@ impl NodeTask {
                      this node's ID. Either the data directory was copied, or this node was replaced \
                      while it was unreachable. To join as a new node, restart with --new-id"
                 );
-                self.context.fatal.send_replace(Some(reason));
+                self.fatal.send_replace(Some(reason));
             }
             TransportEvent::SecretExpired { by } => self.lockout.handle_rejected(by, now.mono),
             TransportEvent::PushFailed { node } => self.push_change(PeerChange::Unreachable(node)),
@@ -168,7 +167,7 @@ impl NodeTask {
     }
 
     /// Executes one state machine output. Returns whether membership changed.
-    pub(crate) fn execute(&mut self, output: Output) -> bool {
+    pub(super) fn execute(&mut self, output: Output) -> bool {
         match output {
             Output::Packet { to, bytes } => {
                 let transport = &self.context.cluster.transport;
@@ -197,7 +196,7 @@ impl NodeTask {
                 instances,
             } => self.context.event_log.part(node, &name, instances),
             Output::Component(name, effect) => self.execute_effect(&name, effect),
-            Output::LeaseExtended(name, until) => self.context.watchdogs.extend(&name, until),
+            Output::LeaseExtended(name, until) => self.agent.watchdogs.extend(&name, until),
             Output::Source(assignment) => self.execute_assignment(assignment),
             Output::Planned => {
                 if let Some(planned) = self.planned.take() {
@@ -220,12 +219,14 @@ impl NodeTask {
     }
 
     fn call(&self, to: Peer, number: u64, request: Request, timeout: Duration) {
-        let cluster = self.context.cluster.clone();
-        let messages = self.context.worker_context.messages.clone();
+        let agent = Arc::clone(&self.agent);
         telemetry::spawn("request to a node", async move {
-            let response = cluster.call_state_machine(to, request, timeout).await;
-            let response = response.ok().flatten();
-            let _ = messages.send(Message::PeerResponse(number, response)).await;
+            let call = agent
+                .context
+                .cluster
+                .call_state_machine(to, request, timeout);
+            let response = call.await.ok().flatten();
+            agent.send(Message::PeerResponse(number, response)).await;
         });
     }
 
@@ -289,7 +290,7 @@ impl NodeTask {
                      unreachable. To join as a new node, restart with --new-id",
                     by.node, by.address
                 );
-                self.context.fatal.send_replace(Some(reason));
+                self.fatal.send_replace(Some(reason));
             }
             Event::Frozen(true) => tracing::error!(
                 "more than a third of the nodes became unreachable at once, possibly due to a \
@@ -317,7 +318,7 @@ impl NodeTask {
         {
             Some(LockoutVerdict::Stop(by)) => {
                 let reason = DaemonError::SecretExpired { by }.to_string();
-                self.context.fatal.send_replace(Some(reason));
+                self.fatal.send_replace(Some(reason));
             }
             Some(LockoutVerdict::Continue(by)) => tracing::warn!(
                 peer = %by,
@@ -331,19 +332,19 @@ impl NodeTask {
     }
 
     /// Publishes the members to the rest of the daemon.
-    pub(crate) fn publish_members(&mut self) {
-        let context = &mut self.context;
+    pub(super) fn publish_members(&mut self) {
+        let context = &self.context;
         let (now, membership) = (context.clock.mono(), self.node.membership());
         let known = &self.node.known().others;
-        context.names.retain(|node, _| !membership.is_banned(*node));
+        self.names.retain(|node, _| !membership.is_banned(*node));
         for (node, info) in self.peers.iter().filter(|(node, _)| known.contains(node)) {
-            context.names.insert(*node, info.hello.name.to_string());
+            self.names.insert(*node, info.hello.name.to_string());
         }
         let old = context.cluster.members.load();
         let all: Vec<Member> = membership.members().cloned().collect();
         let has_lost_peers = all.iter().any(|member| member.state == State::Down);
         let is_alone = has_lost_peers && membership.alive_count() == 0;
-        let (names, mut stopped): (BTreeMap<_, _>, _) = context
+        let (names, mut stopped): (BTreeMap<_, _>, _) = self
             .names
             .clone()
             .into_iter()
@@ -373,12 +374,11 @@ impl NodeTask {
     }
 
     /// Bans the nodes that were removed from the cluster.
-    pub(crate) fn ban_removed(&mut self) {
-        let removed = &mut self.context.registry_watch.removed;
+    pub(super) fn ban_removed(&mut self) {
+        let removed = &mut self.registry_watch.removed;
         let removed = removed.borrow_and_update().clone();
         if removed.contains(&self.node.view().me()) {
-            self.context
-                .fatal
+            self.fatal
                 .send_replace(Some(NODE_REMOVED_MESSAGE.to_owned()));
         }
         self.node.handle_removed(&removed, self.context.clock.now());
@@ -398,7 +398,7 @@ impl NodeTask {
         self.registry_changes.push_back(change);
     }
 
-    pub(crate) fn flush_peer_changes(&mut self) {
+    pub(super) fn flush_peer_changes(&mut self) {
         while let Some(change) = self.registry_changes.pop_front() {
             if let Err(change) = self.context.registry_writer.peer_change(change) {
                 return self.registry_changes.push_front(change);
@@ -409,7 +409,7 @@ impl NodeTask {
     /// Exchanges node names through the status, because a handshake names only a live peer.
     fn share_names(&mut self) {
         let members = self.node.known().members(self.node.view().me());
-        let (names, membership) = (&mut self.context.names, self.node.membership());
+        let (names, membership) = (&mut self.names, self.node.membership());
         let count = names.len();
         for info in self.node.view().status().nodes.values() {
             for (node, name) in &info.absent {
@@ -427,7 +427,7 @@ impl NodeTask {
         }
     }
 
-    pub(crate) fn maintain(&mut self) {
+    pub(super) fn maintain(&mut self) {
         self.share_names();
         let now = self.context.clock.mono();
         for connection in self.context.cluster.transport.connections() {
@@ -441,15 +441,10 @@ impl NodeTask {
             .filter(|node| membership.state(*node).is_none())
             .collect();
         let transport = &self.context.cluster.transport;
-        self.context
-            .discovery
+        self.discovery
             .connect_due(membership, transport, !missing.is_empty(), now);
         if self.node.known().is_joining {
-            let seeds = self
-                .context
-                .discovery
-                .probe
-                .poll(membership, transport, now);
+            let seeds = self.discovery.probe.poll(membership, transport, now);
             self.node.handle_seeds(seeds, self.context.clock.now());
         }
         let is_over = |end: &mut Mono| *end <= now;
@@ -459,8 +454,8 @@ impl NodeTask {
         if self.timers.join_deadline.take_if(is_over).is_some() && self.node.is_joining() {
             self.report_join_failure();
         }
-        let peers: Vec<SocketAddr> = self.context.discovery.addresses().collect();
-        let names = &self.context.names;
+        let peers: Vec<SocketAddr> = self.discovery.addresses().collect();
+        let names = &self.names;
         self.peer_metadata.send_if_modified(|peer_metadata| {
             let is_new = peer_metadata.peers != peers || peer_metadata.names != *names;
             if is_new {
@@ -487,7 +482,7 @@ impl NodeTask {
             return;
         }
         let name = |node: &NodeId| {
-            let name = self.context.names.get(node).cloned();
+            let name = self.names.get(node).cloned();
             name.unwrap_or_else(|| node.to_string())
         };
         let mut nodes: Vec<String> = missing.iter().map(name).collect();
@@ -502,13 +497,13 @@ impl NodeTask {
     }
 
     /// Leaves the cluster gracefully.
-    pub(crate) async fn leave(mut self) {
+    pub(super) async fn leave(mut self) {
         tracing::info!("leaving the cluster");
-        self.context.source_workers.stop_all();
+        self.source_workers.stop_all();
         if self.node.prepare_to_leave() {
             self.settle();
             let stored = async {
-                while let Some(message) = self.context.messages.recv().await {
+                while let Some(message) = self.inbox.messages.recv().await {
                     if matches!(message, Message::KnownSaved(known) if known.is_newcomer) {
                         return;
                     }

@@ -8,7 +8,7 @@ use super::Caller;
 use crate::admin::api::{ApiError, Role};
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId};
-use crate::daemon::api::{ApiContext, change};
+use crate::daemon::api::ApiContext;
 use crate::model::Component;
 use crate::model::component::{ENGINE_SOCKET_PATHS, Workload};
 use crate::registry::access::{Change, Principal, Token};
@@ -22,7 +22,7 @@ impl ApiContext {
         let old = self.catalog.read().component(&new.name).cloned();
         let old = old.as_ref().map(|old| &*old.value);
         self.check_host_access(new, old)?;
-        self.catalog.seal_login(new).map_err(change::to_api_error)
+        Ok(self.catalog.seal_login(new)?)
     }
 
     /// Rejects a new host mount that would compromise the cluster, unless the definition opts in.
@@ -50,7 +50,7 @@ impl ApiContext {
         {
             if let Some((_, what)) = closed
                 .iter()
-                .find(|(one, _)| one.starts_with(path) || Path::new(path).starts_with(one))
+                .find(|(closed, _)| closed.starts_with(path) || Path::new(path).starts_with(closed))
             {
                 let message = format!(
                     "component {}: mounting {path} exposes {what}, which grants control of the whole cluster",
@@ -112,7 +112,7 @@ impl ApiContext {
         let current = self.catalog.read().fingerprint(component);
         let mut reports = status.instance_reports(&component.name);
         if caller.role() == Role::Admin
-            || reports.any(|one| one.id == id.as_str() && one.fingerprint == current)
+            || reports.any(|report| report.id == id.as_str() && report.fingerprint == current)
         {
             return Ok(());
         }
@@ -153,9 +153,7 @@ impl ApiContext {
     ) -> Result<(), ApiError> {
         let (principal, definitions) = (self.principal()?, self.catalog.read());
         let mut change = Change::new(&definitions);
-        change
-            .release(owner, target)
-            .map_err(change::to_api_error)?;
+        change.release(owner, target)?;
         Ok(change.check(&principal, Clock::wall())?)
     }
 }

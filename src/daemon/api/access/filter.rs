@@ -12,7 +12,7 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use serde_json::Value;
 
 use super::Caller;
-use crate::admin::api::{ApiError, ErrorCode, Role};
+use crate::admin::api::{ApiError, Role};
 use crate::admin::server::Json;
 use crate::registry::catalog::Catalog;
 use crate::registry::rows::Definitions;
@@ -125,12 +125,7 @@ pub(super) async fn apply(
         });
         return Ok(Response::from_parts(head, Body::from_stream(events)));
     }
-    let unfilterable = || {
-        ApiError::new(
-            ErrorCode::Internal,
-            "cannot filter the API response by token scope",
-        )
-    };
+    let unfilterable = || ApiError::internal("cannot filter the API response by token scope");
     if !is_json {
         return Err(unfilterable());
     }
@@ -184,7 +179,7 @@ fn redact_values(value: &mut Value) {
         drivers
             .into_iter()
             .flatten()
-            .filter_map(|one| one.get_mut("options"))
+            .filter_map(|driver| driver.get_mut("options"))
             .for_each(redact);
     }
     for_each_child(value, redact_values);

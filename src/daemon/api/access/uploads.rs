@@ -107,7 +107,7 @@ impl ApiContext {
         &self,
         work: impl FnOnce(&Catalog, &BlobStore) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (catalog, store) = (Arc::clone(&self.catalog), self.blobs.store().clone());
+        let (catalog, store) = (Arc::clone(&self.catalog), self.agent.blobs.store().clone());
         let done = on_disk(move || work(&catalog, &store)).await;
         done.ok_or_else(|| unavailable("cannot access the blob store; see the maelstromd log"))
     }

@@ -1,106 +1,45 @@
 //! Submits a change that needs a `before` job or a snapshot as a release, and waits for its outcome.
 //! The release continues if the client or this node goes away.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use crate::admin::api::{ApiError, ErrorCode, restore_advice};
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
-use crate::daemon::api::projects::{check_unlocked, snapshot_outcomes};
-use crate::daemon::api::{ApiContext, change};
+use crate::daemon::api::ApiContext;
+use crate::daemon::api::projects::snapshot_outcomes;
 use crate::daemon::context::event_log::AUTHOR;
-use crate::deploy::release::{Release, ReleaseFailure, SnapshotState, Stage};
+use crate::daemon::releases::locks::check_unlocked;
+use crate::daemon::releases::planner::ComponentRelease;
+use crate::deploy::release::{Release, ReleaseFailure, Stage};
 use crate::model::Component;
 use crate::registry::edit::{EditError, EditOutcome};
 use crate::registry::rows::Entry;
 use crate::registry::rows::projects::{BeginRelease, ReleaseOwner};
-use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
 
-/// The planned release of a single component.
-pub(in crate::daemon::api) struct ComponentRelease<'a> {
-    pub(in crate::daemon::api) target: ProjectSnapshot,
-    /// For a rollback, the revision to restore.
-    pub(in crate::daemon::api) undo_to: Option<u32>,
-    new: &'a Component,
-    snapshots: BTreeMap<String, SnapshotState>,
-}
-
-impl<'a> ComponentRelease<'a> {
-    pub(in crate::daemon::api) fn new(
-        new: &'a Component,
-        has_explicit_kind: bool,
-        job: Option<ComponentName>,
-    ) -> Self {
-        let mut wanted = DesiredComponent {
-            doc: new.to_doc(),
-            ..DesiredComponent::default()
-        };
-        if has_explicit_kind {
-            wanted.doc["kind"] = serde_json::json!(new.kind);
-        }
-        let target = ProjectSnapshot {
-            components: [(new.name.clone(), wanted)].into(),
-            jobs: job.iter().cloned().collect(),
-            migrations: job.into_iter().map(|job| (new.name.clone(), job)).collect(),
-            ..ProjectSnapshot::default()
-        };
-        Self {
-            target,
-            undo_to: None,
-            new,
-            snapshots: BTreeMap::new(),
-        }
-    }
-
-    /// Adds the snapshots that the change needs. Unprotected volumes are reported in `notes`.
-    pub(in crate::daemon::api) fn plan_snapshots(
-        &mut self,
-        context: &ApiContext,
-        notes: &mut Vec<String>,
-    ) -> Result<(), ApiError> {
-        let owner = ReleaseOwner::Component(self.new.name.clone());
-        self.snapshots = context.component_snapshots(&owner, &self.target, notes);
-        context.check_volume_nodes(self.snapshots.keys())
-    }
-
-    pub(in crate::daemon::api) fn describe_snapshots(&self) -> impl Iterator<Item = String> {
-        self.snapshots.keys().map(|volume| {
-            format!("a snapshot of volume {volume} will be taken before the change is applied")
-        })
-    }
-
-    /// Whether anything must precede the change. If not, the caller writes it directly.
-    pub(in crate::daemon::api) fn is_needed(&self) -> bool {
-        !self.target.jobs.is_empty() || !self.snapshots.is_empty()
-    }
-
+impl ApiContext {
     /// Replaces `old`, and reports the snapshots in `notes`.
-    pub(in crate::daemon::api) async fn run(
-        self,
-        context: &ApiContext,
+    pub(in crate::daemon::api) async fn run_release(
+        &self,
+        release: ComponentRelease<'_>,
         old: Option<&Entry<Component>>,
         notes: &mut Vec<String>,
     ) -> Result<EditOutcome, ApiError> {
-        let Self {
+        let ComponentRelease {
             target,
             undo_to,
             new,
             snapshots,
-        } = self;
+        } = release;
         let name = &new.name;
-        let Ok(_upgrade_waits) = Arc::clone(&context.deploys).try_read_owned() else {
+        let Ok(_upgrade_waits) = self.deploys.try_read() else {
             return Err(busy(
                 name,
                 "cannot be changed while this node is being upgraded",
             ));
         };
-        let (owner, id) = (
-            ReleaseOwner::Component(name.clone()),
-            context.admission.random(),
-        );
+        let owner = ReleaseOwner::Component(name.clone());
+        let id = self.agent.admission.random();
         let base = {
-            let definitions = context.catalog.read();
+            let definitions = self.catalog.read();
             check_unlocked(&definitions, &(&target.members().components | &target.jobs))?;
             if definitions.component(name).map(|entry| entry.version)
                 != old.map(|entry| entry.version)
@@ -116,7 +55,7 @@ impl<'a> ComponentRelease<'a> {
             undo_to,
             snapshots,
             author: AUTHOR.try_with(Clone::clone).ok(),
-            ..Release::new(base.0.as_deref(), id, Clock::wall(), context.view.me())
+            ..Release::new(base.0.as_deref(), id, Clock::wall(), self.view.me())
         };
         let begin = BeginRelease {
             name: owner,
@@ -124,12 +63,12 @@ impl<'a> ComponentRelease<'a> {
             target,
             base,
         };
-        match context.try_edit(begin.into()).await {
+        match self.try_edit(begin.into()).await {
             Err(EditError::Conflict) => return Err(lost_race(name)),
-            result => result.map_err(change::to_api_error)?,
+            result => result?,
         };
-        let release = outcome(context, name, id).await?;
-        let version = context
+        let release = outcome(self, name, id).await?;
+        let version = self
             .catalog
             .read()
             .component(name)
@@ -145,7 +84,7 @@ impl<'a> ComponentRelease<'a> {
                 ..EditOutcome::default()
             });
         };
-        let commands = context
+        let commands = self
             .catalog
             .read()
             .restore_commands(release.is_locked.then_some(&release));
@@ -183,15 +122,13 @@ impl<'a> ComponentRelease<'a> {
 
 /// Waits for a release to finish.
 async fn outcome(context: &ApiContext, name: &ComponentName, id: u64) -> Result<Release, ApiError> {
-    let (owner, mut changes) = (
-        ReleaseOwner::Component(name.clone()),
-        context.catalog.changes(),
-    );
+    let owner = ReleaseOwner::Component(name.clone());
+    let mut changes = context.catalog.changes();
     loop {
         let row = context.catalog.read().projects.of(&owner).cloned();
         let release = row
             .as_ref()
-            .and_then(|row| row.releases().find(|one| one.id == id));
+            .and_then(|row| row.releases().find(|release| release.id == id));
         let release = release.ok_or_else(|| lost_race(name))?;
         if !release.is_open() {
             return Ok(release.clone());

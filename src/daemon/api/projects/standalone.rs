@@ -1,13 +1,14 @@
 //! Presents a component outside any project as a project of its own, whose releases are the
 //! component's revisions.
 
-use super::{check_not_releasing, plan};
 use crate::admin::api::{
-    ApiError, PlannedAction, ProjectPlan, ProjectView, ReleaseQuery, RolloutState, RolloutView,
+    ApiError, PlannedAction, PlannedChange, ProjectPlan, ProjectView, ReleaseQuery, RolloutState,
+    RolloutView,
 };
 use crate::base::id::{ComponentName, ProjectName};
-use crate::daemon::api::components::ComponentRelease;
-use crate::daemon::api::{ApiContext, change};
+use crate::daemon::api::ApiContext;
+use crate::daemon::releases::locks::check_not_releasing;
+use crate::daemon::releases::planner::{self, ComponentRelease};
 use crate::deploy::release::{Project, ProjectResources, Release, ReleaseFailure, Stage};
 use crate::deploy::{ChangeReason, Outcome, Revision};
 use crate::model::Component;
@@ -63,10 +64,18 @@ impl ApiContext {
                 None if is_rolling && revision.number == current.number => Stage::Rolling,
                 None => Stage::Done,
             },
-            ..Release::new(None, u64::from(revision.number), revision.at(), self.node)
+            ..Release::new(
+                None,
+                u64::from(revision.number),
+                revision.at(),
+                self.me.node,
+            )
         };
         let all = definitions.revisions(name)?;
-        let others = all.iter().rev().filter(|one| one.number != current.number);
+        let others = all
+            .iter()
+            .rev()
+            .filter(|revision| revision.number != current.number);
         Some(Project {
             release: release(&current),
             history: others.map(release).collect(),
@@ -87,8 +96,8 @@ impl ApiContext {
         let current = revisions::current_revision(&self.catalog.read(), component);
         let mut is_rolled_back = false;
         // As in a project, an automatic rollback is reported as the outcome of the failed release.
-        if let Some(ChangeReason::Rollback { of, .. }) = current.map(|one| one.why)
-            && let Some(failed) = project.history.iter().find(|one| one.number == of)
+        if let Some(ChangeReason::Rollback { of, .. }) = current.map(|revision| revision.why)
+            && let Some(failed) = project.history.iter().find(|release| release.number == of)
         {
             project.release = failed.clone();
             is_rolled_back = true;
@@ -112,8 +121,7 @@ impl ApiContext {
     ) -> Result<ProjectPlan, ApiError> {
         let old = self.catalog.read().component(name).cloned();
         let old = old.ok_or_else(|| self.unknown_component(name))?;
-        let (to, doc) = revisions::rollback_target(&self.catalog.read(), name, query.to)
-            .map_err(change::to_api_error)?;
+        let (to, doc) = revisions::rollback_target(&self.catalog.read(), name, query.to)?;
         let earlier = Component::parse_stored(name, &doc, &[])
             .map_err(|invalid| ApiError::fields("the definition", invalid))?;
         self.may_put(&earlier).await?;
@@ -125,7 +133,7 @@ impl ApiContext {
             ..ProjectPlan::default()
         };
         if query.base.as_ref().is_some_and(|base| *base != plan.base) {
-            return Err(change::to_api_error(EditError::Conflict));
+            return Err(EditError::Conflict.into());
         }
         if earlier.to_doc() == old.value.to_doc() {
             return Ok(plan);
@@ -137,13 +145,15 @@ impl ApiContext {
         }
         let mut effects = vec![format!("rolls back to release {to}")];
         effects.extend(release.describe_snapshots());
-        plan.changes.push(plan::planned(
-            PlannedAction::Change,
-            "component",
-            name.as_str(),
-            plan::fields(&old.value, &earlier),
-            effects.join("; "),
-        ));
+        plan.changes.push(PlannedChange {
+            fields: planner::fields(&old.value, &earlier),
+            ..planner::planned(
+                PlannedAction::Change,
+                "component",
+                name,
+                &effects.join("; "),
+            )
+        });
         if query.dry_run {
             return Ok(plan);
         }
@@ -151,7 +161,7 @@ impl ApiContext {
         if release.is_needed() {
             // The notes only confirm the snapshots that the plan announces.
             let mut notes = Vec::new();
-            release.run(self, Some(&*old), &mut notes).await?;
+            self.run_release(release, Some(&*old), &mut notes).await?;
         } else {
             self.edit(components::undo(name.clone(), to)).await?;
         }

@@ -4,26 +4,33 @@
 //! This module covers only the initial request. `daemon/lifecycle/streams.rs` serves the streams.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::base::id::{ComponentName, InstanceId, NodeId};
 use crate::base::wire;
-use crate::daemon::monitor::logs::LogRequest;
-use crate::daemon::volumes::snapshots::session::SessionRequest;
+use crate::daemon::cluster::Cluster;
 use crate::gossip::Peer;
 use crate::model::blob::{Artifact, Digest};
 use crate::model::session::Exec;
 use crate::proxy::tcp::TunnelId;
-use crate::proxy::{PeerStream, RPC_REQUEST_MAX, put_rpc_request};
+use crate::proxy::{
+    OpenStreamFuture, PeerStream, PeerStreamOpener, RPC_REQUEST_MAX, put_rpc_request,
+};
+use crate::runtime::logs::LogFilter;
 use crate::transport::Transport;
 
 /// Timeout for opening a stream, including connection setup: a few round trips.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for opening a stream for the proxy before trying another node. Covers a two-round-trip
+/// handshake and one lost packet.
+const PROXY_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The first frame of a stream. Append new variants at the end, because the variant index is part
 /// of the wire format.
@@ -43,6 +50,14 @@ pub(crate) enum StreamRequest {
     Resume(TunnelId),
 }
 
+/// Selects log lines of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LogRequest {
+    pub(crate) selection: LogFilter,
+    /// Whether to continue with new lines as they are written.
+    pub(crate) follow: bool,
+}
+
 /// A request to run a command in an instance on the receiving node.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExecRequest {
@@ -60,6 +75,21 @@ pub(crate) struct VolumeOffer {
     pub(crate) volumes: BTreeMap<String, u64>,
 }
 
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SessionRequest {
+    pub(crate) volume: String,
+    pub(crate) key: String,
+    pub(crate) mode: Mode,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Mode {
+    /// Appends to the repository. The restore epoch acts as a fencing token.
+    Backup { epoch: u64 },
+    /// Reads the repository that has this snapshot, even a quarantined one.
+    Restore { restic_id: String },
+}
+
 impl StreamRequest {
     /// Returns `None` if the request is malformed or from a newer version.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
@@ -73,11 +103,50 @@ impl StreamRequest {
         self.send_on(PeerStream { send, receive }).await
     }
 
-    pub(crate) async fn send_on(&self, mut stream: PeerStream) -> io::Result<PeerStream> {
+    async fn send_on(&self, mut stream: PeerStream) -> io::Result<PeerStream> {
         let request = wire::encode(self).map_err(io::Error::other)?;
         let mut frame = BytesMut::new();
         put_rpc_request(&mut frame, &request);
         stream.send.write_all(&frame).await?;
         Ok(stream)
+    }
+}
+
+impl PeerStreamOpener for Cluster {
+    fn open(&self, node: NodeId) -> OpenStreamFuture<'_> {
+        Box::pin(async move {
+            let address = self.address(node);
+            let unknown = || {
+                io::Error::new(
+                    ErrorKind::NotFound,
+                    format!("node {node} is not a known cluster member"),
+                )
+            };
+            let address = address.ok_or_else(unknown)?;
+            let opened = self
+                .transport
+                .open_data(node, address, PROXY_OPEN_TIMEOUT)
+                .await;
+            let stream = opened.map_err(|error| {
+                let text = format!("node {} is unreachable: {error}", self.name(node));
+                io::Error::new(ErrorKind::HostUnreachable, text)
+            })?;
+            let silence = stream.silence();
+            let (receive, send) = stream.into_halves();
+            Ok((PeerStream { send, receive }, silence))
+        })
+    }
+
+    fn resume(&self, node: NodeId, id: TunnelId) -> BoxFuture<'_, io::Result<PeerStream>> {
+        Box::pin(async move {
+            match self.open(node).await {
+                Ok((stream, _)) => StreamRequest::Resume(id).send_on(stream).await,
+                // The port stays bound during an upgrade.
+                Err(_) if self.transport.is_port_closed(node) => {
+                    Err(ErrorKind::ConnectionRefused.into())
+                }
+                Err(error) => Err(error),
+            }
+        })
     }
 }

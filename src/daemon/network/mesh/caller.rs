@@ -17,13 +17,13 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
 
+use super::super::listeners::BACKLOG;
 use super::discovery::Directory;
 use super::redirect::{self, Namespace};
 use super::socket_holder::{self, SocketHolderClient};
 use super::{INSTANCE_CONNECTIONS_MAX, MeshClient, MeshState};
 use crate::base::id::InstanceId;
 use crate::base::telemetry;
-use crate::daemon::network::listeners::BACKLOG;
 use crate::model::component::{PORT, Workload};
 use crate::proxy::components::ComponentLookup as _;
 use crate::runtime::mesh_names::{CALL_PORT, Callee, MeshNames, REDIRECT_TARGET, write_dns_table};
@@ -104,10 +104,10 @@ impl CallerSockets {
     async fn run(&mut self) -> io::Result<()> {
         self.holder = None;
         let listener = socket_holder::listen(&self.dir)?;
-        let services = &self.shared.services;
+        let agent = &self.shared.agent;
         let (mut changes, mut yielded) = (
-            services.catalog.changes(),
-            services.host_ports.yielded.subscribe(),
+            agent.context.catalog.changes(),
+            agent.host_ports.yielded.subscribe(),
         );
         while self.dir.exists() {
             self.update_names();
@@ -153,7 +153,7 @@ impl CallerSockets {
     /// Updates the routes, and then the DNS table, so that every answer has a route.
     fn update_names(&mut self) {
         let caller = self.client.id.component();
-        let directory = Directory::read(&self.shared.services, &caller, &self.names);
+        let directory = Directory::read(&self.shared.agent.context, &caller, &self.names);
         if self.directory.as_ref() == Some(&directory) {
             return;
         }
@@ -273,11 +273,11 @@ impl CallerSockets {
     async fn ports_of(&mut self, callee: &Callee) -> BTreeSet<u16> {
         let mut ports = BTreeSet::from([CALL_PORT]);
         ports.extend(&callee.ports);
-        let services = Arc::clone(&self.shared.services);
-        if let Some((component, _)) = services.catalog.live(&callee.component) {
+        let agent = Arc::clone(&self.shared.agent);
+        if let Some((component, _)) = agent.context.catalog.live(&callee.component) {
             ports.extend(component.declared_ports());
             if let Workload::Image(image) = &component.workload {
-                let (runtime, image) = (Arc::clone(&services.runtime), image.clone());
+                let (runtime, image) = (Arc::clone(&agent.context.runtime), image.clone());
                 let exposed = {
                     // Run the query on the main runtime, so that the Docker client does not pool a
                     // connection tied to this thread's runtime.
@@ -292,7 +292,7 @@ impl CallerSockets {
                 }
             }
             let is_callee = |id: &InstanceId| id.component() == callee.component;
-            let is_yielded = services.host_ports.yielded.borrow().iter().any(is_callee);
+            let is_yielded = agent.host_ports.yielded.borrow().iter().any(is_callee);
             if let Some(port) = component
                 .host_port()
                 .filter(|_| is_yielded && self.names.is_on_host)

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use super::MeshDestination;
 use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::daemon::agent::Services;
+use crate::daemon::context::Context;
 use crate::model::instance::InstanceState;
 use crate::registry::access::visible_names;
 use crate::registry::rows::Definitions;
@@ -29,8 +29,8 @@ pub(super) struct Directory {
 
 impl Directory {
     /// Returns the current directory of an instance of `caller`.
-    pub(super) fn read(services: &Services, caller: &ComponentName, mesh: &MeshNames) -> Self {
-        let definitions = services.catalog.read();
+    pub(super) fn read(context: &Context, caller: &ComponentName, mesh: &MeshNames) -> Self {
+        let definitions = context.catalog.read();
         let current = definitions
             .component(caller)
             .filter(|_| !mesh.peers.is_empty());
@@ -44,23 +44,25 @@ impl Directory {
         let fixed = mesh
             .callees
             .iter()
-            .filter(|one| mesh.peers.get(&one.name) != Some(&one.component));
-        names.extend(fixed.map(|one| (one.name.clone(), one.component.clone())));
+            .filter(|callee| mesh.peers.get(&callee.name) != Some(&callee.component));
+        names.extend(fixed.map(|callee| (callee.name.clone(), callee.component.clone())));
         let direct = names.values().filter_map(|callee| {
-            let address = fixed_address(&definitions, services.me.node, mesh, callee)?;
+            let address = fixed_address(&definitions, context.me.node, mesh, callee)?;
             Some((callee.clone(), address))
         });
         let direct = direct.collect();
         drop(definitions);
-        let status = services.view.status();
+        let status = context.view.status();
         let replicas = BTreeSet::from_iter(names.values())
             .into_iter()
             .filter(|_| !mesh.is_on_host)
             .map(|component| {
                 let ids = status
                     .instance_reports(component)
-                    .filter(|one| matches!(one.state, InstanceState::Ready | InstanceState::Frozen))
-                    .filter_map(|one| one.id.parse::<InstanceId>().ok());
+                    .filter(|report| {
+                        matches!(report.state, InstanceState::Ready | InstanceState::Frozen)
+                    })
+                    .filter_map(|report| report.id.parse::<InstanceId>().ok());
                 (
                     component.clone(),
                     BTreeSet::from_iter(ids.take(REPLICAS_MAX)),
@@ -86,7 +88,7 @@ impl Directory {
         previous.extend(
             mesh.callees
                 .iter()
-                .map(|one| (one.name.clone(), vec![one.address])),
+                .map(|callee| (callee.name.clone(), vec![callee.address])),
         );
         let mut taken = BTreeSet::from_iter(previous.values().flatten().copied());
         let mut routes =
@@ -101,7 +103,7 @@ impl Directory {
             let destination = MeshDestination::Component {
                 callee: callee.clone(),
                 instance: instance.cloned(),
-                is_dependency: mesh.callees.iter().any(|one| one.component == *callee),
+                is_dependency: mesh.callees.iter().any(|used| used.component == *callee),
             };
             routes.insert(address, destination);
             address

@@ -48,7 +48,7 @@ pub(crate) fn parse(
         .map(|(_, domain)| format!("*.{domain}"));
     if !names
         .iter()
-        .any(|one| one == name || Some(one) == wildcard.as_ref())
+        .any(|listed| listed == name || Some(listed) == wildcard.as_ref())
     {
         let names = sanitized(&names.join(", ")).into_owned();
         let name = name.to_owned();
@@ -61,7 +61,7 @@ pub(crate) fn parse(
     let issuer = parsed
         .issuer()
         .iter_common_name()
-        .find_map(|one| one.as_str().ok());
+        .find_map(|value| value.as_str().ok());
     // Keep only the certificate blocks; HAProxy-style bundles also contain the key.
     let blocks = pem.split_inclusive("-----END CERTIFICATE-----");
     let blocks = blocks.filter_map(|block| block.get(block.find("-----BEGIN CERTIFICATE-----")?..));

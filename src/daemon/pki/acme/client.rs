@@ -16,10 +16,10 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::AcmeController;
 use super::precheck::{self, SelfCheck};
 use crate::base::time::Backoff;
 use crate::daemon::config::AcmeConfig;
+use crate::daemon::context::Context;
 use crate::daemon::context::http_client::{self, cause};
 use crate::model::terminal::sanitized;
 use crate::pki::certificates::{AcmeOutcome, OrderErrorKind};
@@ -66,7 +66,7 @@ struct PendingOrder {
 /// Verifies that `name` points at this cluster, then places an order. With `may_force`, it is
 /// enough that the name resolves.
 pub(super) async fn order(
-    context: &AcmeController,
+    context: &Context,
     authority: &AcmeConfig,
     name: &str,
     may_force: bool,
@@ -103,7 +103,7 @@ pub(super) async fn order(
 
 /// Drives an order until its certificate is issued. The caller must apply a timeout.
 pub(super) async fn complete(
-    context: &AcmeController,
+    context: &Context,
     authority: &AcmeConfig,
     name: &str,
     order: &str,
@@ -192,7 +192,7 @@ async fn order_error(order: &mut Order, self_check: &SelfCheck) -> AcmeError {
             problem = state
                 .challenges
                 .iter()
-                .find_map(|one| one.error.clone())
+                .find_map(|challenge| challenge.error.clone())
                 .or(problem);
         }
     }
@@ -224,7 +224,7 @@ fn request(name: &str, key: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
 }
 
 /// Returns the cluster's ACME account. Replaces one that is deactivated or predates a key rotation.
-async fn account(context: &AcmeController, authority: &AcmeConfig) -> Result<Account, AcmeError> {
+async fn account(context: &Context, authority: &AcmeConfig) -> Result<Account, AcmeError> {
     let url = Url::parse(&authority.directory).map_err(AcmeError::transient)?;
     let client = http_client::for_url(&url, authority.roots.clone()).await;
     let client = client.map_err(AcmeError::transient)?;
@@ -241,7 +241,7 @@ async fn account(context: &AcmeController, authority: &AcmeConfig) -> Result<Acc
     let account = register(&client, authority, &key).await?;
     let thumbprint = account.key_thumbprint().to_owned();
     let edit = AccountKey { key, thumbprint }.put(&context.catalog);
-    let saved = context.writer.edit(edit).await;
+    let saved = context.audited_edit(edit).await;
     saved.map_err(|error| format!("cannot save the ACME account: {error}"))?;
     Ok(account)
 }

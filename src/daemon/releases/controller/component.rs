@@ -5,34 +5,34 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::ReleaseController;
 use crate::base::id::ComponentName;
 use crate::crdt::WritePrecondition;
+use crate::daemon::context::Context;
 use crate::daemon::context::event_log::AUTHOR;
 use crate::deploy::ChangeReason;
 use crate::deploy::release::Stage;
 use crate::model::Component;
-use crate::registry::edit::EditError;
+use crate::registry::edit::{EditError, EditOutcome};
 use crate::registry::rollout_view;
 use crate::registry::rows::projects::ObservedRelease;
 use crate::registry::rows::releases::ProjectSnapshot;
 use crate::registry::rows::{Definitions, components, revisions};
 
 pub(super) async fn commit(
-    context: &ReleaseController,
+    context: &Context,
     observed: &ObservedRelease,
     name: &ComponentName,
     before: &ProjectSnapshot,
     target: &ProjectSnapshot,
-) -> Result<(), EditError> {
+) -> Result<EditOutcome, EditError> {
     let (new, precondition) = resolve(&context.catalog.read(), name, before, target)?;
     let change = if let Some(revision) = observed.project.release.undo_to {
         components::undo(name.clone(), revision)
     } else {
         let (component, binding) = context
-            .node_bindings
-            .bind(&context.catalog, new, &[], target.bindings.get(name))
-            .map_err(|error| EditError::Rejected(error.to_string()))?;
+            .node_bindings()
+            .bind(new, &[], target.bindings.get(name))
+            .map_err(|error| EditError::Rejected(error.message))?;
         let put = components::PutComponent {
             component,
             has_explicit_kind: true,
@@ -48,9 +48,9 @@ pub(super) async fn commit(
         project.release.stage = Stage::Done
     });
     let author = observed.project.release.author.clone().unwrap_or_default();
-    match AUTHOR.scope(author, context.writer.edit(edit)).await {
+    match AUTHOR.scope(author, context.audited_edit(edit)).await {
         Err(EditError::Stale(_)) => Err(EditError::Conflict),
-        result => result.map(drop),
+        result => result,
     }
 }
 

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::ReleaseController;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::telemetry;
 use crate::base::time::Mono;
-use crate::daemon::sources::cron_store::PREWARM_TIMEOUT;
+use crate::daemon::agent::Agent;
+use crate::daemon::agent::warm_up::PREWARM_TIMEOUT;
 use crate::deploy::release::{Health, Release};
 use crate::deploy::{ChangeReason, Outcome, Revision, progress};
 use crate::model::Component;
@@ -39,12 +39,12 @@ impl HealthTracker {
     /// changed since.
     pub(super) fn health(
         &mut self,
-        context: &ReleaseController,
+        agent: &Arc<Agent>,
         release: &Release,
         name: &ComponentName,
         differs: bool,
     ) -> Health {
-        let definitions = context.catalog.read();
+        let definitions = agent.context.catalog.read();
         let component = definitions
             .component(name)
             .map(|entry| Arc::clone(&entry.value));
@@ -71,24 +71,25 @@ impl HealthTracker {
             _ if component.overrides.is_stopped => Health::Ready,
             Kind::Job => Health::Ready,
             Kind::Service | Kind::Function | Kind::Worker => {
-                self.instances(context, &component, &revision)
+                self.instances(agent, &component, &revision)
             }
         }
     }
 
     fn instances(
         &mut self,
-        context: &ReleaseController,
+        agent: &Arc<Agent>,
         component: &Component,
         revision: &Revision,
     ) -> Health {
+        let context = &agent.context;
         let (name, now) = (&component.name, context.clock.mono());
         let (placement, needs) = (context.view.placement(), needs(component));
         let status = context.view.status();
         let (reports, failures) = (status.instance_reports(name), status.start_failures(name));
         let (_, nodes) = progress(revision, Some(0), reports, failures);
         let is_pulling =
-            (status.instance_reports(name)).any(|one| one.state == InstanceState::Pulling);
+            (status.instance_reports(name)).any(|report| report.state == InstanceState::Pulling);
         let fitting = status
             .nodes
             .keys()
@@ -126,11 +127,11 @@ impl HealthTracker {
             && !has_enough
             && self.start_requested.insert((name.clone(), node))
         {
-            let (cron_store, name) = (Arc::clone(&context.cron_store), name.clone());
+            let (agent, name) = (Arc::clone(agent), name.clone());
             // Start an instance in the background. The result is ignored, because start failures
             // are reported through node status.
             telemetry::spawn("release start", async move {
-                cron_store.warm(&name, PREWARM_TIMEOUT).await
+                agent.warm(&name, PREWARM_TIMEOUT).await
             });
         }
         let since = self.pending.entry(name.clone()).or_insert(now);

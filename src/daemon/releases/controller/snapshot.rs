@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
-use super::{ROW_TIMEOUT, ReleaseController, ReleaseProgress};
+use super::{ROW_TIMEOUT, ReleaseProgress};
 use crate::admin::api::OperationState;
 use crate::base::clock::Clock;
 use crate::daemon::cluster::rpc::RpcError;
+use crate::daemon::context::Context;
 use crate::daemon::releases::rpc::GetLockHolder;
 use crate::daemon::volumes::snapshots;
 use crate::daemon::volumes::snapshots::rpc::{GetOperation, StartSnapshot};
@@ -39,7 +40,7 @@ impl ReleaseProgress {
     /// Starts or polls the next snapshot. `waited` is the time since the last successful poll.
     pub(super) async fn snapshot(
         &mut self,
-        context: &ReleaseController,
+        context: &Context,
         observed: &ObservedRelease,
         target: &ProjectSnapshot,
         waited: Duration,
@@ -79,13 +80,13 @@ impl ReleaseProgress {
                 }
             })
         };
-        context.writer.edit(edit).await.map(drop)
+        context.audited_edit(edit).await.map(drop)
     }
 }
 
 /// Polls the volume's operation, or starts one if its node has none.
 async fn poll(
-    context: &ReleaseController,
+    context: &Context,
     observed: &ObservedRelease,
     volume: &str,
     state: &SnapshotState,

@@ -7,14 +7,13 @@ use std::time::Duration;
 use http::{HeaderValue, header};
 use serde_json::{Value, json};
 
-use super::rpc::CountDeliveries;
-use super::{BACKLOG_MAX, COMPONENT_BACKLOG_MAX, Claim, QUEUE_SUFFIX};
+use super::{BACKLOG_MAX, COMPONENT_BACKLOG_MAX, Claim, CountDeliveries, QUEUE_SUFFIX};
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::base::time::{Backoff, Mono, Now, Wall};
-use crate::daemon::agent::Services;
 use crate::daemon::context::controller::{BoxError, Controller};
+use crate::daemon::sources::Sources;
 use crate::model::component::Kind;
 use crate::model::event_kind::EventKind;
 use crate::model::failure::{Failure, Phase};
@@ -57,7 +56,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const ERROR_MAX: usize = 256;
 
 pub(crate) struct EventQueueController {
-    services: Arc<Services>,
+    sources: Arc<Sources>,
     /// When each queue last had events.
     active: BTreeMap<ComponentName, Mono>,
 }
@@ -73,22 +72,22 @@ pub(crate) struct Leadership {
 }
 
 impl EventQueueController {
-    pub(crate) fn new(services: &Arc<Services>) -> Self {
+    pub(crate) fn new(sources: &Arc<Sources>) -> Self {
         Self {
-            services: Arc::clone(services),
+            sources: Arc::clone(sources),
             active: BTreeMap::new(),
         }
     }
 
     /// Claims as many due events as the component can handle at its maximum scale.
     fn claim(&self, name: &ComponentName, now: Wall) -> Vec<Arc<QueuedEvent>> {
-        let mut all = self.services.event_queue.claims.lock();
-        let definitions = self.services.catalog.read();
+        let mut all = self.sources.event_queue.claims.lock();
+        let definitions = self.sources.context.catalog.read();
         let capacity = match definitions.component(name).map(|entry| &entry.value) {
-            Some(one) if one.overrides.is_stopped => 0,
-            Some(one) => one
+            Some(component) if component.overrides.is_stopped => 0,
+            Some(component) => component
                 .nominal_concurrency()
-                .saturating_mul(one.max_instances)
+                .saturating_mul(component.max_instances)
                 .get() as usize,
             None => 1,
         };
@@ -128,7 +127,7 @@ impl EventQueueController {
         let count = std::mem::take(&mut state.evicted);
         let subject = Subject::Queue(format!("{name}{QUEUE_SUFFIX}"));
         let text = format!("dead letters evicted because of their limit or age: {count}");
-        let event_log = &self.services.event_log;
+        let event_log = &self.sources.context.event_log;
         event_log.note(EventKind::Failed, subject, Some(name), &text);
     }
 }
@@ -139,7 +138,8 @@ impl Controller for EventQueueController {
     type State = Leadership;
 
     fn keys(&mut self) -> BTreeSet<ComponentName> {
-        let (now, definitions) = (self.services.clock.mono(), self.services.catalog.read());
+        let context = &self.sources.context;
+        let (now, definitions) = (context.clock.mono(), context.catalog.read());
         self.active.extend(
             definitions
                 .queued_events
@@ -159,16 +159,13 @@ impl Controller for EventQueueController {
         name: &ComponentName,
         state: &mut Leadership,
     ) -> Result<(), BoxError> {
-        let (services, now) = (&self.services, self.services.clock.now());
+        let context = &self.sources.context;
+        let now = context.clock.now();
         let since = *state.since.get_or_insert(now);
         // Let the previous leader finish, so that a drain or an upgrade repeats no events.
         if !state.is_handed_over && state.next_handover_check <= now.mono {
-            let mut peers = services
-                .cluster
-                .gather_all(&CountDeliveries)
-                .await
-                .responses;
-            peers.remove(&services.me.node);
+            let mut peers = context.cluster.gather_all(&CountDeliveries).await.responses;
+            peers.remove(&context.me.node);
             let is_busy = peers.values().any(|counts| counts.contains_key(name));
             state.is_handed_over = !is_busy || now.since(since) >= HANDOVER_TIMEOUT;
             // After a wait, the last results also need time to replicate.
@@ -183,13 +180,13 @@ impl Controller for EventQueueController {
         for event in self.claim(name, now.wall) {
             state.evicted += usize::from(event.state == EventState::Dead);
             let delivery = Delivery {
-                services: Arc::clone(services),
+                sources: Arc::clone(&self.sources),
                 may_have_begun: event.at.after(TICK) < since.wall,
                 event,
             };
             telemetry::spawn_supervised(
                 "queued event",
-                services.event_queue.tasks.track_future(delivery.run()),
+                self.sources.event_queue.tasks.track_future(delivery.run()),
             );
         }
         Ok(())
@@ -197,7 +194,7 @@ impl Controller for EventQueueController {
 
     async fn wait(&mut self) {
         tokio::select! {
-            () = self.services.catalog.queue_changed.notified() => {}
+            () = self.sources.context.catalog.queue_changed.notified() => {}
             () = tokio::time::sleep(TICK), if !self.active.is_empty() => {}
         }
     }
@@ -205,7 +202,7 @@ impl Controller for EventQueueController {
 
 /// One attempt to deliver a claimed event.
 struct Delivery {
-    services: Arc<Services>,
+    sources: Arc<Sources>,
     event: Arc<QueuedEvent>,
     /// Whether a job of the previous leader may still be handling the event.
     may_have_begun: bool,
@@ -231,7 +228,7 @@ impl Delivery {
     async fn settle(&self, next: Option<QueuedEvent>) {
         self.set_claim(Some(Claim::Settling));
         while self
-            .services
+            .sources
             .event_queue
             .update(self.event.key, next.clone())
             .await
@@ -242,7 +239,7 @@ impl Delivery {
     }
 
     fn set_claim(&self, claim: Option<Claim>) {
-        let mut all = self.services.event_queue.claims.lock();
+        let mut all = self.sources.event_queue.claims.lock();
         let claims = all.entry(self.event.component.clone()).or_default();
         match claim {
             Some(claim) => claims.insert(self.event.key, claim),
@@ -251,7 +248,7 @@ impl Delivery {
         if claims.is_empty() {
             all.remove(&self.event.component);
         }
-        self.services.catalog.queue_changed.notify_one();
+        self.sources.context.catalog.queue_changed.notify_one();
     }
 
     async fn attempt(&self) -> Outcome {
@@ -259,7 +256,7 @@ impl Delivery {
         if event.state == EventState::Dead {
             return Outcome::Delete;
         }
-        let Some(request) = self.services.event_queue.request(&event) else {
+        let Some(request) = self.sources.event_queue.request(&event) else {
             event.last_error = "cannot decrypt the queued message".to_owned();
             return dead(event);
         };
@@ -285,7 +282,7 @@ impl Delivery {
             }
             response = last_response(&result, &problem);
         }
-        let component = self.services.event_sender.component(&event.component);
+        let component = self.sources.event_sender.component(&event.component);
         let Some(target) = component.and_then(|component| component.dead_letter.clone()) else {
             return dead(event);
         };
@@ -302,7 +299,7 @@ impl Delivery {
         to: &ComponentName,
         request: &DeferredRequest,
     ) -> Result<EventResponse, Failure> {
-        let sender = self.services.event_sender.clone().with_port(request.port);
+        let sender = self.sources.event_sender.clone().with_port(request.port);
         let missing = || Failure::NoComponent(to.clone());
         let kind = sender.component(to).ok_or_else(missing)?.kind;
         let (mut headers, mut event_headers) =

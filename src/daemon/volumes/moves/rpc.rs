@@ -6,16 +6,17 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::source;
-use crate::admin::api::{ApiError, ErrorCode, MoveState, VolumeMoveView};
+use crate::admin::api::{ApiError, MoveState, VolumeMoveView};
 use crate::base::id::{ComponentName, NodeId};
-use crate::daemon::agent::Services;
 use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::daemon::context::Context;
 use crate::daemon::volumes::rpc::{FindData, volume_users};
+use crate::daemon::volumes::{VolumeManager, conflict};
 use crate::model::Component;
 use crate::model::component::NodeBinding;
 use crate::model::volume_move::Stage;
 use crate::node::binding::overlaps;
-use crate::placement::scheduler;
+use crate::placement::{PlacementSnapshot, scheduler};
 use crate::registry::rows::node_bindings::VolumeGroup;
 
 /// Starts moving a volume to another node. A rejection is passed on to the API client.
@@ -30,10 +31,10 @@ impl Rpc for StartMove {
     /// The timeout allows the handler to wait for a lock and for disk I/O.
     const TIMEOUT: Duration = Duration::from_secs(8);
     type Response = Result<VolumeMoveView, ApiError>;
-    type State = Services;
+    type State = VolumeManager;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        Ok(begin_move(&services, &self.volume, self.to).await)
+    async fn handle(self, manager: Arc<VolumeManager>) -> RpcResult<Self> {
+        Ok(begin_move(&manager, &self.volume, self.to).await)
     }
 }
 
@@ -44,75 +45,72 @@ pub(crate) struct GetMove(pub(crate) String);
 impl Rpc for GetMove {
     const METHOD: &'static str = "get_move";
     type Response = Option<VolumeMoveView>;
-    type State = Services;
+    type State = VolumeManager;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        Ok(move_view(&services, &self.0))
+    async fn handle(self, manager: Arc<VolumeManager>) -> RpcResult<Self> {
+        Ok(move_view(&manager, &self.0))
     }
 }
 
 /// Starts moving the volume `name` from this node to node `to`.
 async fn begin_move(
-    services: &Arc<Services>,
+    manager: &Arc<VolumeManager>,
     name: &str,
     to: NodeId,
 ) -> Result<VolumeMoveView, ApiError> {
-    let refused = |reason: String| {
-        ApiError::new(
-            ErrorCode::Conflict,
-            format!("volume {name} was not moved: {reason}"),
-        )
-    };
-    let (group, from) = movable(services, name)?;
-    let last = services.catalog.read().volume_moves.get(name).cloned();
-    let target = services.node_bindings.name(to);
+    let context = &manager.context;
+    let refused = |reason: String| conflict(format!("volume {name} was not moved: {reason}"));
+    let (group, from) = movable(context, name)?;
+    let last = context.catalog.read().volume_moves.get(name).cloned();
+    let target = context.node_bindings().name(to);
     match last.filter(|last| last.is_in_progress()) {
         Some(last) if last.from == last.to => {
             return Err(refused("a restore is in progress".to_owned()));
         }
         Some(last) if last.to == to => {}
         Some(last) => {
-            let other = services.node_bindings.name(last.to);
+            let other = context.node_bindings().name(last.to);
             return Err(refused(format!(
                 "a move to node {other} is already in progress"
             )));
         }
         None if from == to => {
-            return Ok(view_of(services, &group, 0, (from, to), MoveState::Done));
+            return Ok(view_of(context, &group, 0, (from, to), MoveState::Done));
         }
-        None if from != services.me.node => {
+        None if from != context.me.node => {
             return Err(refused(
                 "the volume was just moved to another node; try again".to_owned(),
             ));
         }
         None => {
-            let peer = services.cluster.live_peer(to);
+            let peer = context.cluster.live_peer(to);
             let peer = peer.ok_or_else(|| refused(format!("node {target} is unavailable")))?;
             for component in group.components.values() {
-                check_fit(services, component, to, &target)
+                check_fit(&context.view.placement(), component, to, &target)
                     .map_err(|error| refused(error.to_string()))?;
             }
-            check_host_paths(services, &group, to)
+            check_host_paths(context, &group, to)
                 .await
                 .map_err(|error| refused(error.to_string()))?;
-            let started = source::begin(services, group, peer).await;
+            let started = source::begin(manager, group, peer).await;
             started.map_err(|error| refused(error.to_string()))?;
         }
     }
-    move_view(services, name).ok_or_else(|| {
+    move_view(manager, name).ok_or_else(|| {
         refused("the move was not recorded in the cluster state; try again".to_owned())
     })
 }
 
 /// Returns the most recent move of a volume, according to the local registry replica.
-pub(crate) fn move_view(services: &Services, name: &str) -> Option<VolumeMoveView> {
+pub(crate) fn move_view(manager: &VolumeManager, name: &str) -> Option<VolumeMoveView> {
+    let context = &manager.context;
     let (last, group) = {
-        let definitions = services.catalog.read();
+        let definitions = context.catalog.read();
         let last = definitions.volume_moves.get(name)?.clone();
         (last, definitions.moving_group([name.to_owned()]))
     };
-    let bytes = services.moves.sent(name);
-    let is_stalled = !services.view.status().nodes.contains_key(&last.from);
+    let bytes = manager.sent(name);
+    let is_stalled = !context.view.status().nodes.contains_key(&last.from);
     let state = match last.stage {
         Stage::Preparing | Stage::Copying if is_stalled => MoveState::Stalled,
         Stage::Preparing => MoveState::Preparing,
@@ -125,12 +123,12 @@ pub(crate) fn move_view(services: &Services, name: &str) -> Option<VolumeMoveVie
     Some(VolumeMoveView {
         bytes: bytes.filter(|bytes| *bytes > 0),
         problem: last.problem,
-        ..view_of(services, &group, last.number, (last.from, last.to), state)
+        ..view_of(context, &group, last.number, (last.from, last.to), state)
     })
 }
 
 fn view_of(
-    services: &Services,
+    context: &Context,
     group: &VolumeGroup,
     number: u64,
     (from, to): (NodeId, NodeId),
@@ -139,8 +137,8 @@ fn view_of(
     VolumeMoveView {
         number,
         state,
-        from: services.node_bindings.name(from),
-        to: services.node_bindings.name(to),
+        from: context.node_bindings().name(from),
+        to: context.node_bindings().name(to),
         volumes: group.volumes.iter().cloned().collect(),
         components: group.components.keys().map(ToString::to_string).collect(),
         bytes: None,
@@ -150,13 +148,13 @@ fn view_of(
 
 /// Returns the group of volumes and components that must move with volume `name`, and their current
 /// node.
-pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, NodeId), ApiError> {
-    let group = services.catalog.read().moving_group([name.to_owned()]);
+pub(crate) fn movable(context: &Context, name: &str) -> Result<(VolumeGroup, NodeId), ApiError> {
+    let group = context.catalog.read().moving_group([name.to_owned()]);
     let nodes = Vec::from_iter(group.nodes());
     let (message, hint) = match nodes[..] {
         [node] => return Ok((group, node)),
         [] if group.components.is_empty() => {
-            let known = volume_users(&services.catalog);
+            let known = volume_users(&context.catalog);
             let known = known.keys().map(String::as_str);
             return Err(ApiError::not_found("volume", name, known));
         }
@@ -167,13 +165,13 @@ pub(crate) fn movable(services: &Services, name: &str) -> Result<(VolumeGroup, N
         [one, other, ..] => (
             format!(
                 "volume name conflict: components on nodes {} and {} have different volumes with the same name",
-                services.node_bindings.name(one),
-                services.node_bindings.name(other)
+                context.node_bindings().name(one),
+                context.node_bindings().name(other)
             ),
             "a volume can be moved only if its name is unique in the cluster; see `maelctl volume ls`",
         ),
     };
-    Err(ApiError::new(ErrorCode::Conflict, message).hint(hint))
+    Err(conflict(message).hint(hint))
 }
 
 /// The reason why a host path keeps a volume group on its node.
@@ -195,25 +193,25 @@ enum HostPathError {
 
 /// Checks that moving `group` from this node separates no component from its host paths.
 async fn check_host_paths(
-    services: &Services,
+    context: &Context,
     group: &VolumeGroup,
     to: NodeId,
 ) -> Result<(), HostPathError> {
-    let (me, paths) = (services.me.node, group.host_paths());
+    let (me, paths) = (context.me.node, group.host_paths());
     if paths.is_empty() {
         return Ok(());
     }
-    for entry in services.catalog.read().components() {
+    for entry in context.catalog.read().components() {
         let other = &entry.value;
         let binding = other.home.iter().filter(|binding| binding.node == me);
-        let mut pinned = binding.flat_map(|binding| &binding.paths);
+        let mut pinned_paths = binding.flat_map(|binding| &binding.paths);
         if !group.components.contains_key(&other.name)
-            && pinned.any(|one| paths.iter().any(|path| overlaps(one, path)))
+            && pinned_paths.any(|pinned| paths.iter().any(|path| overlaps(pinned, path)))
         {
             return Err(HostPathError::Shared(other.name.clone()));
         }
     }
-    let (cluster, request) = (&services.cluster, FindData(paths));
+    let (cluster, request) = (&context.cluster, FindData(paths));
     let (here, there) = tokio::try_join!(cluster.call(me, &request), cluster.call(to, &request))?;
     let missing = here.difference(&there).next().cloned();
     missing.map_or(Ok(()), |path| Err(HostPathError::Missing(path)))
@@ -234,7 +232,7 @@ pub(crate) enum FitError {
 
 /// Checks that a component could run on `node` if it were bound there.
 pub(crate) fn check_fit(
-    services: &Services,
+    placement: &PlacementSnapshot,
     component: &Component,
     node: NodeId,
     name: &str,
@@ -250,10 +248,7 @@ pub(crate) fn check_fit(
         volumes: [].into(),
         paths: [].into(),
     }));
-    let reason = services
-        .view
-        .placement()
-        .ineligibility_reason(node, &scheduler::needs(&moved));
+    let reason = placement.ineligibility_reason(node, &scheduler::needs(&moved));
     reason.map_or(Ok(()), |reason| {
         Err(FitError::Ineligible {
             component: component.name.clone(),

@@ -1,22 +1,25 @@
 //! Source side of a volume move. Each stage is written ahead to the registry before it is executed.
 //! Moves are not resumed after a restart: the next daemon finds the row and rolls the move back.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::AsyncWrite;
 use tokio::sync::oneshot;
 
-use super::error::MoveError;
-use super::{FRAME_MAX, POLL_INTERVAL, read_frame, write_frame};
+use super::{MoveError, POLL_INTERVAL, read_frame, repair, write_frame};
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
-use crate::daemon::agent::Services;
+use crate::daemon::agent::Agent;
 use crate::daemon::agent::task::Message;
+use crate::daemon::cluster::rpc::frames::{FRAME_MAX, FrameReader, FrameStream};
 use crate::daemon::cluster::rpc::stream::{StreamRequest, VolumeOffer};
+use crate::daemon::context::Context;
 use crate::daemon::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
+use crate::daemon::volumes::VolumeManager;
 use crate::gossip::Peer;
 use crate::model::event_kind::EventKind;
 use crate::model::volume_move::{Stage, VolumeMove};
@@ -36,26 +39,27 @@ const PREPARE_TIMEOUT: Duration = Duration::from_hours(6);
 ///
 /// # Errors
 /// Another move is running, or the registry rejects the edit. Nothing was started.
-pub(crate) async fn begin(
-    services: &Arc<Services>,
+pub(super) async fn begin(
+    manager: &Arc<VolumeManager>,
     group: VolumeGroup,
     to: Peer,
 ) -> Result<(), MoveError> {
-    let move_lock = services.moves.acquire_lock().await;
+    let move_lock = manager.agent.acquire_move_lock().await;
     let move_lock =
-        move_lock.map_err(|cause| MoveError::OnNode(services.own_name(), Box::new(cause)))?;
-    let (services, (reply, started)) = (Arc::clone(services), oneshot::channel());
+        move_lock.map_err(|cause| MoveError::OnNode(manager.own_name(), Box::new(cause.into())))?;
+    let (manager, (reply, started)) = (Arc::clone(manager), oneshot::channel());
     telemetry::spawn("volume move", async move {
-        let edit = volume_moves::begin(group.volumes.clone(), services.me.node, to.node);
-        let edited = services.registry_writer.edit(edit).await;
+        let edit = volume_moves::begin(group.volumes.clone(), manager.context.me.node, to.node);
+        let edited = manager.context.registry_writer.edit(edit).await;
         let is_started = edited.is_ok();
-        let sending = &services.moves.sending;
+        let sending = &manager.sending;
         sending.send_replace((group.volumes.clone(), 0));
         // The move continues even if the caller is gone.
         let _ = reply.send(edited.map(drop).map_err(MoveError::Edit));
         if is_started {
-            let stop = &services.moves.stop;
-            stop.run_until_cancelled(services.execute_move(&group, to))
+            manager
+                .stop
+                .run_until_cancelled(manager.execute_move(&group, to))
                 .await;
         }
         sending.send_replace(Default::default());
@@ -64,20 +68,22 @@ pub(crate) async fn begin(
     started.await.map_err(|_| MoveError::Panicked)?
 }
 
-impl Services {
+impl VolumeManager {
     async fn execute_move(&self, group: &VolumeGroup, to: Peer) {
-        let target = self.cluster.name(to.node);
+        let target = self.context.cluster.name(to.node);
         let volumes = Vec::from_iter(group.volumes.iter().cloned()).join(", ");
         let note = |what, text: String| {
             for name in group.components.keys() {
                 let subject = Subject::Component(name.to_string());
-                self.event_log.note(what, subject, Some(name), &text);
+                self.context
+                    .event_log
+                    .note(what, subject, Some(name), &text);
             }
             tracing::info!("{text}");
         };
         let result = tokio::select! {
             result = self.copy(group, to, &target) => result,
-            () = self.moves.gone(to.node) => Err(MoveError::TargetGone(target.clone())),
+            () = self.gone(to.node) => Err(MoveError::TargetGone(target.clone())),
         };
         // Commit outside the `select!`, so the result reliably reflects whether the node binding
         // changed.
@@ -91,7 +97,10 @@ impl Services {
                 format!("volume {volumes} moved to node {target}"),
             ),
             Err(problem) => {
-                self.repair(&problem.to_string()).await;
+                // The move controller retries a failed repair.
+                if let Err(error) = repair(&self.context, &problem.to_string()).await {
+                    tracing::info!(%error, "cannot finalize a volume move; will retry");
+                }
                 let text = format!("volume {volumes} was not moved to node {target}: {problem}");
                 note(EventKind::Failed, text);
             }
@@ -105,31 +114,27 @@ impl Services {
         to: Peer,
         target: &str,
     ) -> Result<MoveSequenceNumbers, MoveError> {
-        let copier = self.moves.copier()?;
+        let copier = self.agent.copier()?;
         let names = Vec::from_iter(group.volumes.iter().cloned());
-        let number = |name: &String| {
-            let number = self.catalog.read().volume_moves.get(name)?.number;
-            Some((name.clone(), number))
-        };
-        let numbers: MoveSequenceNumbers = names.iter().filter_map(number).collect();
+        let numbers = move_numbers(&self.context, &group.volumes);
         let at_source =
             |cause| MoveError::OnNode(self.own_name(), Box::new(MoveError::Copy(cause)));
         copier.check_access().map_err(at_source)?;
         copier.clear().await?;
         for name in &names {
-            self.volume_guard.check_not_missing(name).await?;
+            self.agent.volume_guard.check_not_missing(name).await?;
             // Ignore whether the volume exists: one that was never mounted does not exist yet, and
             // arrives empty on the target.
             copier.has(name).await?;
         }
-        self.check_no_foreign_writer(&names).await?;
+        check_no_foreign_writer(&self.context, &names).await?;
         let at_target = |cause| MoveError::OnNode(target.to_owned(), Box::new(cause));
         let offer = StreamRequest::Volumes(VolumeOffer {
-            from: self.me.node,
+            from: self.context.me.node,
             volumes: numbers.clone(),
         });
-        let stream = offer.send(&self.cluster.transport, to).await;
-        let mut stream = stream.map_err(MoveError::Io).map_err(at_target)?;
+        let stream = offer.send(&self.context.cluster.transport, to).await;
+        let mut stream = FrameStream::from(stream.map_err(MoveError::Io).map_err(at_target)?);
         let prepared = read_response(&mut stream.receive);
         let prepared = within(PREPARE_TIMEOUT, "preparing the target node", prepared).await;
         prepared.map_err(at_target)?;
@@ -138,7 +143,7 @@ impl Services {
             .await?;
         let mut response = pin!(read_response(&mut stream.receive));
         let sent = async {
-            self.until_unused(&numbers).await?;
+            until_unused(&self.agent, &numbers).await?;
             self.send(&names, &mut stream.send).await
         };
         tokio::select! {
@@ -167,62 +172,8 @@ impl Services {
         target: &str,
     ) -> Result<(), MoveError> {
         let edit = volume_moves::advance(numbers, stage, target.to_owned());
-        self.registry_writer.edit(edit).await?;
+        self.context.registry_writer.edit(edit).await?;
         Ok(())
-    }
-
-    /// Waits until the volumes have no writers. Instances are checked first, because one that was
-    /// starting before the move may have no container yet.
-    pub(crate) async fn until_unused(
-        &self,
-        numbers: &MoveSequenceNumbers,
-    ) -> Result<(), MoveError> {
-        let stopped = async {
-            loop {
-                let group = self.catalog.read().group(numbers.keys().cloned());
-                let mut instances = 0;
-                for name in group.components.into_keys() {
-                    instances += self.count_instances(name).await?;
-                }
-                let is_current = |last: &VolumeMove, number| last.number == number;
-                if !self.catalog.read().volume_moves.all(numbers, is_current) {
-                    return Err(MoveError::Superseded);
-                }
-                let may_read = |last: &_, _| VolumeMove::may_read(last, instances);
-                if self.catalog.read().volume_moves.all(numbers, may_read) {
-                    return Ok::<_, MoveError>(());
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        within(STEP_TIMEOUT, "stopping the instances", stopped).await?;
-        let end = self.clock.mono().after(REMOVE_TIMEOUT);
-        let names = Vec::from_iter(numbers.keys().cloned());
-        while let Some(writer) = self.runtime.volume_writers(&names).await?.pop() {
-            if self.clock.mono() > end {
-                return Err(in_use(writer));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
-    }
-
-    /// Fails if a container that this node cannot stop writes to one of the volumes.
-    pub(crate) async fn check_no_foreign_writer(&self, names: &[String]) -> Result<(), MoveError> {
-        let writers = self.runtime.volume_writers(names).await?;
-        let foreign = writers.into_iter().find(|writer| writer.is_foreign);
-        foreign.map_or(Ok(()), |writer| Err(in_use(writer)))
-    }
-
-    async fn count_instances(&self, name: ComponentName) -> Result<usize, MoveError> {
-        let (component, (reply, response)) = (Some(name), oneshot::channel());
-        // Ignore a send error: if the node task has exited, awaiting the reply fails below.
-        let _ = self
-            .messages
-            .send(Message::GetStatus { component, reply })
-            .await;
-        let statuses = response.await.map_err(|_| MoveError::SourceStopping)?;
-        Ok(statuses.iter().map(|status| status.instances.len()).sum())
     }
 
     async fn send(
@@ -230,34 +181,87 @@ impl Services {
         names: &[String],
         to: &mut (impl AsyncWrite + Unpin),
     ) -> Result<(), MoveError> {
-        let archive = self.moves.copier()?.export(names).await?;
+        let archive = self.agent.copier()?.export(names).await?;
         let mut archive = pin!(archive.map_err(MoveError::Copy));
         let what = "reading volume data";
         while let Some(bytes) = within(STALL_TIMEOUT, what, archive.try_next()).await? {
             for frame in bytes.chunks(FRAME_MAX) {
                 write_frame(to, frame).await?;
             }
-            let sending = &self.moves.sending;
-            sending.send_modify(|(_, sent)| *sent += bytes.len() as u64);
+            self.sending
+                .send_modify(|(_, sent)| *sent += bytes.len() as u64);
         }
         write_frame(to, &[]).await
     }
 
-    /// Aborts this node's unfinished moves. The caller must hold the move lock. If the registry
-    /// write fails, the move controller retries.
-    async fn repair(&self, problem: &str) {
-        let name = self.own_name();
-        let edit = volume_moves::repair(&self.catalog.read(), self.me.node, &name, problem);
-        if let Some(edit) = edit
-            && let Err(error) = self.registry_writer.edit(edit).await
-        {
-            tracing::info!(%error, "cannot finalize a volume move; will retry");
-        }
-    }
-
     fn own_name(&self) -> String {
-        self.node_bindings.name(self.me.node)
+        self.context.node_bindings().name(self.context.me.node)
     }
+}
+
+/// The sequence number of each volume's last move.
+pub(crate) fn move_numbers(context: &Context, volumes: &BTreeSet<String>) -> MoveSequenceNumbers {
+    let moves = &context.catalog.read().volume_moves;
+    let number = |name: &String| Some((name.clone(), moves.get(name)?.number));
+    volumes.iter().filter_map(number).collect()
+}
+
+/// Waits until the volumes have no writers. Instances are checked first, because one that was
+/// starting before the move may have no container yet.
+pub(crate) async fn until_unused(
+    agent: &Agent,
+    numbers: &MoveSequenceNumbers,
+) -> Result<(), MoveError> {
+    let context = &agent.context;
+    let stopped = async {
+        loop {
+            let group = context.catalog.read().group(numbers.keys().cloned());
+            let mut instances = 0;
+            for name in group.components.into_keys() {
+                instances += count_instances(agent, name).await?;
+            }
+            let is_current = |last: &VolumeMove, number| last.number == number;
+            if !context.catalog.read().volume_moves.all(numbers, is_current) {
+                return Err(MoveError::Superseded);
+            }
+            let may_read = |last: &_, _| VolumeMove::may_read(last, instances);
+            if context.catalog.read().volume_moves.all(numbers, may_read) {
+                return Ok::<_, MoveError>(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    within(STEP_TIMEOUT, "stopping the instances", stopped).await?;
+    let end = context.clock.mono().after(REMOVE_TIMEOUT);
+    let names = Vec::from_iter(numbers.keys().cloned());
+    while let Some(writer) = context.runtime.volume_writers(&names).await?.pop() {
+        if context.clock.mono() > end {
+            return Err(in_use(writer));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Fails if a container that this node cannot stop writes to one of the volumes.
+pub(crate) async fn check_no_foreign_writer(
+    context: &Context,
+    names: &[String],
+) -> Result<(), MoveError> {
+    let writers = context.runtime.volume_writers(names).await?;
+    let foreign = writers.into_iter().find(|writer| writer.is_foreign);
+    foreign.map_or(Ok(()), |writer| Err(in_use(writer)))
+}
+
+async fn count_instances(agent: &Agent, name: ComponentName) -> Result<usize, MoveError> {
+    let (component, (reply, response)) = (Some(name), oneshot::channel());
+    // Ignore a send error: if the node task has exited, awaiting the reply fails below.
+    let _ = agent
+        .messages
+        .send(Message::GetStatus { component, reply })
+        .await;
+    let statuses = response.await.map_err(|_| MoveError::SourceStopping)?;
+    Ok(statuses.iter().map(|status| status.instances.len()).sum())
 }
 
 fn in_use(
@@ -268,7 +272,7 @@ fn in_use(
     CopyError::InUse { volume, container }.into()
 }
 
-async fn read_response(receive: &mut (impl AsyncRead + Unpin)) -> Result<(), MoveError> {
+async fn read_response(receive: &mut FrameReader) -> Result<(), MoveError> {
     match read_frame(receive).await? {
         response if response.is_empty() => Ok(()),
         response => Err(MoveError::Remote(

@@ -5,18 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryFutureExt as _};
-use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
-use super::error::MoveError;
-use super::{POLL_INTERVAL, VolumeMover, read_frame, write_frame};
-use crate::daemon::agent::Services;
+use super::source::check_no_foreign_writer;
+use super::{MoveError, POLL_INTERVAL, read_frame, write_frame};
+use crate::daemon::cluster::rpc::frames::{FrameReader, FrameStream};
 use crate::daemon::cluster::rpc::stream::VolumeOffer;
 use crate::daemon::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
-use crate::daemon::volumes::restore::takeover;
-use crate::daemon::volumes::snapshots;
 use crate::daemon::volumes::snapshots::operation::Progress;
+use crate::daemon::volumes::{VolumeManager, is_stale, snapshots};
 use crate::model::component::Workload;
 use crate::model::snapshot::Trigger;
 use crate::model::volume_move::VolumeMove;
@@ -31,24 +29,24 @@ const FRAME_BUFFER_CAPACITY: usize = 8;
 
 /// Receives the volumes offered by a peer.
 pub(crate) async fn serve(
-    services: &Services,
+    manager: &VolumeManager,
     offer: VolumeOffer,
-    mut stream: PeerStream,
+    stream: PeerStream,
     abandoned: impl Future<Output = ()>,
 ) {
-    let moves = &services.moves;
-    let result = match moves.acquire_lock().await {
+    let mut stream = FrameStream::from(stream);
+    let result = match manager.agent.acquire_move_lock().await {
         Ok(_lock) => {
             let result = tokio::select! {
-                result = moves.receive(services, &offer, &mut stream) => result,
+                result = manager.receive(&offer, &mut stream) => result,
                 () = abandoned => Err(MoveError::Abandoned),
-                () = moves.gone(offer.from) => Err(MoveError::SourceGone),
-                () = moves.stop.cancelled() => Err(MoveError::TargetStopping),
+                () = manager.gone(offer.from) => Err(MoveError::SourceGone),
+                () = manager.stop.cancelled() => Err(MoveError::TargetStopping),
             };
-            moves.clear().await;
+            manager.agent.clear_copier().await;
             result
         }
-        Err(busy) => Err(busy),
+        Err(busy) => Err(busy.into()),
     };
     let answer = result.err().map(|error| error.to_string());
     let answer = answer.unwrap_or_default();
@@ -57,14 +55,13 @@ pub(crate) async fn serve(
     }
 }
 
-impl VolumeMover {
+impl VolumeManager {
     async fn receive(
         &self,
-        services: &Services,
         offer: &VolumeOffer,
-        stream: &mut PeerStream,
+        stream: &mut FrameStream,
     ) -> Result<(), MoveError> {
-        let (copier, me) = (self.copier()?, self.view.me());
+        let (copier, me) = (self.agent.copier()?, self.context.me.node);
         let names: Vec<String> = offer.volumes.keys().cloned().collect();
         copier.check_access()?;
         copier.clear().await?;
@@ -73,14 +70,21 @@ impl VolumeMover {
         let mut leftovers = Vec::new();
         for name in &names {
             // A claim remains where a component was pinned to another node without its data.
-            let is_claimed = self.catalog.read().volume_claims.on(me).contains(name);
-            if (is_claimed || takeover::is_stale(services, name, me)) && copier.has(name).await? {
+            let is_claimed = self
+                .context
+                .catalog
+                .read()
+                .volume_claims
+                .on(me)
+                .contains(name);
+            let is_stale = is_stale(&self.context.catalog.read(), name, me);
+            if (is_claimed || is_stale) && copier.has(name).await? {
                 leftovers.push(name.clone());
             }
         }
         self.check_absent(&names, &leftovers).await?;
-        services.check_no_foreign_writer(&leftovers).await?;
-        let group = self.catalog.read().moving_group(names.clone());
+        check_no_foreign_writer(&self.context, &leftovers).await?;
+        let group = self.context.catalog.read().moving_group(names.clone());
         for component in group.components.values() {
             if let Workload::Image(image) = &component.workload {
                 let fetch = copier.fetch(image);
@@ -88,7 +92,7 @@ impl VolumeMover {
                 within(STEP_TIMEOUT, "pulling the images", fetch).await?;
             }
         }
-        displace(services, &leftovers).await?;
+        displace(self, &leftovers).await?;
         write_frame(&mut stream.send, &[]).await?;
 
         let first = read_frame(&mut stream.receive);
@@ -111,7 +115,13 @@ impl VolumeMover {
         offer: &VolumeOffer,
         check: impl Fn(&VolumeMove, u64) -> bool,
     ) -> Result<(), MoveError> {
-        let is_known = || self.catalog.read().volume_moves.all(&offer.volumes, &check);
+        let is_known = || {
+            self.context
+                .catalog
+                .read()
+                .volume_moves
+                .all(&offer.volumes, &check)
+        };
         let wait = async {
             while !is_known() {
                 tokio::time::sleep(POLL_INTERVAL / 10).await;
@@ -124,7 +134,7 @@ impl VolumeMover {
     /// Fails if one of the volumes exists here, apart from the `leftovers` of the same volumes.
     async fn check_absent(&self, names: &[String], leftovers: &[String]) -> Result<(), MoveError> {
         for name in names.iter().filter(|name| !leftovers.contains(name)) {
-            if self.copier()?.has(name).await? {
+            if self.agent.copier()?.has(name).await? {
                 return Err(MoveError::Exists(name.clone()));
             }
         }
@@ -133,21 +143,21 @@ impl VolumeMover {
 }
 
 /// Saves the stale copies that the move replaces.
-async fn displace(services: &Services, names: &[String]) -> Result<(), MoveError> {
+async fn displace(manager: &VolumeManager, names: &[String]) -> Result<(), MoveError> {
     if names.is_empty() {
         return Ok(());
     }
     let (lock, progress) = (
-        services.snapshots.lock(names.to_vec()).await,
+        manager.snapshots.lock(names.to_vec()).await,
         Progress::default(),
     );
-    let saved = snapshots::create(services, &lock, Trigger::Restore, &progress).await;
+    let saved = snapshots::create(manager, &lock, Trigger::Restore, &progress).await;
     for name in names {
-        services.moves.copier()?.discard_staging(name).await?;
+        manager.agent.copier()?.discard_staging(name).await?;
     }
     saved.map(drop).map_err(|cause| MoveError::StaleCopy {
         name: names.join(" "),
-        node: services.cluster.name(services.me.node),
+        node: manager.context.cluster.name(manager.context.me.node),
         cause: Box::new(cause),
     })
 }
@@ -155,7 +165,7 @@ async fn displace(services: &Services, names: &[String]) -> Result<(), MoveError
 /// Forwards frames until the empty terminator. Fails if the stream ends before it.
 async fn forward_frames(
     mut frame: Bytes,
-    receive: &mut (impl AsyncRead + Unpin),
+    receive: &mut FrameReader,
     frames: mpsc::Sender<Bytes>,
 ) -> Result<(), MoveError> {
     while !frame.is_empty() {

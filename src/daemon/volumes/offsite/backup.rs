@@ -53,7 +53,7 @@ impl Offsite<'_> {
                 }
                 Err(error) => errors.push(format!(
                     "volume {volume} on node {}: {error}",
-                    self.services.cluster.name(node)
+                    self.manager.context.cluster.name(node)
                 )),
             }
         }
@@ -68,21 +68,22 @@ impl Offsite<'_> {
 
     /// Returns the volumes to back up with their nodes, and an error for each that is not bound yet.
     async fn select_volumes(&self, progress: &Progress) -> (BTreeMap<String, NodeId>, Vec<String>) {
-        let catalog = &self.services.catalog;
+        let catalog = &self.manager.context.catalog;
         let listed = self
-            .services
+            .manager
+            .context
             .cluster
             .gather_all(&ListVolumes)
             .await
             .responses;
-        let existing = listed.values().flatten().filter(|one| !one.stale);
-        let existing = BTreeSet::from_iter(existing.map(|one| one.name.clone()));
+        let existing = listed.values().flatten().filter(|volume| !volume.stale);
+        let existing = BTreeSet::from_iter(existing.map(|volume| volume.name.clone()));
         let unbound = || {
             let definitions = catalog.read();
             let owners = owners(&definitions);
             let kept = definitions
                 .components()
-                .flat_map(|one| one.value.kept_volumes());
+                .flat_map(|entry| entry.value.kept_volumes());
             kept.filter(|name| existing.contains(*name) && !owners.contains_key(*name))
                 .map(|name| {
                     format!("volume {name} has no snapshot yet: its component has not become ready")
@@ -118,7 +119,7 @@ impl Offsite<'_> {
         node: NodeId,
         progress: &Progress,
     ) -> Result<OperationView, RpcError> {
-        let cluster = &self.services.cluster;
+        let cluster = &self.manager.context.cluster;
         let request = StartSnapshot {
             volumes: [volume.to_owned()].into(),
             trigger: Trigger::Manual,
@@ -142,7 +143,7 @@ impl Offsite<'_> {
     /// reason if it does not.
     async fn upload_error(&self, done: &OperationView) -> Option<String> {
         let is_recorded = |volume: &String| {
-            let definitions = self.services.catalog.read();
+            let definitions = self.manager.context.catalog.read();
             let history = definitions.snapshots.get(volume);
             let snapshot = history.and_then(|history| history.find(done.snapshot.as_ref()?));
             snapshot.is_some_and(|snapshot| snapshot.replica(Location::Offsite).is_some())
@@ -169,7 +170,9 @@ impl Offsite<'_> {
     /// Whether the last state backup lists other volumes or snapshots than the current state.
     pub(crate) fn have_replicas_changed(&self) -> bool {
         let current = self.replicas_fingerprint();
-        self.saved().is_none_or(|saved| saved.replicas != current)
+        self.status()
+            .saved
+            .is_none_or(|saved| saved.replicas != current)
     }
 
     /// Whether the cluster state differs from its last backup. Reads the whole store.
@@ -178,12 +181,15 @@ impl Offsite<'_> {
         let current =
             try_on_disk::<_, OffsiteError>(move || Ok(snapshot.fingerprint(OffsiteRows::KIND)?))
                 .await?;
-        Ok(self.saved().is_none_or(|saved| saved.rows != current))
+        Ok(self
+            .status()
+            .saved
+            .is_none_or(|saved| saved.rows != current))
     }
 
     /// Backs up the cluster state and the blobs, and records the outcome.
     pub(crate) async fn back_up_state(&self, progress: &Progress) -> Result<(), OffsiteError> {
-        let dir = self.services.snapshots.offsite_dir.lock().await;
+        let dir = self.manager.snapshots.offsite_dir.lock().await;
         let (saved, result) = match self.upload_state(&dir, progress).await {
             Ok((saved, missing)) if missing.is_empty() => (Some(saved), Ok(())),
             Ok((saved, missing)) => (Some(saved), Err(OffsiteError::Incomplete(missing))),
@@ -197,7 +203,7 @@ impl Offsite<'_> {
             status.backup.record(error, now);
             status.saved = saved.or_else(|| status.saved.take());
         });
-        self.services.registry_writer.edit(edit).await?;
+        self.manager.context.registry_writer.edit(edit).await?;
         result
     }
 
@@ -228,7 +234,7 @@ impl Offsite<'_> {
         let bytes = progress.phase("uploading images and other artifacts", None);
         let (digests, missing) = self.stage_blobs(artifacts, dir).await?;
         let blobs = fingerprint(digests.iter().map(|digest| digest.0));
-        let blobs_id = match self.saved().filter(|saved| saved.blobs == blobs) {
+        let blobs_id = match self.status().saved.filter(|saved| saved.blobs == blobs) {
             Some(saved) => saved.blobs_id,
             None if digests.is_empty() => None,
             None => Some(
@@ -267,19 +273,24 @@ impl Offsite<'_> {
     ) -> Result<(BTreeSet<Digest>, Vec<String>), OffsiteError> {
         let (mut available, mut missing) = (Vec::new(), Vec::new());
         for artifact in artifacts {
-            let Err(error) = self.services.blobs.fetch_quietly(artifact).await else {
+            let Err(error) = self.manager.agent.blobs.fetch_quietly(artifact).await else {
                 available.push(artifact);
                 continue;
             };
-            let definitions = self.services.catalog.read();
+            let definitions = self.manager.context.catalog.read();
             let user = definitions
                 .components()
-                .find(|one| one.value.artifacts().contains(&artifact));
+                .find(|entry| entry.value.artifacts().contains(&artifact));
             missing.extend(user.map(|user| format!("component {}: {error}", user.value.name)));
         }
-        let (store, dir) = (self.services.blobs.store().clone(), dir.join(BLOBS_DIR));
+        let (store, dir) = (
+            self.manager.agent.blobs.store().clone(),
+            dir.join(BLOBS_DIR),
+        );
         try_on_disk(move || {
-            let digests = available.into_iter().filter_map(|one| store.blobs(one));
+            let digests = available
+                .into_iter()
+                .filter_map(|artifact| store.blobs(artifact));
             let digests = BTreeSet::from_iter(digests.flatten());
             for digest in &digests {
                 fs::hard_link(store.path(*digest), dir.join(digest.hex()))?;
@@ -291,22 +302,18 @@ impl Offsite<'_> {
 
     /// Covers the bindings too, without which a restored component would start on an empty volume.
     fn replicas_fingerprint(&self) -> u64 {
-        let bound = owners(&self.services.catalog.read()).into_keys();
-        fingerprint(bound.chain(recorded_replicas(&self.services.catalog)))
+        let bound = owners(&self.manager.context.catalog.read()).into_keys();
+        fingerprint(bound.chain(recorded_replicas(&self.manager.context.catalog)))
     }
 
     async fn references(&self) -> Result<(BTreeSet<String>, BTreeSet<Artifact>), OffsiteError> {
-        let catalog = Arc::clone(&self.services.catalog);
+        let catalog = Arc::clone(&self.manager.context.catalog);
         try_on_disk(move || Ok((recorded_replicas(&catalog), catalog.artifacts()))).await
     }
 
     async fn store_snapshot(&self) -> Result<Snapshot, OffsiteError> {
-        let snapshot = self.services.registry_writer.snapshot().await;
+        let snapshot = self.manager.context.registry_writer.snapshot().await;
         Ok(snapshot.ok_or(EditError::Stopping)??)
-    }
-
-    pub(super) fn saved(&self) -> Option<SavedState> {
-        self.services.catalog.read().offsite.status().saved
     }
 }
 

@@ -31,21 +31,14 @@ impl Offsite<'_> {
         let result = self.collect_garbage().await;
         let error = result.as_ref().err().map(ToString::to_string);
         let edit = update_status(&self.config, |status, now| status.prune.record(error, now));
-        self.services.registry_writer.edit(edit).await?;
+        self.manager.context.registry_writer.edit(edit).await?;
         result
     }
 
     /// Verifies the repository's structure and a part of its data, and records the outcome.
     pub(crate) async fn check(&self) -> Result<(), OffsiteError> {
         // The part depends on the last success, so that a retry finds the same damage again.
-        let last = self
-            .services
-            .catalog
-            .read()
-            .offsite
-            .status()
-            .check
-            .succeeded;
+        let last = self.status().check.succeeded;
         let part = last.map_or(0, day) / 7 % CHECK_PARTS + 1;
         let subset = format!("--read-data-subset={part}/{CHECK_PARTS}");
         // The lock would be exclusive. Concurrent uploads only add files, which a check tolerates.
@@ -55,7 +48,7 @@ impl Offsite<'_> {
             .await;
         let error = result.as_ref().err().map(ToString::to_string);
         let edit = update_status(&self.config, |status, now| status.check.record(error, now));
-        self.services.registry_writer.edit(edit).await?;
+        self.manager.context.registry_writer.edit(edit).await?;
         Ok(result.map(drop)?)
     }
 
@@ -63,7 +56,7 @@ impl Offsite<'_> {
         let (restic, repository) = (&self.restic, &self.repository);
         let mut needed = self.in_use();
         let all = list(restic, repository).await?;
-        let is_missing = |id: &&String| !all.iter().any(|one| one.id.starts_with(*id));
+        let is_missing = |id: &&String| !all.iter().any(|snapshot| snapshot.id.starts_with(*id));
         let missing = BTreeSet::from_iter(needed.iter().filter(is_missing).cloned());
         self.invalidate(missing).await?;
         let path = format!("/{MANIFEST_FILE}");
@@ -90,8 +83,8 @@ impl Offsite<'_> {
 
     /// The restic snapshots that the current cluster state refers to.
     fn in_use(&self) -> BTreeSet<String> {
-        let mut ids = recorded_replicas(&self.services.catalog);
-        ids.extend(self.saved().and_then(|saved| saved.blobs_id));
+        let mut ids = recorded_replicas(&self.manager.context.catalog);
+        ids.extend(self.status().saved.and_then(|saved| saved.blobs_id));
         ids
     }
 
@@ -104,7 +97,7 @@ impl Offsite<'_> {
             ?missing,
             "snapshots are missing from the off-site backup repository"
         );
-        let writer = &self.services.registry_writer;
+        let writer = &self.manager.context.registry_writer;
         writer
             .edit(update_status(&self.config, |status, _| status.saved = None))
             .await?;
@@ -119,7 +112,7 @@ impl Offsite<'_> {
 /// Applies the retention policy to the state backups of each lineage. `all` is sorted newest first.
 pub(super) fn retained_states(all: &[ResticSnapshot]) -> Vec<&ResticSnapshot> {
     let mut lineages = BTreeMap::<Option<u64>, (usize, BTreeSet<u64>)>::new();
-    let mut states = Vec::from_iter(all.iter().filter(|one| one.is_state()));
+    let mut states = Vec::from_iter(all.iter().filter(|snapshot| snapshot.is_state()));
     states.retain(|state| {
         let (count, days) = lineages.entry(state.lineage()).or_default();
         *count += 1;
@@ -137,10 +130,10 @@ fn garbage<'a>(
     now: Wall,
 ) -> Vec<&'a str> {
     all.iter()
-        .filter(|one| one.lineage() == Some(own.0))
-        .filter(|one| one.is_state() || now.since(one.time()) >= GRACE_PERIOD)
-        .filter(|one| !needed.iter().any(|id| one.id.starts_with(id)))
-        .map(|one| one.id.as_str())
+        .filter(|snapshot| snapshot.lineage() == Some(own.0))
+        .filter(|snapshot| snapshot.is_state() || now.since(snapshot.time()) >= GRACE_PERIOD)
+        .filter(|snapshot| !needed.iter().any(|id| snapshot.id.starts_with(id)))
+        .map(|snapshot| snapshot.id.as_str())
         .take(FORGET_MAX)
         .collect()
 }
@@ -163,7 +156,11 @@ mod tests {
         };
         let mut all = Vec::from_iter((1..240).rev().map(|hour| state(1, hour)));
         all.push(state(2, 0));
-        let retained = Vec::from_iter(retained_states(&all).iter().map(|one| one.id.as_str()));
+        let retained = Vec::from_iter(
+            retained_states(&all)
+                .iter()
+                .map(|snapshot| snapshot.id.as_str()),
+        );
         assert_eq!(retained.join(" "), "239 238 237 215 191 167 143 119 95 0");
     }
 }

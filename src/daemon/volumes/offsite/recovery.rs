@@ -14,7 +14,7 @@ use super::{
 };
 use crate::admin::api::RecoveryFile;
 use crate::base::time::Wall;
-use crate::daemon::DaemonError;
+use crate::daemon::error::DaemonError;
 use crate::daemon::volumes::backup::{self, RestoreSummary};
 use crate::daemon::volumes::snapshots::restic::{Repository, Restic};
 use crate::model::blob::Digest;
@@ -112,24 +112,29 @@ fn select<'a>(
     let retained = retained_states(all);
     let latest = *retained.first().ok_or(OffsiteError::Empty)?;
     let reason = match at {
-        None if retained.iter().all(|one| one.lineage() == latest.lineage()) => return Ok(latest),
+        None if retained
+            .iter()
+            .all(|state| state.lineage() == latest.lineage()) =>
+        {
+            return Ok(latest);
+        }
         None => "the backup repository contains backups of several clusters",
         Some(id) => {
             let matching = all
                 .iter()
-                .filter(|one| one.is_state() && one.id.starts_with(id));
+                .filter(|snapshot| snapshot.is_state() && snapshot.id.starts_with(id));
             if let [only] = Vec::from_iter(matching)[..] {
                 return Ok(only);
             }
             "the backup ID is unknown or ambiguous"
         }
     };
-    let lines = retained.iter().map(|one| {
-        let lineage = one.lineage().unwrap_or_default();
+    let lines = retained.iter().map(|state| {
+        let lineage = state.lineage().unwrap_or_default();
         format!(
             "\n  {:.8}  {:.0}  cluster {lineage:016x}",
-            one.id,
-            one.time()
+            state.id,
+            state.time()
         )
     });
     let choices = Vec::from_iter(lines).concat();

@@ -3,20 +3,20 @@
 //! Drives the protocol of [`crate::model::volume_restore`]. The caller restores the data.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
-use crate::admin::api::{ApiError, ErrorCode};
+use super::Nodes;
 use crate::base::id::NodeId;
-use crate::daemon::agent::Services;
-use crate::daemon::cluster::rpc::RpcError;
+use crate::daemon::agent::Agent;
+use crate::daemon::cluster::rpc::{RpcError, RpcResult};
+use crate::daemon::context::Context;
 use crate::daemon::volumes::fencing::{FindForeignVolume, GetEpochs};
-use crate::daemon::volumes::moves::error::MoveError;
-use crate::model::volume_move::VolumeAccess;
-use crate::model::volume_restore::{BootGate, RestoreQuorum, Superseded, is_majority};
+use crate::daemon::volumes::is_stale;
+use crate::daemon::volumes::moves::MoveError;
+use crate::daemon::volumes::moves::source::{move_numbers, until_unused};
+use crate::model::volume_restore::{RestoreQuorum, Superseded, is_majority};
 use crate::registry::edit::EditError;
-use crate::registry::rows::volume_moves::MoveSequenceNumbers;
-use crate::registry::rows::volume_restores;
+use crate::registry::rows::{Definitions, volume_restores};
 
 /// Timeout for a row to reach a majority. Usually milliseconds, or a few anti-entropy rounds if the
 /// push was lost.
@@ -65,17 +65,11 @@ pub(crate) enum TakeoverError {
     Edit(#[from] EditError),
 }
 
-impl From<TakeoverError> for ApiError {
-    fn from(error: TakeoverError) -> Self {
-        Self::new(ErrorCode::Conflict, error.to_string())
-    }
-}
-
 /// A running restore on its target node, which must hold the move lock throughout. Dropping both
 /// aborts it: the move controller then resumes paused instances.
 #[derive(Debug)]
-pub(crate) struct Takeover {
-    services: Arc<Services>,
+pub(crate) struct Takeover<'a> {
+    context: &'a Context,
     quorum: RestoreQuorum,
     /// The owner of each volume before the restore. A new volume has none.
     owners: BTreeMap<String, NodeId>,
@@ -84,96 +78,88 @@ pub(crate) struct Takeover {
     force: bool,
 }
 
-/// Whether this node's boot gate is closed, so that its volumes may be stale.
-pub(crate) fn is_fenced(services: &Services) -> bool {
-    services.view.boot_gate() != BootGate::Open
-}
-
 /// Whether this is a two-node cluster that has lost its quorum, so that every restore needs `force`.
-pub(crate) fn is_degraded_pair(services: &Services) -> bool {
-    let members = members(services);
-    members.len() == 2 && !is_majority(&services.cluster.live_nodes(), &members)
+pub(crate) fn is_degraded_pair(context: &Context) -> bool {
+    let members = members(context);
+    members.len() == 2 && !is_majority(&context.cluster.live_nodes(), &members)
 }
 
 /// Checks on any node that `volumes` can be restored on node `to`. `force` waives only the quorum.
-pub(crate) async fn check(
-    services: &Services,
+/// Returns the volumes that are new there, for which `to` must pass [`check_probe`].
+pub(super) fn check(
+    definitions: &Definitions,
+    nodes: &Nodes,
     volumes: &BTreeSet<String>,
     to: NodeId,
     force: bool,
-) -> Result<(), TakeoverError> {
-    let members = members(services);
-    if !force && !is_majority(&services.cluster.live_nodes(), &members) {
-        return Err(TakeoverError::NoQuorum(members.len()));
+) -> Result<BTreeSet<String>, TakeoverError> {
+    if !force && !is_majority(&nodes.live, &nodes.members) {
+        return Err(TakeoverError::NoQuorum(nodes.members.len()));
     }
-    let owners = check_owners(services, volumes, to)?;
+    let owners = check_owners(definitions, &nodes.live, volumes, to)?;
     let mut incoming = volumes.clone();
-    incoming.retain(|volume| owners.get(volume) != Some(&to) && !is_stale(services, volume, to));
-    let node = services.node_bindings.name(to);
-    match services
-        .cluster
-        .call(to, &FindForeignVolume(incoming))
-        .await
-    {
+    incoming.retain(|volume| owners.get(volume) != Some(&to) && !is_stale(definitions, volume, to));
+    Ok(incoming)
+}
+
+/// Checks that `node` has reported no unmanaged volume that the restore would overwrite.
+pub(super) fn check_probe(
+    response: RpcResult<FindForeignVolume>,
+    node: String,
+) -> Result<(), TakeoverError> {
+    match response {
         Ok(None) => Ok(()),
         Ok(Some(volume)) => Err(TakeoverError::Exists { volume, node }),
         Err(error) => Err(TakeoverError::Target(node, error)),
     }
 }
 
-/// Whether a move or a restore has made any copy of `volume` on `node` stale.
-pub(crate) fn is_stale(services: &Services, volume: &str, node: NodeId) -> bool {
-    let definitions = services.catalog.read();
-    let last = definitions.volume_moves.get(volume);
-    last.is_some_and(|last| last.access(node) == VolumeAccess::Stale)
-}
-
-impl Takeover {
+impl<'a> Takeover<'a> {
     /// Proposes a new epoch, which supersedes all running restores of these volumes. Call before
     /// creating them. The application keeps running.
-    pub(crate) async fn begin(
-        services: &Arc<Services>,
+    pub(super) async fn begin(
+        context: &'a Context,
+        nodes: &Nodes,
         volumes: &BTreeSet<String>,
         force: bool,
     ) -> Result<Self, TakeoverError> {
-        let me = services.me.node;
-        let base = volume_restores::epochs(&services.catalog.read(), volumes);
-        check(services, volumes, me, force).await?;
+        let me = context.me.node;
+        let base = volume_restores::epochs(&context.catalog.read(), volumes);
+        let incoming = check(&context.catalog.read(), nodes, volumes, me, force)?;
+        let response = context.cluster.call(me, &FindForeignVolume(incoming)).await;
+        check_probe(response, nodes.name(me))?;
+        let live = context.cluster.live_nodes();
+        let owners = check_owners(&context.catalog.read(), &live, volumes, me)?;
         let mut takeover = Self {
-            services: Arc::clone(services),
+            context,
             quorum: RestoreQuorum::new(me, base),
-            owners: check_owners(services, volumes, me)?,
+            owners,
             reachable: BTreeSet::new(),
             force,
         };
         let proposal = volume_restores::propose(&takeover.quorum);
-        services.registry_writer.edit(proposal).await?;
+        context.registry_writer.edit(proposal).await?;
         takeover.await_quorum().await?;
         Ok(takeover)
     }
 
     /// Confirms the restore, and stops the local instances that mount the volumes. On success, the
     /// caller may replace the data.
-    pub(crate) async fn stop_writers(&mut self) -> Result<(), TakeoverError> {
+    pub(crate) async fn stop_writers(&mut self, agent: &Agent) -> Result<(), TakeoverError> {
         self.confirm().await?;
-        let (services, mut local) = (Arc::clone(&self.services), self.quorum.volumes());
-        let me = services.me.node;
+        let (context, mut local) = (&agent.context, self.quorum.volumes());
+        let me = context.me.node;
         local.retain(|volume| match self.owners.get(volume) {
             Some(owner) => *owner == me,
             // A component without a binding could start here at any time.
-            None => !services.catalog.read().users(volume).is_empty(),
+            None => !context.catalog.read().users(volume).is_empty(),
         });
         if local.is_empty() {
             return Ok(());
         }
         let pause = volume_restores::pause(local.clone(), me);
-        services.registry_writer.edit(pause).await?;
-        let number = |volume: String| {
-            let number = services.catalog.read().volume_moves.get(&volume)?.number;
-            Some((volume, number))
-        };
-        let numbers: MoveSequenceNumbers = local.into_iter().filter_map(number).collect();
-        services.until_unused(&numbers).await?;
+        context.registry_writer.edit(pause).await?;
+        until_unused(agent, &move_numbers(context, &local)).await?;
         self.confirm().await
     }
 
@@ -192,25 +178,25 @@ impl Takeover {
     }
 
     async fn commit_locally(&mut self) -> Result<(), TakeoverError> {
-        let me = self.services.me.node;
+        let me = self.context.me.node;
         // Flushing the data may have taken long. An in-place restore cannot yield any more, because
         // it has replaced the owner's copy.
         if self.owners.values().all(|owner| *owner != me) {
             self.confirm().await?;
         }
-        let name = self.services.node_bindings.name(me);
+        let name = self.context.node_bindings().name(me);
         let edit = volume_restores::commit(&self.quorum, me, name, self.reachable.clone());
-        self.services.registry_writer.edit(edit).await?;
+        self.context.registry_writer.edit(edit).await?;
         Ok(())
     }
 
     /// Removes the copies that this restore has created in vain.
     async fn remove_incoming(&self) {
-        let (services, me) = (&self.services, self.services.me.node);
+        let (context, me) = (self.context, self.context.me.node);
         for volume in self.quorum.volumes() {
             let is_owned = self.owners.get(&volume) == Some(&me)
-                || volume_restores::owners(&services.catalog.read(), &volume).contains(&me);
-            if !is_owned && let Err(error) = services.runtime.remove_volume(&volume).await {
+                || volume_restores::owners(&context.catalog.read(), &volume).contains(&me);
+            if !is_owned && let Err(error) = context.runtime.remove_volume(&volume).await {
                 tracing::warn!(%error, volume, "cannot remove the volume left behind by a failed restore");
             }
         }
@@ -220,9 +206,10 @@ impl Takeover {
         self.quorum.confirm();
         self.await_quorum().await?;
         let owners = check_owners(
-            &self.services,
+            &self.context.catalog.read(),
+            &self.context.cluster.live_nodes(),
             &self.quorum.volumes(),
-            self.services.me.node,
+            self.context.me.node,
         )?;
         if owners == self.owners {
             Ok(())
@@ -234,7 +221,7 @@ impl Takeover {
     /// Polls the live nodes until a majority acknowledges the current round. A forced restore also
     /// waits if a majority responds, so that it gives up no guarantee needlessly.
     async fn await_quorum(&mut self) -> Result<(), TakeoverError> {
-        let Services { cluster, clock, .. } = &*self.services;
+        let Context { cluster, clock, .. } = self.context;
         let request = GetEpochs(self.quorum.volumes());
         let (deadline, mut interval) = (clock.mono().after(QUORUM_TIMEOUT), POLL_INTERVAL_MIN);
         loop {
@@ -243,7 +230,7 @@ impl Takeover {
                 self.quorum.handle_response(*node, epochs)?;
             }
             self.reachable = responses.into_keys().collect();
-            let (members, is_late) = (members(&self.services), clock.mono() >= deadline);
+            let (members, is_late) = (members(self.context), clock.mono() >= deadline);
             let is_waived = self.force && (is_late || !is_majority(&self.reachable, &members));
             if is_waived || self.quorum.is_reached(&members) {
                 return Ok(());
@@ -259,22 +246,22 @@ impl Takeover {
 
 /// The nodes that count for the quorum. Removed nodes do not, nor do the former nodes of a cluster
 /// that was restored from a backup.
-fn members(services: &Services) -> BTreeSet<NodeId> {
-    services
+fn members(context: &Context) -> BTreeSet<NodeId> {
+    context
         .cluster
         .members
         .load()
         .known
-        .members(services.me.node)
+        .members(context.me.node)
 }
 
 /// Returns the owners of those `volumes` that have one, if `to` may take over from them.
 fn check_owners(
-    services: &Services,
+    definitions: &Definitions,
+    live: &BTreeSet<NodeId>,
     volumes: &BTreeSet<String>,
     to: NodeId,
 ) -> Result<BTreeMap<String, NodeId>, TakeoverError> {
-    let (live, definitions) = (services.cluster.live_nodes(), services.catalog.read());
     let mut owners = BTreeMap::new();
     for volume in volumes {
         if let Some(last) = definitions.volume_moves.get(volume)
@@ -284,7 +271,7 @@ fn check_owners(
         {
             return Err(TakeoverError::Moving(volume.clone()));
         }
-        let owner = match Vec::from_iter(volume_restores::owners(&definitions, volume))[..] {
+        let owner = match Vec::from_iter(volume_restores::owners(definitions, volume))[..] {
             [] => continue,
             [owner] => owner,
             _ => return Err(TakeoverError::Ambiguous(volume.clone())),

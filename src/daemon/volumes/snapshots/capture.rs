@@ -9,14 +9,12 @@ use super::operation::Progress;
 use super::{SnapshotError, VolumeLock, replicas};
 use crate::base::clock::Clock;
 use crate::base::time::millis;
-use crate::daemon::agent::Services;
-use crate::daemon::volumes::offsite;
+use crate::daemon::context::Context;
+use crate::daemon::volumes::{self, VolumeManager, is_stale, offsite};
 use crate::model::event_kind::EventKind;
 use crate::model::snapshot::{
     FREEZE_WARNING, Location, REPLICAS, ScheduleStatus, Snapshot, Trigger,
 };
-use crate::model::volume_move::VolumeAccess;
-use crate::observe::events::Subject;
 use crate::registry::rows::{snapshot_keys, snapshots};
 use crate::runtime::docker::CopyError;
 use crate::runtime::volume::{Staged, StagingMethod};
@@ -36,35 +34,35 @@ type Captured = BTreeMap<String, (Snapshot, Option<PathBuf>)>;
 /// Updates the staging copies of the locked volumes. They share one instant. Skips volumes that were
 /// never created, or that another volume driver stores.
 async fn stage(
-    services: &Services,
+    manager: &VolumeManager,
     lock: &VolumeLock,
     progress: &Progress,
 ) -> Result<BTreeMap<String, Staged>, SnapshotError> {
-    let copier = super::copier(services)?;
+    let copier = super::copier(manager)?;
     copier.check_access()?;
     let (mut names, mut skipped) = (Vec::new(), None);
     for volume in &lock.volumes {
-        services.volume_guard.check_not_missing(volume).await?;
+        manager.agent.volume_guard.check_not_missing(volume).await?;
         match copier.has(volume).await {
             Ok(true) => names.push(volume.clone()),
             Ok(false) => skipped = Some(SnapshotError::NotCreated(volume.clone())),
             Err(error @ CopyError::CustomDriver(_)) => {
                 let error = SnapshotError::from(error);
                 progress.warn(error.to_string());
-                record_attempt(services, [volume.clone()], Err(&error)).await;
+                record_attempt(&manager.context, [volume.clone()], Err(&error)).await;
                 skipped = Some(error);
             }
             Err(error) => return Err(error.into()),
         }
     }
     // The volumes share their writers, so raising the budget of one has to apply to all.
-    let policy = |volume: &String| services.catalog.read().snapshot_policies.get(volume);
+    let policy = |volume: &String| manager.context.catalog.read().snapshot_policies.get(volume);
     let Some(budget) = names.iter().map(|name| policy(name).max_freeze).max() else {
         return skipped.map_or(Ok(BTreeMap::new()), Err);
     };
     let copied = progress.phase(format!("staging {}", names.join(", ")), None);
     let staged = copier.stage(&names, budget, copied).await?;
-    let freeze = staged.values().find_map(|one| one.freeze);
+    let freeze = staged.values().find_map(|staged| staged.freeze);
     if let Some(freeze) = freeze.filter(|freeze| *freeze > FREEZE_WARNING) {
         progress.warn(format!(
             "the snapshot paused the containers of volume {} for {freeze:.1?}",
@@ -81,25 +79,26 @@ async fn stage(
 /// No replica was stored. A manual snapshot also fails if it could not leave this node although the
 /// cluster has others.
 pub(crate) async fn create(
-    services: &Services,
+    manager: &VolumeManager,
     lock: &VolumeLock,
     trigger: Trigger,
     progress: &Progress,
 ) -> Result<String, SnapshotError> {
+    let context = &manager.context;
     let attempt = async {
-        let mut captured = match recent(services, lock).filter(|_| trigger == Trigger::Scheduled) {
+        let mut captured = match recent(context, lock).filter(|_| trigger == Trigger::Scheduled) {
             Some(recent) => recent,
-            None => capture(services, lock, trigger, progress).await?,
+            None => capture(manager, lock, trigger, progress).await?,
         };
         let replication = tokio::select! {
-            stored = replicate(services, &mut captured, trigger, progress) => stored?,
-            () = until_clones_fill_the_disk(services) => return Err(SnapshotError::DiskFull),
+            stored = replicate(manager, &mut captured, trigger, progress) => stored?,
+            () = until_clones_fill_the_disk(manager) => return Err(SnapshotError::DiskFull),
         };
         Ok::<_, SnapshotError>((captured, replication))
     };
     let result = Box::pin(attempt).await;
     for volume in &lock.volumes {
-        if let Err(error) = super::copier(services)?.release_clones(volume).await {
+        if let Err(error) = super::copier(manager)?.release_clones(volume).await {
             tracing::debug!(%error, volume, "cannot delete the clones of a snapshot");
         }
     }
@@ -107,7 +106,7 @@ pub(crate) async fn create(
         Ok(stored) => stored,
         Err(error) => {
             note(
-                services,
+                context,
                 lock,
                 EventKind::Failed,
                 &format!("snapshot failed: {error}"),
@@ -115,17 +114,20 @@ pub(crate) async fn create(
             // Recording the failure of a pre-release snapshot would let a plain retry of the release
             // proceed without one, since its plan would show the volume as unprotected.
             if matches!(trigger, Trigger::Scheduled | Trigger::Manual) {
-                record_attempt(services, lock.volumes.clone(), Err(&error)).await;
+                record_attempt(context, lock.volumes.clone(), Err(&error)).await;
             }
             return Err(error);
         }
     };
-    let id = captured.values().next().map(|(one, _)| one.id.clone());
+    let id = captured
+        .values()
+        .next()
+        .map(|(snapshot, _)| snapshot.id.clone());
     let id = id.unwrap_or_default();
     progress.set_snapshot(&id);
     if trigger != Trigger::Restore {
         record_attempt(
-            services,
+            context,
             Vec::from_iter(captured.into_keys()),
             Ok(&replication),
         )
@@ -133,7 +135,7 @@ pub(crate) async fn create(
     }
     if trigger != Trigger::Scheduled {
         note(
-            services,
+            context,
             lock,
             EventKind::Action,
             &format!("snapshot {id} taken ({trigger})"),
@@ -151,8 +153,8 @@ pub(crate) async fn create(
 
 /// What an application overwrites while clones exist takes its space twice. Resolves once that
 /// reaches the applications' reserve, because a full disk would stop them.
-async fn until_clones_fill_the_disk(services: &Services) {
-    if let Ok(copier) = super::copier(services)
+async fn until_clones_fill_the_disk(manager: &VolumeManager) {
+    if let Ok(copier) = super::copier(manager)
         && matches!(copier.staging_method().await, Ok(StagingMethod::Reflink))
     {
         while !matches!(copier.spare_space().await, Ok(0)) {
@@ -164,47 +166,48 @@ async fn until_clones_fill_the_disk(services: &Services) {
 }
 
 /// The current snapshots of the locked volumes, if no new ones are due and they can be copied.
-fn recent(services: &Services, lock: &VolumeLock) -> Option<Captured> {
+fn recent(context: &Context, lock: &VolumeLock) -> Option<Captured> {
     let recent = lock.volumes.iter().map(|volume| {
         let snapshot = {
-            let definitions = services.catalog.read();
+            let definitions = context.catalog.read();
             let every = definitions.snapshot_policies.get(volume).every?;
             let history = definitions.snapshots.get(volume)?;
             history.recent(every, Clock::wall())?.clone()
         };
-        replicas::copy_source(services, &snapshot)?;
+        replicas::copy_source(context, &snapshot)?;
         Some((volume.clone(), (snapshot, None)))
     });
     recent.collect()
 }
 
 async fn capture(
-    services: &Services,
+    manager: &VolumeManager,
     lock: &VolumeLock,
     trigger: Trigger,
     progress: &Progress,
 ) -> Result<Captured, SnapshotError> {
-    services.snapshots.restic().await?;
-    let catalog = Arc::clone(&services.catalog);
+    let context = &manager.context;
+    manager.snapshots.restic().await?;
+    let catalog = Arc::clone(&context.catalog);
     let ensure_key = snapshot_keys::ensure(catalog, fastrand::u64(..), Secret::generate()?);
-    services.registry_writer.edit(ensure_key).await?;
+    context.registry_writer.edit(ensure_key).await?;
     // Read the epochs first: if a restore elsewhere wins meanwhile, this snapshot must rank as stale.
     let mut epochs = BTreeMap::new();
     for volume in &lock.volumes {
         // Displaced data may be a stale copy, which must not take over the volume's schedule.
         let epoch = if trigger == Trigger::Restore {
-            super::epoch(&services.catalog.read(), volume)
+            super::epoch(&context.catalog.read(), volume)
         } else {
-            observe(services, volume).await?
+            observe(manager, volume).await?
         };
         epochs.insert(volume.clone(), epoch);
     }
-    let staged = stage(services, lock, progress).await?;
+    let staged = stage(manager, lock, progress).await?;
     for (volume, staged) in &staged {
-        check_expansion(services, volume, staged.usage.expanded_bytes).await?;
+        check_expansion(manager, volume, staged.usage.expanded_bytes).await?;
     }
 
-    let (definitions, now) = (services.catalog.read(), Clock::wall());
+    let (definitions, now) = (context.catalog.read(), Clock::wall());
     let key = definitions.snapshot_keys.current();
     let key = key.ok_or(SnapshotError::Key)?;
     let id = format!("{:08x}", fastrand::u32(..));
@@ -221,7 +224,11 @@ async fn capture(
         let mut components = definitions.users(&volume);
         if components.is_empty() {
             // The data still belongs to the removed components.
-            components.extend(current.into_iter().flat_map(|one| one.components.clone()));
+            components.extend(
+                current
+                    .into_iter()
+                    .flat_map(|snapshot| snapshot.components.clone()),
+            );
         }
         let snapshot = Snapshot {
             id: id.clone(),
@@ -229,7 +236,7 @@ async fn capture(
             sequence: history.map_or(1, |history| history.next_sequence()),
             taken: now,
             verified: now,
-            node: services.me.node,
+            node: context.me.node,
             trigger,
             components,
             bytes: staged.usage.bytes,
@@ -251,11 +258,11 @@ async fn capture(
 /// Holes and hard links cost a container nothing, but restic reads all of them. That could take
 /// years, during which the snapshot before a restore would hold the node's move lock.
 pub(crate) async fn check_expansion(
-    services: &Services,
+    manager: &VolumeManager,
     volume: &str,
     bytes: u64,
 ) -> Result<(), SnapshotError> {
-    let disk = super::copier(services)?.disk_space(volume).await?;
+    let disk = super::copier(manager)?.disk_space(volume).await?;
     let limit = disk.total.saturating_add(EXPANSION_MAX);
     if bytes > limit {
         return Err(SnapshotError::Expanded {
@@ -279,19 +286,20 @@ struct Replication {
 }
 
 async fn replicate(
-    services: &Services,
+    manager: &VolumeManager,
     captured: &mut Captured,
     trigger: Trigger,
     progress: &Progress,
 ) -> Result<Replication, SnapshotError> {
+    let context = &manager.context;
     let first = captured.keys().next().cloned().unwrap_or_default();
-    let mut candidates = replicas::candidates(services, &first);
-    let live = services.cluster.live_nodes();
-    let mut unavailable = &live | &services.cluster.down_nodes();
-    unavailable.retain(|node| *node != services.me.node && !candidates.contains(node));
+    let mut candidates = replicas::candidates(context, &first);
+    let live = context.cluster.live_nodes();
+    let mut unavailable = &live | &context.cluster.down_nodes();
+    unavailable.retain(|node| *node != context.me.node && !candidates.contains(node));
     candidates.truncate(NODES_TRIED_MAX);
     let mut upload = Upload {
-        services,
+        manager,
         captured,
         progress,
         problems: Vec::new(),
@@ -312,16 +320,16 @@ async fn replicate(
             } else {
                 "is down"
             };
-            let name = services.cluster.name(node);
+            let name = context.cluster.name(node);
             problems.push(format!("node {name} {cause}"));
         }
     }
     // A local replica still protects against a bad migration or an operator's mistake.
-    let is_local = peers == 0 && upload.store(Location::Node(services.me.node)).await;
+    let is_local = peers == 0 && upload.store(Location::Node(context.me.node)).await;
     // A release or a restore does not wait for the off-site upload; the schedule catches up.
     let is_urgent = matches!(trigger, Trigger::Release | Trigger::Restore);
     let is_offsite = !(is_urgent && (peers > 0 || is_local))
-        && offsite::repository(services).is_some()
+        && offsite::repository(context).is_some()
         && upload.store(Location::Offsite).await;
     let (is_remote, has_failed) = (peers > 0 || is_offsite, !upload.problems.is_empty());
     problems.extend(upload.problems);
@@ -336,7 +344,7 @@ async fn replicate(
 }
 
 struct Upload<'a> {
-    services: &'a Services,
+    manager: &'a VolumeManager,
     captured: &'a mut Captured,
     progress: &'a Progress,
     problems: Vec<String>,
@@ -348,7 +356,7 @@ impl Upload<'_> {
         let Err(error) = Box::pin(self.try_store(location)).await else {
             return true;
         };
-        let location = replicas::describe(self.services, location);
+        let location = replicas::describe(&self.manager.context, location);
         tracing::warn!(%error, location, "cannot store a snapshot");
         self.problems.push(format!("{location}: {error}"));
         false
@@ -357,13 +365,13 @@ impl Upload<'_> {
     /// Uploads all volumes and then records them in one edit, so that every recorded location can
     /// restore the whole group.
     async fn try_store(&mut self, location: Location) -> Result<(), SnapshotError> {
-        let (services, mut records) = (self.services, BTreeMap::new());
+        let (manager, mut records) = (self.manager, BTreeMap::new());
         for (volume, (snapshot, dir)) in &*self.captured {
             let mut record = snapshot.clone();
             record.replicas.clear();
             if snapshot.replica(location).is_none() {
                 let upload = replicas::upload(
-                    services,
+                    manager,
                     volume,
                     snapshot,
                     dir.as_deref(),
@@ -387,7 +395,7 @@ impl Upload<'_> {
             }
             history.insert(record);
         });
-        services.registry_writer.edit(edit).await?;
+        manager.context.registry_writer.edit(edit).await?;
         for ((snapshot, _), stored) in self.captured.values_mut().zip(stored.into_values()) {
             snapshot.replicas.extend(stored.replicas);
         }
@@ -396,13 +404,16 @@ impl Upload<'_> {
 }
 
 /// Starts the schedule of a volume that is new on this node or was restored. Returns its epoch.
-pub(crate) async fn observe(services: &Services, volume: &String) -> Result<u64, SnapshotError> {
-    let me = services.me.node;
+pub(crate) async fn observe(
+    manager: &VolumeManager,
+    volume: &String,
+) -> Result<u64, SnapshotError> {
+    let me = manager.context.me.node;
     let (epoch, is_replaced) = {
-        let definitions = services.catalog.read();
+        let definitions = manager.context.catalog.read();
         let last_move = definitions.volume_moves.get(volume);
         let epoch = super::epoch(&definitions, volume);
-        if last_move.is_some_and(|last| last.access(me) == VolumeAccess::Stale) {
+        if is_stale(&definitions, volume, me) {
             return Err(SnapshotError::Stale(volume.clone()));
         }
         if super::is_ambiguous(&definitions, volume) {
@@ -420,7 +431,7 @@ pub(crate) async fn observe(services: &Services, volume: &String) -> Result<u64,
             && last_move.is_none_or(|last| last.holder() != me);
         (epoch, is_replaced)
     };
-    let usage = super::copier(services)?.usage(volume).await;
+    let usage = super::copier(manager)?.usage(volume).await;
     let bytes = usage.as_ref().ok().map(|usage| usage.bytes);
     let error = usage
         .err()
@@ -436,12 +447,12 @@ pub(crate) async fn observe(services: &Services, volume: &String) -> Result<u64,
             ..ScheduleStatus::new(me, epoch, now)
         });
     });
-    services.registry_writer.edit(edit).await?;
+    manager.context.registry_writer.edit(edit).await?;
     Ok(epoch)
 }
 
 async fn record_attempt(
-    services: &Services,
+    context: &Context,
     volumes: impl IntoIterator<Item = String>,
     result: Result<&Replication, &SnapshotError>,
 ) {
@@ -449,7 +460,7 @@ async fn record_attempt(
         Ok(stored) => (None, stored.warning.clone(), stored.has_failed),
         Err(error) => (Some(error.to_string()), None, true),
     };
-    let me = services.me.node;
+    let me = context.me.node;
     let edit = snapshots::update(volumes, move |_, history, now| {
         let Some(status) = history.status.as_mut().filter(|status| status.node == me) else {
             return;
@@ -461,15 +472,13 @@ async fn record_attempt(
         };
         (status.attempted, status.error, status.warning) = (now, error.clone(), warning.clone());
     });
-    if let Err(error) = services.registry_writer.edit(edit).await {
+    if let Err(error) = context.registry_writer.edit(edit).await {
         tracing::warn!(%error, "cannot record the result of a snapshot");
     }
 }
 
-fn note(services: &Services, lock: &VolumeLock, kind: EventKind, text: &str) {
+fn note(context: &Context, lock: &VolumeLock, kind: EventKind, text: &str) {
     for volume in &lock.volumes {
-        let component = services.catalog.read().users(volume).pop_first();
-        let (subject, events) = (Subject::Volume(volume.clone()), &services.event_log);
-        events.note(kind, subject, component.as_ref(), text);
+        volumes::note(context, volume, kind, text);
     }
 }

@@ -6,20 +6,16 @@ use std::time::Duration;
 
 use tokio_util::task::AbortOnDropHandle;
 
-use super::SnapshotError;
 use super::operation::Progress;
+use super::{SnapshotError, capture, owners, replicas, with_group};
 use crate::base::clock::Clock;
 use crate::base::telemetry;
 use crate::base::time::{Backoff, Mono};
-use crate::daemon::agent::Services;
-use crate::daemon::context::controller::{BoxError, Controller};
-use crate::daemon::volumes::restore::takeover;
-use crate::daemon::volumes::snapshots;
+use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::volumes::{VolumeManager, fencing};
 use crate::model::snapshot::{SnapshotPolicy, SnapshotSupport, Trigger};
 use crate::registry::rows;
-
-pub(crate) mod repositories;
-pub(crate) mod support;
+use crate::runtime::docker::{CopyError, VolumeCopier};
 
 /// A pass only reads in-memory state, unless work is due.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -33,8 +29,11 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long a snapshot may delay those of other volumes, which would compete with it for the disk.
 const COPY_WAIT: Duration = Duration::from_mins(15);
 
+/// Bounds the time until a newly installed restic is noticed.
+const SUPPORT_INTERVAL: Duration = Duration::from_secs(10);
+
 pub(crate) struct SnapshotController {
-    services: Arc<Services>,
+    manager: Arc<VolumeManager>,
     /// The volumes pinned to this node at the start of the pass.
     owned: BTreeSet<String>,
 }
@@ -50,17 +49,17 @@ pub(crate) struct VolumeState {
 }
 
 impl SnapshotController {
-    pub(crate) fn new(services: &Arc<Services>) -> Self {
+    pub(crate) fn new(manager: &Arc<VolumeManager>) -> Self {
         Self {
-            services: Arc::clone(services),
+            manager: Arc::clone(manager),
             owned: BTreeSet::new(),
         }
     }
 
     fn is_due(&self, volume: &str, every: Duration, is_reconfigured: bool) -> bool {
-        let services = &*self.services;
+        let context = &self.manager.context;
         let (history, is_moving, was_moved) = {
-            let definitions = services.catalog.read();
+            let definitions = context.catalog.read();
             let last_move = definitions.volume_moves.get(volume);
             (
                 definitions
@@ -69,7 +68,7 @@ impl SnapshotController {
                     .cloned()
                     .unwrap_or_default(),
                 last_move.is_some_and(|last| last.is_in_progress()),
-                last_move.is_some_and(|last| last.has_moved_to(services.me.node)),
+                last_move.is_some_and(|last| last.has_moved_to(context.me.node)),
             )
         };
         let Some(status) = history.status.as_ref().filter(|_| !is_moving) else {
@@ -77,7 +76,7 @@ impl SnapshotController {
         };
         let lacks_replica = history
             .current(status.epoch)
-            .is_some_and(|current| snapshots::is_under_replicated(services, volume, current));
+            .is_some_and(|current| replicas::is_under_replicated(context, volume, current));
         // After a move, a replica on this node no longer protects the volume, and the operator is
         // about to delete the stale copy or shut down its node.
         let is_first_attempt = status.attempted == status.since;
@@ -88,12 +87,12 @@ impl SnapshotController {
 
     /// Deletes a staging copy that is no longer needed, or whose space applications need.
     async fn release_staging(&self, volume: &str, is_needed: bool) -> Result<(), BoxError> {
-        let copier = self.services.moves.copier()?;
+        let copier = self.manager.agent.copier()?;
         let Ok(space) = copier.disk_space(volume).await else {
             // The volume is inaccessible, so it has no staging copy.
             return Ok(());
         };
-        let lock = self.services.snapshots.lock([volume.to_owned()]);
+        let lock = self.manager.snapshots.lock([volume.to_owned()]);
         if (!is_needed || space.spare == 0)
             && let Ok(_lock) = tokio::time::timeout(INTERVAL, lock).await
         {
@@ -103,13 +102,13 @@ impl SnapshotController {
     }
 
     async fn measure(&self, volume: &str) -> Result<(), BoxError> {
-        if let Ok(usage) = self.services.moves.copier()?.usage(volume).await {
+        if let Ok(usage) = self.manager.agent.copier()?.usage(volume).await {
             let edit = rows::snapshots::update([volume.to_owned()], move |_, history, _| {
                 if let Some(status) = &mut history.status {
                     status.bytes = Some(usage.bytes);
                 }
             });
-            self.services.registry_writer.edit(edit).await?;
+            self.manager.context.registry_writer.edit(edit).await?;
         }
         Ok(())
     }
@@ -123,19 +122,19 @@ impl Controller for SnapshotController {
     type State = VolumeState;
 
     fn keys(&mut self) -> BTreeSet<String> {
-        let (services, me) = (&*self.services, self.services.me.node);
-        let local = services
+        let (context, me) = (&self.manager.context, self.manager.context.me.node);
+        let local = context
             .view
             .status()
             .nodes
             .get(&me)
             .map(|info| info.volumes.clone());
         let mut local = local.unwrap_or_default();
-        if local.is_empty() || takeover::is_fenced(services) {
+        if local.is_empty() || fencing::is_fenced(context) {
             return BTreeSet::new();
         }
-        let definitions = services.catalog.read();
-        let mut owners = snapshots::owners(&definitions);
+        let definitions = context.catalog.read();
+        let mut owners = owners(&definitions);
         local
             .retain(|volume| owners.contains_key(volume) && !definitions.has_volume_driver(volume));
         owners.retain(|_, node| *node == me);
@@ -154,17 +153,17 @@ impl Controller for SnapshotController {
         if state.running.is_some() {
             return Ok(());
         }
-        let services = &*self.services;
-        let policy = services.catalog.read().snapshot_policies.get(volume);
+        let (manager, context) = (&self.manager, &self.manager.context);
+        let policy = context.catalog.read().snapshot_policies.get(volume);
         let is_owned = self.owned.contains(volume)
-            && match snapshots::observe(services, volume).await {
+            && match capture::observe(manager, volume).await {
                 Ok(_) => true,
                 Err(SnapshotError::Stale(_) | SnapshotError::Ambiguous(_)) => false,
                 Err(error) => return Err(error.into()),
             };
-        let is_supported = support::detect(services).await == SnapshotSupport::Available;
+        let is_supported = detect_support(manager).await == SnapshotSupport::Available;
         let every = policy.every.filter(|_| is_owned && is_supported);
-        let now = services.clock.mono();
+        let now = context.clock.mono();
         if now >= state.next_release {
             state.next_release = now.after(RELEASE_INTERVAL);
             self.release_staging(volume, every.is_some()).await?;
@@ -182,14 +181,14 @@ impl Controller for SnapshotController {
             return Ok(());
         }
         // Do not let a long operation on one volume delay the others.
-        let volumes = snapshots::with_group(services, [volume.clone()].into());
-        let lock = tokio::time::timeout(INTERVAL, services.snapshots.lock(volumes)).await;
+        let volumes = with_group(context, [volume.clone()].into());
+        let lock = tokio::time::timeout(INTERVAL, manager.snapshots.lock(volumes)).await;
         if let Ok(lock) = lock
             && self.is_due(volume, every, is_reconfigured)
         {
-            let services = Arc::clone(&self.services);
+            let manager = Arc::clone(&self.manager);
             let mut task = AbortOnDropHandle::new(telemetry::spawn("snapshot", async move {
-                snapshots::create(&services, &lock, Trigger::Scheduled, &Progress::default()).await
+                capture::create(&manager, &lock, Trigger::Scheduled, &Progress::default()).await
             }));
             match tokio::time::timeout(COPY_WAIT, &mut task).await {
                 Ok(result) => drop(result??),
@@ -201,5 +200,53 @@ impl Controller for SnapshotController {
 
     async fn wait(&mut self) {
         tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Publishes whether this node can take and store snapshots.
+pub(crate) struct SupportController(pub(crate) Arc<VolumeManager>);
+
+async fn detect_support(manager: &VolumeManager) -> SnapshotSupport {
+    if manager.snapshots.restic().await.is_err() {
+        return SnapshotSupport::NoRestic;
+    }
+    match manager
+        .agent
+        .copier
+        .as_ref()
+        .map(VolumeCopier::check_access)
+    {
+        Some(Ok(())) => SnapshotSupport::Available,
+        Some(Err(CopyError::NotRoot)) => SnapshotSupport::NotRoot,
+        Some(Err(_)) | None => SnapshotSupport::NoLocalEngine,
+    }
+}
+
+impl Controller for SupportController {
+    const NAME: &str = "snapshot-support";
+    type Key = SingletonKey;
+    type State = SnapshotSupport;
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
+    }
+
+    async fn reconcile(
+        &mut self,
+        _: &SingletonKey,
+        published: &mut SnapshotSupport,
+    ) -> Result<(), BoxError> {
+        let support = detect_support(&self.0).await;
+        if std::mem::replace(published, support) != support {
+            let agent = &self.0.agent;
+            agent
+                .update_info(move |info| info.snapshots = support)
+                .await;
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(SUPPORT_INTERVAL).await;
     }
 }

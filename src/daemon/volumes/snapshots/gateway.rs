@@ -22,11 +22,12 @@ use tokio::task::JoinSet;
 
 use super::SnapshotError;
 use super::restic::Repository;
-use super::session::{self, FileRequest, PAYLOAD_MAX, RepositoryFile, SessionRequest, StoreError};
+use super::session::{self, FileRequest, PAYLOAD_MAX, RepositoryFile, StoreError};
 use crate::base::id::NodeId;
 use crate::base::telemetry;
-use crate::daemon::agent::Services;
-use crate::daemon::cluster::rpc::stream::StreamRequest;
+use crate::daemon::cluster::rpc::frames::FrameStream;
+use crate::daemon::cluster::rpc::stream::{SessionRequest, StreamRequest};
+use crate::daemon::volumes::VolumeManager;
 use crate::proxy::PeerStream;
 use crate::registry::rows::snapshot_keys;
 use crate::transport::token::Secret;
@@ -45,7 +46,7 @@ type Exchange = (Request<Incoming>, oneshot::Sender<Response>);
 
 /// An open session, and the port on which restic reaches it.
 pub(super) struct Gateway {
-    stream: PeerStream,
+    stream: FrameStream,
     listener: TcpListener,
     /// Hash of the expected `Authorization` header. Comparing hashes leaks no timing information.
     authorization: Digest,
@@ -54,23 +55,25 @@ pub(super) struct Gateway {
 
 impl Gateway {
     pub(super) async fn open(
-        services: &Services,
+        manager: &VolumeManager,
         node: NodeId,
         request: SessionRequest,
     ) -> Result<Self, SnapshotError> {
-        let password = snapshot_keys::password(&services.catalog, &request.key);
+        let context = &manager.context;
+        let password = snapshot_keys::password(&context.catalog, &request.key);
         let password = password.ok_or(SnapshotError::Key)?;
-        let mut stream = if node == services.me.node {
+        let stream = if node == context.me.node {
             let (client, server) = local_streams();
-            let store = Arc::clone(&services.snapshots.store);
+            let store = Arc::clone(&manager.snapshots.store);
             telemetry::spawn("repository session", store.serve(request, server));
             client
         } else {
-            let peer = services.cluster.live_peer(node);
+            let peer = context.cluster.live_peer(node);
             let peer = peer.ok_or(SnapshotError::NodeDown)?;
             let request = StreamRequest::Repository(request);
-            request.send(&services.cluster.transport, peer).await?
+            request.send(&context.cluster.transport, peer).await?
         };
+        let mut stream = FrameStream::from(stream);
         session::read_response(&mut stream).await?.0?;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let login = format!("restic:{}", hex::encode(Secret::generate()?.as_bytes()));
@@ -183,7 +186,7 @@ async fn serve_connection(socket: TcpStream, expected: Digest, requests: mpsc::S
 
 /// Returns the file's size and the payload, or `None` if the file does not exist.
 async fn call(
-    stream: &mut PeerStream,
+    stream: &mut FrameStream,
     request: &FileRequest,
     payload: &[u8],
 ) -> Result<Option<(u64, Vec<u8>)>, SnapshotError> {
@@ -195,7 +198,7 @@ async fn call(
 }
 
 async fn forward(
-    stream: &mut PeerStream,
+    stream: &mut FrameStream,
     request: Request<Incoming>,
 ) -> Result<Response, SnapshotError> {
     let (head, body) = request.into_parts();
@@ -208,7 +211,10 @@ async fn forward(
     if path.is_empty() || path.starts_with("locks") {
         return Ok(response(StatusCode::OK, "[]"));
     }
-    let range = head.headers.get(RANGE).and_then(|one| one.to_str().ok());
+    let range = head
+        .headers
+        .get(RANGE)
+        .and_then(|value| value.to_str().ok());
     let Some(request) = translate(&head.method, path, range) else {
         return Ok(response(StatusCode::FORBIDDEN, ""));
     };

@@ -8,6 +8,7 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -17,8 +18,10 @@ use super::session::StoreError;
 use super::store::{Requested, TEMP_DIR, files};
 use crate::base::clock::Clock;
 use crate::base::disk::try_on_disk;
-use crate::base::time::Wall;
-use crate::daemon::agent::Services;
+use crate::base::time::{Backoff, Mono, Wall};
+use crate::daemon::context::Context;
+use crate::daemon::context::controller::{BoxError, Controller};
+use crate::daemon::volumes::VolumeManager;
 use crate::model::event_kind::EventKind;
 use crate::model::snapshot::Location;
 use crate::observe::events::Subject;
@@ -34,6 +37,12 @@ const VERIFIED_STAMP: &str = "verified";
 /// its group, and a partition that delays the record.
 const RECORD_GRACE: Duration = Duration::from_secs(24 * 3600);
 
+/// A pass only reads in-memory state, unless work is due.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Interval at which unchanged repositories are listed, to notice missing ones.
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+
 /// A repository on this node's disk.
 struct LocalRepository {
     dir: PathBuf,
@@ -47,9 +56,9 @@ impl LocalRepository {
         self.dir.extension().is_some()
     }
 
-    fn open(&self, services: &Services) -> Result<Repository, SnapshotError> {
+    fn open(&self, context: &Context) -> Result<Repository, SnapshotError> {
         let key = self.dir.file_name().unwrap_or_default().to_string_lossy();
-        let password = snapshot_keys::password(&services.catalog, &key.into_owned());
+        let password = snapshot_keys::password(&context.catalog, &key.into_owned());
         Ok(Repository {
             url: format!("local:{}", self.dir.display()),
             password: password.ok_or(SnapshotError::Key)?,
@@ -59,13 +68,13 @@ impl LocalRepository {
 }
 
 /// The restic IDs of the replicas that the cluster state expects on this node.
-pub(crate) fn recorded(services: &Services, volume: &str) -> BTreeSet<String> {
-    let definitions = services.catalog.read();
+fn recorded(context: &Context, volume: &str) -> BTreeSet<String> {
+    let definitions = context.catalog.read();
     let history = definitions.snapshots.get(volume).into_iter();
     history
         .flat_map(|history| &history.snapshots)
         .flat_map(|snapshot| &snapshot.replicas)
-        .filter(|replica| replica.location == Location::Node(services.me.node))
+        .filter(|replica| replica.location == Location::Node(context.me.node))
         .map(|replica| replica.restic_id.clone())
         .collect()
 }
@@ -74,24 +83,24 @@ pub(crate) fn recorded(services: &Services, volume: &str) -> BTreeSet<String> {
 ///
 /// # Errors
 /// [`StoreError::Busy`] if a session is using them.
-pub(crate) async fn run(
-    services: &Services,
+async fn run(
+    manager: &VolumeManager,
     volume: &str,
     requested: &mut Requested,
 ) -> Result<(), SnapshotError> {
-    let parent = services.snapshots.store.root.join(volume);
+    let parent = manager.snapshots.store.root.join(volume);
     // Read the records before the disk, or a snapshot stored in between would appear to be missing.
-    let expected = recorded(services, volume);
+    let expected = recorded(&manager.context, volume);
     for local in scan(&parent).await? {
         let is_due = requested.verify || Clock::wall().since(local.verified) > VERIFY_INTERVAL;
         if is_due && !local.is_quarantined() && !local.snapshots.is_empty() {
-            verify(services, volume, &parent, local).await?;
+            verify(manager, volume, &parent, local).await?;
         }
     }
     requested.verify = false;
     let found = scan(&parent).await?;
     if !expected.is_empty() {
-        record_health(services, volume, expected, &found).await?;
+        record_health(&manager.context, volume, expected, &found).await?;
     }
     if found.is_empty() {
         requested.prune = false;
@@ -100,7 +109,7 @@ pub(crate) async fn run(
     let lock = lock_exclusive(&parent).await?;
     let dir = parent.clone();
     let spare = try_on_disk(move || disk_space(&dir)).await?.spare;
-    let (expected, found) = (recorded(services, volume), scan(&parent).await?);
+    let (expected, found) = (recorded(&manager.context, volume), scan(&parent).await?);
     let stored = found.iter().flat_map(|local| local.snapshots.clone());
     let garbage = garbage(&stored.collect(), &expected, Clock::wall());
     for local in found {
@@ -111,7 +120,7 @@ pub(crate) async fn run(
         } else if !local.is_quarantined() && (requested.prune || !ids.is_empty()) {
             // Stays set if the prune is interrupted, since its snapshots are already forgotten.
             requested.prune = true;
-            let pruned = prune(services, local, ids, spare, &lock).await;
+            let pruned = prune(manager, local, ids, spare, &lock).await;
             requested.verify = matches!(pruned, Err(SnapshotError::Restic(_)));
             pruned?;
         }
@@ -175,12 +184,15 @@ fn garbage(
 /// Reads all data of a repository, and quarantines it if any is damaged. Backups may continue
 /// meanwhile, because they only append.
 async fn verify(
-    services: &Services,
+    manager: &VolumeManager,
     volume: &str,
     parent: &Path,
     local: LocalRepository,
 ) -> Result<(), SnapshotError> {
-    let (restic, repository) = (services.snapshots.restic().await?, local.open(services)?);
+    let (restic, repository) = (
+        manager.snapshots.restic().await?,
+        local.open(&manager.context)?,
+    );
     let args = ["check", "--read-data", "--no-lock", "--quiet"];
     let dir = local.dir;
     let cause = match restic.run(&repository, &args).await {
@@ -194,14 +206,14 @@ async fn verify(
     let text = format!("snapshot repository is corrupt and will be rebuilt: {cause}");
     tracing::warn!(volume, "{text}");
     let subject = Subject::Volume(volume.to_owned());
-    let events = &services.event_log;
+    let events = &manager.context.event_log;
     events.note(EventKind::Failed, subject, None, &text);
     Ok(())
 }
 
 /// Marks the `expected` replicas as damaged unless they are in a healthy repository.
 async fn record_health(
-    services: &Services,
+    context: &Context,
     volume: &str,
     expected: BTreeSet<String>,
     found: &[LocalRepository],
@@ -211,7 +223,7 @@ async fn record_health(
         .filter(|local| !local.is_quarantined())
         .flat_map(|local| local.snapshots.keys().cloned())
         .collect();
-    let here = Location::Node(services.me.node);
+    let here = Location::Node(context.me.node);
     let edit = snapshots::update([volume.to_owned()], move |_, history, _| {
         let snapshots = history.snapshots.iter_mut();
         for replica in snapshots.flat_map(|snapshot| &mut snapshot.replicas) {
@@ -220,7 +232,7 @@ async fn record_health(
             }
         }
     });
-    services.registry_writer.edit(edit).await?;
+    context.registry_writer.edit(edit).await?;
     Ok(())
 }
 
@@ -229,11 +241,12 @@ async fn record_health(
 ///
 /// # Errors
 /// [`StoreError::Busy`] if a session is using the repository that is next.
-pub(crate) async fn make_room(services: &Services) -> Result<(), SnapshotError> {
-    let (store, here) = (&services.snapshots.store, Location::Node(services.me.node));
+async fn make_room(manager: &VolumeManager) -> Result<(), SnapshotError> {
+    let context = &manager.context;
+    let (store, here) = (&manager.snapshots.store, Location::Node(context.me.node));
     let wanted = store.wanted.load(Ordering::Relaxed);
     while wanted > 0
-        && let Some((volume, id)) = oldest_expendable(services)
+        && let Some((volume, id)) = oldest_expendable(context)
     {
         let root = store.root.clone();
         if try_on_disk(move || disk_space(&root)).await?.spare > wanted {
@@ -243,16 +256,20 @@ pub(crate) async fn make_room(services: &Services) -> Result<(), SnapshotError> 
         drop(lock_exclusive(&store.root.join(&volume)).await?);
         let text = format!("snapshot {id} was deleted from this node to free up disk space");
         let edit = snapshots::update([volume.clone()], move |_, history, _| {
-            for snapshot in history.snapshots.iter_mut().filter(|one| one.id == id) {
+            for snapshot in history
+                .snapshots
+                .iter_mut()
+                .filter(|snapshot| snapshot.id == id)
+            {
                 snapshot.replicas.retain(|replica| replica.location != here);
             }
         });
-        services.registry_writer.edit(edit).await?;
+        context.registry_writer.edit(edit).await?;
         let subject = Subject::Volume(volume.clone());
-        services
+        context
             .event_log
             .note(EventKind::Pruned, subject, None, &text);
-        run(services, &volume, &mut Requested::default()).await?;
+        run(manager, &volume, &mut Requested::default()).await?;
     }
     // A backup may have asked for more in the meantime.
     let _ = (store.wanted).compare_exchange(wanted, 0, Ordering::Relaxed, Ordering::Relaxed);
@@ -260,8 +277,8 @@ pub(crate) async fn make_room(services: &Services) -> Result<(), SnapshotError> 
 }
 
 /// The volume and the ID of the next snapshot that this node gives up.
-fn oldest_expendable(services: &Services) -> Option<(String, String)> {
-    let (definitions, here) = (services.catalog.read(), Location::Node(services.me.node));
+fn oldest_expendable(context: &Context) -> Option<(String, String)> {
+    let (definitions, here) = (context.catalog.read(), Location::Node(context.me.node));
     let all = definitions
         .snapshots
         .iter()
@@ -276,13 +293,16 @@ fn oldest_expendable(services: &Services) -> Option<(String, String)> {
 }
 
 async fn prune(
-    services: &Services,
+    manager: &VolumeManager,
     local: LocalRepository,
     ids: Vec<String>,
     spare: u64,
     lock: &File,
 ) -> Result<(), SnapshotError> {
-    let (restic, repository) = (services.snapshots.restic().await?, local.open(services)?);
+    let (restic, repository) = (
+        manager.snapshots.restic().await?,
+        local.open(&manager.context)?,
+    );
     // Equivalent to `restic unlock --remove-all` and `restic forget`, but needs no free space.
     try_on_disk(move || {
         for dir in ["locks", TEMP_DIR].map(|name| local.dir.join(name)) {
@@ -302,7 +322,61 @@ async fn prune(
     let prune = restic.run_with_stdin(&repository, &args, lock.try_clone()?.into());
     tokio::select! {
         result = prune => Ok(result.map(drop)?),
-        () = services.snapshots.store.preempt.notified() => Err(StoreError::Busy.into()),
+        () = manager.snapshots.store.preempt.notified() => Err(StoreError::Busy.into()),
+    }
+}
+
+/// Schedules the maintenance.
+pub(crate) struct RepositoryController(pub(crate) Arc<VolumeManager>);
+
+#[derive(Default)]
+pub(crate) struct RepositoryState {
+    /// The replicas that were recorded for this node at the last maintenance.
+    recorded: BTreeSet<String>,
+    requested: Requested,
+    next_scan: Mono,
+}
+
+impl Controller for RepositoryController {
+    const NAME: &str = "snapshot-repositories";
+    /// A retry may read the whole repository.
+    const BACKOFF: Backoff = Backoff::new(INTERVAL, Duration::from_secs(3600));
+    type Key = String;
+    type State = RepositoryState;
+
+    fn keys(&mut self) -> BTreeSet<String> {
+        let definitions = self.0.context.catalog.read();
+        let histories = definitions.snapshots.iter();
+        histories.map(|(volume, _)| volume.clone()).collect()
+    }
+
+    async fn reconcile(
+        &mut self,
+        volume: &String,
+        state: &mut RepositoryState,
+    ) -> Result<(), BoxError> {
+        let (manager, now) = (&*self.0, self.0.context.clock.mono());
+        let store = &manager.snapshots.store;
+        store.take_requested(volume, &mut state.requested);
+        let recorded = recorded(&manager.context, volume);
+        let is_changed = recorded != state.recorded || state.requested != Requested::default();
+        if !is_changed && now < state.next_scan {
+            return Ok(());
+        }
+        let maintain = async {
+            run(manager, volume, &mut state.requested).await?;
+            make_room(manager).await
+        };
+        match maintain.await {
+            Ok(()) => (state.recorded, state.next_scan) = (recorded, now.after(SCAN_INTERVAL)),
+            Err(SnapshotError::Store(StoreError::Busy)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(INTERVAL).await;
     }
 }
 

@@ -70,7 +70,7 @@ impl Progress {
         self.view.lock().snapshot = Some(id.to_owned());
     }
 
-    pub(crate) fn view(&self) -> OperationView {
+    fn view(&self) -> OperationView {
         let mut view = self.view.lock().clone();
         let bytes = self.bytes.load(Ordering::Relaxed);
         view.bytes = view.total.map_or(bytes, |total| bytes.min(total));
@@ -98,12 +98,11 @@ pub(crate) fn node_of(id: &str) -> Option<NodeId> {
 
 impl Operations {
     pub(super) fn new(node: NodeId, name: String, stop: CancellationToken) -> Self {
-        let all = Mutex::default();
         Self {
             node,
             name,
             stop,
-            all,
+            all: Mutex::default(),
         }
     }
 
@@ -153,11 +152,13 @@ impl Operations {
         let mut all = self.all.lock();
         let running = Vec::from_iter(
             all.iter()
-                .filter(|one| one.is_running())
+                .filter(|other| other.is_running())
                 .map(Progress::view),
         );
         for volume in progress.view().volumes {
-            let same = running.iter().filter(|one| one.volumes.contains(&volume));
+            let same = running
+                .iter()
+                .filter(|other| other.volumes.contains(&volume));
             if same.count() >= PER_VOLUME_MAX {
                 let message =
                     format!("volume {volume} already has {PER_VOLUME_MAX} pending operations");
@@ -173,7 +174,7 @@ impl Operations {
             return Err(ApiError::new(ErrorCode::Busy, message));
         }
         if all.len() >= RETAINED
-            && let Some(oldest) = all.iter().position(|one| !one.is_running())
+            && let Some(oldest) = all.iter().position(|other| !other.is_running())
         {
             all.remove(oldest);
         }
@@ -183,7 +184,7 @@ impl Operations {
 
     pub(crate) fn get(&self, id: &str) -> Option<OperationView> {
         let all = self.all.lock();
-        let found = all.iter().find(|one| one.view.lock().id == id);
+        let found = all.iter().find(|other| other.view.lock().id == id);
         found.map(Progress::view)
     }
 }

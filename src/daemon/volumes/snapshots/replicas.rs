@@ -8,11 +8,11 @@ use super::SnapshotError;
 use super::gateway::Gateway;
 use super::operation::Progress;
 use super::restic::{Repository, ResticError};
-use super::session::{Mode, SessionRequest};
 use crate::base::disk::try_on_disk;
 use crate::base::id::NodeId;
-use crate::daemon::agent::Services;
-use crate::daemon::volumes::offsite;
+use crate::daemon::cluster::rpc::stream::{Mode, SessionRequest};
+use crate::daemon::context::Context;
+use crate::daemon::volumes::{VolumeManager, offsite};
 use crate::model::snapshot::{Location, REPLICAS, Replica, Snapshot};
 use crate::placement::rendezvous::{Key, ranked};
 use crate::runtime::volume::{disk_space, punch_holes};
@@ -22,14 +22,14 @@ const ZONE_LABEL: &str = "zone";
 
 /// The live peers that can store a volume's snapshots, best first. Prefers other zones, then nodes
 /// that need only an incremental backup, then the rendezvous order.
-pub(super) fn candidates(services: &Services, volume: &str) -> Vec<NodeId> {
-    let (me, live) = (services.me.node, services.cluster.live_nodes());
+pub(super) fn candidates(context: &Context, volume: &str) -> Vec<NodeId> {
+    let (me, live) = (context.me.node, context.cluster.live_nodes());
     let latest = {
-        let definitions = services.catalog.read();
+        let definitions = context.catalog.read();
         let history = definitions.snapshots.get(volume);
         history.and_then(|history| history.latest_outside(me).cloned())
     };
-    let status = services.view.status();
+    let status = context.view.status();
     let can_store = |node: &NodeId| {
         let info = status.nodes.get(node);
         *node != me && info.is_some_and(|info| info.snapshots.can_store())
@@ -51,9 +51,9 @@ pub(super) fn candidates(services: &Services, volume: &str) -> Vec<NodeId> {
 
 /// The nodes and the off-site repository that count as storage. A node that is down counts until it
 /// is removed, so that a reboot does not cause a full copy to another node.
-fn known_locations(services: &Services) -> BTreeSet<Location> {
-    let nodes = &services.cluster.live_nodes() | &services.cluster.down_nodes();
-    let offsite = offsite::readable_repository(services).map(|_| Location::Offsite);
+fn known_locations(context: &Context) -> BTreeSet<Location> {
+    let nodes = &context.cluster.live_nodes() | &context.cluster.down_nodes();
+    let offsite = offsite::readable_repository(context).map(|_| Location::Offsite);
     nodes
         .into_iter()
         .map(Location::Node)
@@ -62,29 +62,29 @@ fn known_locations(services: &Services) -> BTreeSet<Location> {
 }
 
 /// Whether a snapshot of a local volume lacks a replica that could be created now.
-pub(crate) fn is_under_replicated(services: &Services, volume: &str, snapshot: &Snapshot) -> bool {
+pub(crate) fn is_under_replicated(context: &Context, volume: &str, snapshot: &Snapshot) -> bool {
     let lacks = |location| snapshot.replica(location).is_none();
-    let known = known_locations(services);
-    let outside = snapshot.locations_outside(services.me.node);
+    let known = known_locations(context);
+    let outside = snapshot.locations_outside(context.me.node);
     let on_peers = outside.filter(|at| *at != Location::Offsite && known.contains(at));
-    let mut candidates = candidates(services, volume).into_iter().map(Location::Node);
+    let mut candidates = candidates(context, volume).into_iter().map(Location::Node);
     on_peers.count() < REPLICAS && candidates.any(lacks)
-        || lacks(Location::Offsite) && offsite::repository(services).is_some()
+        || lacks(Location::Offsite) && offsite::repository(context).is_some()
         || known.iter().copied().all(lacks)
 }
 
-pub(super) fn describe(services: &Services, location: Location) -> String {
+pub(super) fn describe(context: &Context, location: Location) -> String {
     match location {
-        Location::Node(node) => format!("node {}", services.cluster.name(node)),
+        Location::Node(node) => format!("node {}", context.cluster.name(node)),
         Location::Offsite => "the off-site backup repository".to_owned(),
     }
 }
 
 /// A replica on a live node, from which further ones can be copied. Prefers the one on this node.
-pub(super) fn copy_source(services: &Services, snapshot: &Snapshot) -> Option<(NodeId, String)> {
-    let mut nodes = [services.me.node]
+pub(super) fn copy_source(context: &Context, snapshot: &Snapshot) -> Option<(NodeId, String)> {
+    let mut nodes = [context.me.node]
         .into_iter()
-        .chain(services.cluster.live_nodes());
+        .chain(context.cluster.live_nodes());
     nodes.find_map(|node| {
         Some((
             node,
@@ -96,17 +96,18 @@ pub(super) fn copy_source(services: &Services, snapshot: &Snapshot) -> Option<(N
 /// Stores a snapshot at one location. Only its first replica is read from the staging copy in `dir`.
 /// The others are copied from that replica, which reads just the data that has changed.
 pub(super) async fn upload(
-    services: &Services,
+    manager: &VolumeManager,
     volume: &str,
     snapshot: &Snapshot,
     dir: Option<&Path>,
     location: Location,
     progress: &Progress,
 ) -> Result<Replica, SnapshotError> {
-    let restic = services.snapshots.restic().await?;
-    let phase = format!("uploading {volume} to {}", describe(services, location));
+    let context = &manager.context;
+    let restic = manager.snapshots.restic().await?;
+    let phase = format!("uploading {volume} to {}", describe(context, location));
     let tags = format!("volume={volume},snapshot={}", snapshot.id);
-    let restic_id = if let Some((node, id)) = copy_source(services, snapshot) {
+    let restic_id = if let Some((node, id)) = copy_source(context, snapshot) {
         progress.phase(phase, None);
         let copy = async {
             let request = session(
@@ -116,27 +117,27 @@ pub(super) async fn upload(
                     restic_id: id.clone(),
                 },
             );
-            let mut source = Gateway::open(services, node, request).await?;
+            let mut source = Gateway::open(manager, node, request).await?;
             let (from, restic, id, tags) = (&source.repository.clone(), &restic, &id, &tags);
             let copy = |to| async move { restic.copy(from, id, &to, tags).await };
             source
-                .serve(write(services, volume, snapshot, location, copy))
+                .serve(write(manager, volume, snapshot, location, copy))
                 .await
         };
-        while_alive(services, node, Box::pin(copy)).await?
+        while_alive(manager, node, Box::pin(copy)).await?
     } else {
         let dir = dir.ok_or(SnapshotError::NodeDown)?;
         let bytes = progress.phase(phase, Some(snapshot.apparent_bytes));
         // Copies keep the tags, and the off-site repository needs this one.
-        let cluster = services.catalog.cluster_key.cluster;
-        let lineage = offsite::lineage_tag(services.catalog.read().offsite.lineage(cluster));
+        let cluster = context.catalog.cluster_key.cluster;
+        let lineage = offsite::lineage_tag(context.catalog.read().offsite.lineage(cluster));
         let (args, restic, bytes) = (
             &["--tag", &tags, "--tag", &lineage, "data"],
             &restic,
             &bytes,
         );
         let backup = |to| async move { restic.backup(&to, dir, args, Arc::clone(bytes)).await };
-        Box::pin(write(services, volume, snapshot, location, backup)).await?
+        Box::pin(write(manager, volume, snapshot, location, backup)).await?
     };
     Ok(Replica {
         location,
@@ -147,41 +148,41 @@ pub(super) async fn upload(
 
 /// Runs a restic command that adds a snapshot to the repository at `location`.
 async fn write<F: Future<Output = Result<String, ResticError>> + Send>(
-    services: &Services,
+    manager: &VolumeManager,
     volume: &str,
     snapshot: &Snapshot,
     location: Location,
     command: impl Fn(Repository) -> F + Send + Sync,
 ) -> Result<String, SnapshotError> {
     let Location::Node(node) = location else {
-        let offsite = offsite::Offsite::open(services).await?;
+        let offsite = offsite::Offsite::open(manager).await?;
         return Ok(offsite
             .write(|| command(offsite.repository.clone()))
             .await?);
     };
-    let (restic, epoch) = (services.snapshots.restic().await?, snapshot.epoch);
+    let (restic, epoch) = (manager.snapshots.restic().await?, snapshot.epoch);
     let write = async {
         let request = session(volume, snapshot, Mode::Backup { epoch });
-        let mut gateway = Gateway::open(services, node, request).await?;
+        let mut gateway = Gateway::open(manager, node, request).await?;
         let repository = gateway.repository.clone();
         if !gateway.is_initialized().await? {
             gateway.serve(restic.init(&repository)).await?;
         }
         gateway.serve(command(repository)).await
     };
-    while_alive(services, node, Box::pin(write)).await
+    while_alive(manager, node, Box::pin(write)).await
 }
 
 /// Restores a snapshot into `dir/data` from the first replica that works. restic authenticates all
 /// data that it reads.
 pub(crate) async fn download(
-    services: &Services,
+    manager: &VolumeManager,
     volume: &str,
     snapshot: &Snapshot,
     dir: &Path,
     progress: &Progress,
 ) -> Result<(), SnapshotError> {
-    let restic = services.snapshots.restic().await?;
+    let restic = manager.snapshots.restic().await?;
     let needed = restic.restored_size(snapshot);
     let fills_holes = needed > snapshot.bytes;
     let path = dir.to_owned();
@@ -190,18 +191,23 @@ pub(crate) async fn download(
         return Err(SnapshotError::NoSpace { needed, spare });
     }
     let (here, live) = (
-        Location::Node(services.me.node),
-        services.cluster.live_nodes(),
+        Location::Node(manager.context.me.node),
+        manager.context.cluster.live_nodes(),
     );
     let mut replicas = snapshot.replicas.clone();
-    replicas.sort_by_key(|one| {
-        let is_down = matches!(one.location, Location::Node(node) if !live.contains(&node));
-        (is_down, one.is_damaged, one.location != here, one.location)
+    replicas.sort_by_key(|replica| {
+        let is_down = matches!(replica.location, Location::Node(node) if !live.contains(&node));
+        (
+            is_down,
+            replica.is_damaged,
+            replica.location != here,
+            replica.location,
+        )
     });
     let mut failures: Vec<String> = Vec::new();
     for replica in replicas {
         let tree = dir.join("data");
-        let fetch = fetch(services, volume, snapshot, &replica, dir, progress);
+        let fetch = fetch(manager, volume, snapshot, &replica, dir, progress);
         let Err(error) = Box::pin(fetch).await else {
             if fills_holes {
                 try_on_disk(move || punch_holes(&tree)).await?;
@@ -213,7 +219,10 @@ pub(crate) async fn download(
             }
             return Ok(());
         };
-        failures.push(format!("{}: {error}", describe(services, replica.location)));
+        failures.push(format!(
+            "{}: {error}",
+            describe(&manager.context, replica.location)
+        ));
         let discard = move || {
             tree.exists()
                 .then(|| std::fs::remove_dir_all(tree))
@@ -228,33 +237,34 @@ pub(crate) async fn download(
 }
 
 async fn fetch(
-    services: &Services,
+    manager: &VolumeManager,
     volume: &str,
     snapshot: &Snapshot,
     replica: &Replica,
     dir: &Path,
     progress: &Progress,
 ) -> Result<(), SnapshotError> {
-    let (restic, id) = (services.snapshots.restic().await?, &replica.restic_id);
+    let (restic, id) = (manager.snapshots.restic().await?, &replica.restic_id);
     let phase = format!(
         "restoring {volume} from {}",
-        describe(services, replica.location)
+        describe(&manager.context, replica.location)
     );
     let bytes = progress.phase(phase, Some(snapshot.bytes));
     let Location::Node(node) = replica.location else {
-        let repository = offsite::readable_repository(services).ok_or(SnapshotError::NoOffsite)?;
+        let repository =
+            offsite::readable_repository(&manager.context).ok_or(SnapshotError::NoOffsite)?;
         return Ok(restic.restore(&repository, id, dir, bytes).await?);
     };
     let restic_id = id.clone();
     let request = session(volume, snapshot, Mode::Restore { restic_id });
     let restore = async {
-        let mut gateway = Gateway::open(services, node, request).await?;
+        let mut gateway = Gateway::open(manager, node, request).await?;
         let repository = gateway.repository.clone();
         gateway
             .serve(restic.restore(&repository, id, dir, bytes))
             .await
     };
-    while_alive(services, node, restore).await
+    while_alive(manager, node, restore).await
 }
 
 fn session(volume: &str, snapshot: &Snapshot, mode: Mode) -> SessionRequest {
@@ -267,12 +277,12 @@ fn session(volume: &str, snapshot: &Snapshot, mode: Mode) -> SessionRequest {
 
 /// Fails as soon as `node` is down, well before its stream would.
 async fn while_alive<T>(
-    services: &Services,
+    manager: &VolumeManager,
     node: NodeId,
     work: impl Future<Output = Result<T, SnapshotError>>,
 ) -> Result<T, SnapshotError> {
     tokio::select! {
         result = work => result,
-        () = services.moves.gone(node) => Err(SnapshotError::NodeDown),
+        () = manager.gone(node) => Err(SnapshotError::NodeDown),
     }
 }

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::admin::api::{ApiError, OperationView, RestoreQuery, RestoreStep};
-use crate::daemon::agent::Services;
+use crate::admin::api::{ApiError, OperationView, RestoreStep};
 use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::daemon::volumes::snapshots;
+use crate::daemon::volumes::{VolumeManager, restore, snapshots};
 use crate::model::snapshot::Trigger;
 
 /// Starts one snapshot of volumes on the receiving node. Volumes that are mounted together with
@@ -25,16 +24,17 @@ impl Rpc for StartSnapshot {
     /// Generous, because a retry would take a second snapshot.
     const TIMEOUT: Duration = Duration::from_secs(5);
     type Response = Result<OperationView, ApiError>;
-    type State = Services;
+    type State = VolumeManager;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        let volumes = snapshots::with_group(&services, self.volumes);
-        let shared = Arc::clone(&services.snapshots);
+    async fn handle(self, manager: Arc<VolumeManager>) -> RpcResult<Self> {
+        let volumes = snapshots::with_group(&manager.context, self.volumes);
+        let shared = Arc::clone(&manager);
         Ok(shared
+            .snapshots
             .operations
             .spawn(volumes.clone(), |progress| async move {
-                let lock = services.snapshots.lock(volumes).await;
-                let created = snapshots::create(&services, &lock, self.trigger, &progress).await;
+                let lock = manager.snapshots.lock(volumes).await;
+                let created = snapshots::create(&manager, &lock, self.trigger, &progress).await;
                 created.map(drop)
             }))
     }
@@ -44,17 +44,25 @@ impl Rpc for StartSnapshot {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StartRestore {
     pub(crate) step: RestoreStep,
-    pub(crate) options: RestoreQuery,
+    pub(crate) options: RestoreOptions,
+}
+
+/// The flags of a [`crate::admin::api::RestoreQuery`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RestoreOptions {
+    pub(crate) force: bool,
+    pub(crate) no_snapshot: bool,
 }
 
 impl Rpc for StartRestore {
     const METHOD: &'static str = "start_restore";
     const TIMEOUT: Duration = StartSnapshot::TIMEOUT;
     type Response = Result<OperationView, ApiError>;
-    type State = Services;
+    type State = VolumeManager;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        Ok(crate::daemon::volumes::restore::start(&services, self))
+    async fn handle(self, manager: Arc<VolumeManager>) -> RpcResult<Self> {
+        Ok(restore::start(&manager, self))
     }
 }
 
@@ -67,9 +75,9 @@ impl Rpc for GetOperation {
     /// Allows for a node that is busy with the operation.
     const TIMEOUT: Duration = Duration::from_secs(3);
     type Response = Option<OperationView>;
-    type State = Services;
+    type State = VolumeManager;
 
-    async fn handle(self, services: Arc<Services>) -> RpcResult<Self> {
-        Ok(services.snapshots.operations.get(&self.0))
+    async fn handle(self, manager: Arc<VolumeManager>) -> RpcResult<Self> {
+        Ok(manager.snapshots.operations.get(&self.0))
     }
 }

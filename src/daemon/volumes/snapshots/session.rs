@@ -1,39 +1,23 @@
 //! The protocol with which a node accesses a repository on another node.
 //!
-//! A session is one peer stream. The server first answers the [`SessionRequest`], and then each
+//! A session is one peer stream. The server first answers the `SessionRequest`, and then each
 //! [`FileRequest`] in order. It holds the repository's lock for as long as the stream lasts, so no
-//! prune can run between two requests of a session. A message is a JSON header and a payload, each
-//! with a length prefix.
+//! prune can run between two requests of a session. A message is a frame with a JSON header, and
+//! then the payload in frames, terminated by an empty one.
 
 use std::io;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::restic::STALL_TIMEOUT;
-use crate::proxy::PeerStream;
+use crate::daemon::cluster::rpc::frames::{self, FrameStream};
 
 /// Maximum payload in bytes: restic's largest pack size. Ours are about 8 MiB.
 pub(super) const PAYLOAD_MAX: usize = 128 << 20;
 
 /// Bytes that must be transferred within the stall timeout.
 const CHUNK: usize = 256 << 10;
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct SessionRequest {
-    pub(super) volume: String,
-    pub(super) key: String,
-    pub(super) mode: Mode,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) enum Mode {
-    /// Appends to the repository. The restore epoch acts as a fencing token.
-    Backup { epoch: u64 },
-    /// Reads the repository that has this snapshot, even a quarantined one.
-    Restore { restic_id: String },
-}
 
 /// The directories of a restic repository.
 #[derive(
@@ -109,49 +93,41 @@ async fn timed<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
 }
 
 pub(super) async fn send(
-    stream: &mut PeerStream,
+    stream: &mut FrameStream,
     header: &(impl Serialize + Sync),
     payload: &[u8],
 ) -> io::Result<()> {
     let header = serde_json::to_vec(header)?;
-    for part in [header.as_slice(), payload] {
-        timed(stream.send.write_u64(part.len() as u64)).await?;
-        for chunk in part.chunks(CHUNK) {
-            timed(stream.send.write_all(chunk)).await?;
-        }
+    timed(frames::write(&mut stream.send, &header)).await?;
+    for chunk in payload.chunks(CHUNK) {
+        timed(frames::write(&mut stream.send, chunk)).await?;
     }
-    Ok(())
+    timed(frames::write(&mut stream.send, &[])).await
 }
 
 /// Waits for the next request. There is no deadline, because restic may scan unchanged files for a
 /// long time; the client ends the session if restic stalls.
-pub(super) async fn read_request(stream: &mut PeerStream) -> io::Result<(FileRequest, Vec<u8>)> {
-    let length = stream.receive.read_u64().await?;
-    read_message(stream, length).await
+pub(super) async fn read_request(stream: &mut FrameStream) -> io::Result<(FileRequest, Vec<u8>)> {
+    let header = frames::read(&mut stream.receive).await?;
+    read_message(stream, &header).await
 }
 
-pub(super) async fn read_response(stream: &mut PeerStream) -> io::Result<(Response, Vec<u8>)> {
-    let length = timed(stream.receive.read_u64()).await?;
-    read_message(stream, length).await
+pub(super) async fn read_response(stream: &mut FrameStream) -> io::Result<(Response, Vec<u8>)> {
+    let header = timed(frames::read(&mut stream.receive)).await?;
+    read_message(stream, &header).await
 }
 
 async fn read_message<T: DeserializeOwned>(
-    stream: &mut PeerStream,
-    header_length: u64,
+    stream: &mut FrameStream,
+    header: &[u8],
 ) -> io::Result<(T, Vec<u8>)> {
-    let header = read_part(stream, header_length).await?;
-    let length = timed(stream.receive.read_u64()).await?;
-    let payload = read_part(stream, length).await?;
-    Ok((serde_json::from_slice(&header)?, payload))
-}
-
-async fn read_part(stream: &mut PeerStream, length: u64) -> io::Result<Vec<u8>> {
-    if length > PAYLOAD_MAX as u64 {
-        return Err(io::ErrorKind::FileTooLarge.into());
+    let mut payload = Vec::new();
+    while payload.len() <= PAYLOAD_MAX {
+        let chunk = timed(frames::read(&mut stream.receive)).await?;
+        if chunk.is_empty() {
+            return Ok((serde_json::from_slice(header)?, payload));
+        }
+        payload.extend_from_slice(&chunk);
     }
-    let mut part = vec![0; length as usize];
-    for chunk in part.chunks_mut(CHUNK) {
-        timed(stream.receive.read_exact(chunk)).await?;
-    }
-    Ok(part)
+    Err(io::ErrorKind::FileTooLarge.into())
 }

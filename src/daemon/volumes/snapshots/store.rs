@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::Notify;
 
-use super::session::{
-    self, FileKind, FileRequest, Mode, PAYLOAD_MAX, RepositoryFile, SessionRequest, StoreError,
-};
+use super::session::{self, FileKind, FileRequest, PAYLOAD_MAX, RepositoryFile, StoreError};
 use crate::base::disk::try_on_disk;
+use crate::daemon::cluster::rpc::frames::FrameStream;
+use crate::daemon::cluster::rpc::stream::{Mode, SessionRequest};
 use crate::proxy::PeerStream;
 use crate::registry::catalog::Catalog;
 use crate::runtime::volume::disk_space;
@@ -69,8 +69,8 @@ impl RepositoryStore {
     }
 
     /// Serves a session until the client ends it.
-    pub(crate) async fn serve(self: Arc<Self>, request: SessionRequest, mut stream: PeerStream) {
-        let mut needed = Requested::default();
+    pub(crate) async fn serve(self: Arc<Self>, request: SessionRequest, stream: PeerStream) {
+        let (mut stream, mut needed) = (FrameStream::from(stream), Requested::default());
         if let Err(error) = self.run(&request, &mut stream, &mut needed).await {
             tracing::debug!(%error, volume = request.volume, "snapshot repository session ended");
         }
@@ -83,7 +83,7 @@ impl RepositoryStore {
     async fn run(
         &self,
         request: &SessionRequest,
-        stream: &mut PeerStream,
+        stream: &mut FrameStream,
         needed: &mut Requested,
     ) -> io::Result<()> {
         let (_lock, dir) = match self.open(request).await {
@@ -169,7 +169,7 @@ impl RepositoryStore {
 }
 
 async fn respond(
-    stream: &mut PeerStream,
+    stream: &mut FrameStream,
     result: Result<(u64, Vec<u8>), StoreError>,
 ) -> io::Result<()> {
     let (header, payload): (session::Response, _) = match result {

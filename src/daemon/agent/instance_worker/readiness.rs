@@ -1,0 +1,458 @@
+//! Decides when a started instance is ready, and explains why it is not.
+
+use std::net::{Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+
+use super::health::HealthError;
+use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, STOP_RETRY};
+use crate::activation::ActivationInput;
+use crate::base::clock::Clock;
+use crate::base::id::ComponentName;
+use crate::base::telemetry;
+use crate::base::time::{Backoff, Mono};
+use crate::daemon::agent::task::Message;
+use crate::daemon::agent::{Agent, host_ports};
+use crate::model::Component;
+use crate::model::component::{Kind, PORT_VARIABLE, Workload};
+use crate::model::failure::Phase;
+use crate::registry::edit::EditError;
+use crate::registry::rows::components;
+use crate::runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
+use crate::runtime::probe;
+
+/// Uptime after which a worker counts as ready. Most broken workers exit within seconds, once they
+/// have loaded their code and tried their dependencies.
+const WORKER_READY_UPTIME: Duration = Duration::from_secs(5);
+
+/// Delay before a failing readiness check is first reported. Most fail briefly during startup.
+const CHECK_REPORT_DELAY: Duration = Duration::from_secs(5);
+
+/// Backoff between health checks during startup.
+const HEALTH_CHECK_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+
+/// Backoff between checks that an instance is accepting connections.
+const ACCEPT_CHECK_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
+
+/// Timeout for the final readiness probe after the start timeout, and again for the port diagnosis
+/// that follows.
+const FINAL_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time for which 502 and 503 responses keep a routed service without a health check from being
+/// ready.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Delay before falling back to a different port, if it is the only one the instance listens on.
+const PORT_FALLBACK_DELAY: Duration = Duration::from_secs(3);
+
+/// Delay before warning the user about an unreachable port. Some processes open a debugger port
+/// first.
+const WARN_AFTER: Duration = Duration::from_secs(10);
+
+impl Agent {
+    /// Whether an instance of a component is ready on any node.
+    fn has_ready_instance(&self, name: &ComponentName) -> bool {
+        !self.ready_nodes(name).is_empty()
+    }
+
+    /// The kind of a component according to its current definition.
+    fn kind(&self, name: &ComponentName) -> Option<Kind> {
+        let definitions = self.context.catalog.read();
+        Some(definitions.component(name)?.value.kind)
+    }
+}
+
+impl InstanceTask {
+    /// Waits until the instance is ready, and reports that or the failure. Stops the instance if it
+    /// is abandoned.
+    pub(super) async fn watch(
+        &self,
+        component: &Arc<Component>,
+        address: SocketAddr,
+        limit: Duration,
+    ) {
+        let ready = self.until_ready(component, address, limit);
+        match self.abandoned.run_until_cancelled(ready).await {
+            Some(Ok(())) => {
+                self.agent
+                    .recently_used
+                    .record_ready(component.name.clone());
+                self.report(ActivationInput::Ready(self.id.clone())).await;
+                let (agent, id) = (Arc::clone(&self.agent), self.id.clone());
+                let component = Arc::clone(component);
+                telemetry::spawn("host ports", async move {
+                    host_ports::inspect(&agent, &id, &component, address).await;
+                    agent.ports(&id, &component).record_startup().await;
+                });
+            }
+            // Only report the failure; the node task then sends the command to stop the instance.
+            Some(Err(error)) => self.start_failed(Phase::Ready, error.to_string()).await,
+            None => {
+                // A worker may be mid-task even before it is ready, so give it the full stop grace
+                // period.
+                let may_work = component.kind == Kind::Worker || component.as_worker().is_some();
+                let grace = may_work.then(|| component.stop_grace());
+                self.clear(grace.unwrap_or(SHORT_GRACE), may_work).await;
+            }
+        }
+    }
+
+    /// Waits for readiness, for up to `limit` plus one final probe. The error gives the cause and a
+    /// suggested fix.
+    async fn until_ready(
+        &self,
+        component: &Arc<Component>,
+        mut address: SocketAddr,
+        limit: Duration,
+    ) -> Result<(), HealthError> {
+        if component.kind == Kind::Worker {
+            return self.until_steady(component, address, limit).await;
+        }
+        let clock = Clock::new();
+        let left = || limit.saturating_sub(clock.mono().since(Mono(0)));
+        let ports = self.agent.ports(&self.id, component);
+        let readiness = loop {
+            let target = || self.agent.subject(component, address);
+            let report_not_ready = |error: &probe::ProbeError| {
+                // Report the probe error only for HTTP health checks; `detect_listen_address` gives
+                // a better diagnosis for a closed port.
+                if component.health.path.is_some() {
+                    let input = ActivationInput::NotReady(self.id.clone(), error.to_string());
+                    // The report is informational, so dropping it is harmless.
+                    let message = Message::Input(self.id.component(), input);
+                    let _ = self.agent.messages.try_send(message);
+                }
+            };
+            let left = left().max(FINAL_PROBE_TIMEOUT.min(limit));
+            let found = tokio::select! {
+                biased;
+                readiness = probe::wait_ready(target, left, WARN_AFTER, report_not_ready) => break readiness,
+                found = self.detect_listen_address(component, address) => found,
+                other = ports.until_idle(address), if component.named_port().is_some() => {
+                    let text = format!("nothing is listening on port {}; using port {} for the readiness check instead", address.port(), other.port());
+                    self.agent.note(&component.name, Some(&self.id), &text);
+                    address = other;
+                    break Ok(());
+                }
+                () = self.until_worker(component) => return Ok(()),
+            };
+            let text = format!(
+                "the process is listening on {found}, not on {address}; routing requests to the detected address"
+            );
+            tracing::warn!(instance = %self.id, "{text}");
+            self.agent.logs.system(Clock::wall(), &self.id, &text);
+            self.report(ActivationInput::AddressChanged(self.id.clone(), found))
+                .await;
+            address = found;
+        };
+        if let Err(error) = readiness {
+            if self.is_worker(component).await {
+                return Ok(());
+            }
+            let advice =
+                tokio::time::timeout(FINAL_PROBE_TIMEOUT, self.advise(component, address)).await;
+            return Err(match advice {
+                Ok(PortDiagnosis::Warn(text)) if component.kind == Kind::Function => {
+                    HealthError::FunctionPort(text)
+                }
+                Ok(PortDiagnosis::Warn(text) | PortDiagnosis::Unreachable(text)) => {
+                    HealthError::WrongPort(error, text)
+                }
+                Ok(PortDiagnosis::Use(found)) => {
+                    HealthError::WrongPort(error, other_port(component, found, address))
+                }
+                Ok(PortDiagnosis::Wait) | Err(_) => error.into(),
+            });
+        }
+        // Check the accept backlog only for services: jobs and functions run behind the supervisor,
+        // which accepts connections immediately.
+        let is_server = component.kind == Kind::Service && component.health.path.is_none();
+        if is_server && self.agent.has_ready_instance(&component.name) {
+            self.until_accepting(address, &left).await?;
+        }
+        self.until_passing(component, left(), || self.last_checks(component, address))
+            .await?;
+        let agent = &self.agent;
+        if is_server
+            && !component.health.has_command()
+            && agent
+                .context
+                .catalog
+                .read()
+                .sources
+                .is_routed(&component.name)
+        {
+            let target = agent.subject(component, address);
+            probe::wait_for_upstream(&target, left().min(UPSTREAM_TIMEOUT)).await;
+        }
+        Ok(())
+    }
+
+    /// Repeats a check for up to `limit`, and meanwhile reports why it fails.
+    ///
+    /// The check of a Compose service gates only its release. A later start, such as after a reboot,
+    /// waits as long as Docker takes to report it unhealthy, unless another instance serves.
+    async fn until_passing<F>(
+        &self,
+        component: &Component,
+        limit: Duration,
+        check: impl Fn() -> F,
+    ) -> Result<(), HealthError>
+    where
+        F: Future<Output = Result<(), HealthError>>,
+    {
+        let (clock, mut failures, mut report_after) = (Clock::new(), 0, CHECK_REPORT_DELAY);
+        while let Err(problem) = check().await {
+            let elapsed = clock.mono().since(Mono(0));
+            let (agent, health) = (&self.agent, &component.health);
+            let is_overdue = elapsed >= health.interval * health.failures.get()
+                && !agent.has_ready_instance(&component.name);
+            if !component.replaces_unhealthy()
+                && (self.is_adopted || is_overdue || elapsed >= limit)
+                && !agent.ports(&self.id, component).is_new_revision()
+            {
+                return Ok(());
+            }
+            if elapsed >= limit {
+                return Err(problem);
+            }
+            if elapsed >= report_after {
+                report_after = elapsed * 2;
+                self.report(ActivationInput::NotReady(
+                    self.id.clone(),
+                    problem.to_string(),
+                ))
+                .await;
+            }
+            failures += 1;
+            tokio::time::sleep(HEALTH_CHECK_BACKOFF.pause(failures, fastrand::u64(..))).await;
+        }
+        Ok(())
+    }
+
+    /// Runs the readiness checks that follow an open port: the definition's health command, or else
+    /// protocol-specific and image-defined checks.
+    async fn last_checks(
+        &self,
+        component: &Arc<Component>,
+        address: SocketAddr,
+    ) -> Result<(), HealthError> {
+        let agent = &self.agent;
+        self.runtime().check_port(&self.id, address).await?;
+        if let Some(port) = agent.ports(&self.id, component).missing().await {
+            return Err(HealthError::PortClosed(port));
+        }
+        if !component.health.command.is_empty() {
+            let target = agent.subject(component, address);
+            return agent.run_check(&self.id, component, &target).await;
+        }
+        if component.health.path.is_some() {
+            return Ok(());
+        }
+        if probe::is_postgres(component, address) {
+            probe::postgres(address).await?;
+        }
+        self.check_image().await
+    }
+
+    /// Waits for a worker's health command to succeed or, without one, for a minimum uptime.
+    async fn until_steady(
+        &self,
+        component: &Arc<Component>,
+        address: SocketAddr,
+        limit: Duration,
+    ) -> Result<(), HealthError> {
+        if !component.health.has_command() {
+            tokio::time::sleep(WORKER_READY_UPTIME.min(limit)).await;
+        }
+        let agent = &self.agent;
+        let check = || async move {
+            if component.health.command.is_empty() && component.is_compose_service() {
+                // `condition: service_healthy` can refer to the check of the image.
+                return self.check_image().await;
+            }
+            let target = agent.subject(component, address);
+            agent.run_check(&self.id, component, &target).await
+        };
+        self.until_passing(component, limit, check).await
+    }
+
+    /// Waits until the component's kind changes to worker.
+    async fn until_worker(&self, component: &Component) {
+        loop {
+            tokio::time::sleep(PORT_POLL_INTERVAL).await;
+            if self.agent.kind(&component.name) == Some(Kind::Worker) {
+                return;
+            }
+        }
+    }
+
+    /// Whether a service that missed its start timeout is really a worker. If nothing suggests a
+    /// server, reclassifies it in the definition.
+    async fn is_worker(&self, component: &Component) -> bool {
+        let agent = &self.agent;
+        // Reclassify only a service that is confirmed to have no listening sockets. Otherwise it
+        // may be a slow server or listen on another port.
+        if component.kind != Kind::Service || self.listening().await != Some(Vec::new()) {
+            return false;
+        }
+        for failures in 1.. {
+            let edit = components::reclassify_as_worker(component.name.clone());
+            match agent.context.audited_edit(edit).await {
+                Ok(_) => break,
+                // Retry transient errors instead of killing a process that may be mid-task.
+                Err(EditError::Disk(_) | EditError::Busy) => {}
+                Err(_) => return false,
+            }
+            tokio::time::sleep(STOP_RETRY.pause(failures, fastrand::u64(..))).await;
+        }
+        agent.kind(&component.name) == Some(Kind::Worker)
+    }
+
+    /// Waits until the instance accepts connections. Prefork servers such as gunicorn listen before
+    /// loading the application, leaving connections in the backlog.
+    async fn until_accepting(
+        &self,
+        address: SocketAddr,
+        left: &impl Fn() -> Duration,
+    ) -> Result<(), HealthError> {
+        let Ok(_connection) = TcpStream::connect(address).await else {
+            return Ok(());
+        };
+        let (mut is_held, mut checks) = (false, 0);
+        loop {
+            tokio::time::sleep(ACCEPT_CHECK_BACKOFF.pause(checks, fastrand::u64(..))).await;
+            checks += 1;
+            match self.runtime().queued(&self.id, address.port()).await {
+                Some(0) => return Ok(()),
+                // Assume readiness if the runtime cannot inspect the instance's sockets.
+                None if !is_held => return Ok(()),
+                // The socket disappeared because the instance is exiting. Keep waiting, since the
+                // exit is reported separately.
+                None => {}
+                Some(_) => is_held = true,
+            }
+            if left().is_zero() {
+                return Err(HealthError::NotAccepting(address));
+            }
+        }
+    }
+
+    /// Resolves once the instance is confirmed to listen on a different address, and returns it.
+    async fn detect_listen_address(
+        &self,
+        component: &Component,
+        address: SocketAddr,
+    ) -> SocketAddr {
+        let (mut waited, mut has_warned) = (Duration::ZERO, component.kind != Kind::Service);
+        let mut has_reported_unreachable = false;
+        loop {
+            tokio::time::sleep(PORT_POLL_INTERVAL).await;
+            waited += PORT_POLL_INTERVAL;
+            let is_free = !component.port_variable && component.named_port().is_none();
+            if is_free && waited >= PORT_FALLBACK_DELAY {
+                let listening = self.listening().await;
+                if let Some(found) = first_port(address, &listening.unwrap_or_default()) {
+                    return found;
+                }
+            }
+            match self.advise(component, address).await {
+                PortDiagnosis::Use(found) if found.port() == address.port() => return found,
+                // Switch ports only after a delay and an HTTP probe, because the process may open a
+                // debugger or metrics port first.
+                PortDiagnosis::Use(found)
+                    if waited >= PORT_FALLBACK_DELAY && probe::speaks_http(found).await =>
+                {
+                    return found;
+                }
+                PortDiagnosis::Wait
+                    if waited >= PORT_FALLBACK_DELAY
+                        && self.is_only_on_ipv6(component, address).await =>
+                {
+                    return (Ipv6Addr::LOCALHOST, address.port()).into();
+                }
+                PortDiagnosis::Warn(text) if waited >= WARN_AFTER && !has_warned => {
+                    has_warned = true;
+                    self.report(ActivationInput::NotReady(self.id.clone(), text))
+                        .await;
+                }
+                // The detected port does not speak HTTP and may belong to a database, so warn
+                // instead of switching to it.
+                PortDiagnosis::Use(found) if waited >= WARN_AFTER && !has_warned => {
+                    has_warned = true;
+                    let text = other_port(component, found, address);
+                    self.report(ActivationInput::NotReady(self.id.clone(), text))
+                        .await;
+                }
+                PortDiagnosis::Unreachable(text)
+                    if waited >= PORT_FALLBACK_DELAY && !has_reported_unreachable =>
+                {
+                    has_reported_unreachable = true;
+                    self.report(ActivationInput::Unreachable(self.id.clone(), text))
+                        .await;
+                }
+                PortDiagnosis::Use(_)
+                | PortDiagnosis::Wait
+                | PortDiagnosis::Warn(_)
+                | PortDiagnosis::Unreachable(_) => {}
+            }
+        }
+    }
+
+    /// Whether the process listens on the IPv6 wildcard address without the usual dual-stack IPv4
+    /// support.
+    async fn is_only_on_ipv6(&self, component: &Component, address: SocketAddr) -> bool {
+        let [any, local] =
+            [Ipv6Addr::UNSPECIFIED, Ipv6Addr::LOCALHOST].map(|ip| (ip, address.port()).into());
+        matches!(component.workload, Workload::Command(_))
+            && self
+                .listening()
+                .await
+                .is_some_and(|listening| listening.contains(&any))
+            && !probe::speaks_http(address).await
+            && probe::speaks_http(local).await
+    }
+
+    async fn advise(&self, component: &Component, address: SocketAddr) -> PortDiagnosis {
+        if component.kind == Kind::Function {
+            // For a function, a closed port means that it has not polled for an event, since its
+            // supervisor listens only after the first poll.
+            return PortDiagnosis::Warn(
+                "the function is running but has not polled for an event from the Lambda Runtime API; use a Lambda runtime \
+                 client as the entrypoint, or remove `kind: function`"
+                    .to_owned(),
+            );
+        }
+        let listening = self.listening().await.unwrap_or_default();
+        let is_container = matches!(component.workload, Workload::Image(_));
+        // Treat the configured port as authoritative only if the `PORT` variable is not also set.
+        let is_chosen = component.port.is_some() && !component.env.contains_key(PORT_VARIABLE);
+        advise(
+            address,
+            &listening,
+            is_chosen,
+            is_container,
+            component.is_compose_service(),
+        )
+    }
+
+    async fn listening(&self) -> Option<Vec<SocketAddr>> {
+        self.runtime().listening(&self.id).await
+    }
+
+    /// Runs the health check that the image defines, if any.
+    async fn check_image(&self) -> Result<(), HealthError> {
+        Ok(self.runtime().check(&self.id).await.unwrap_or(Ok(()))?)
+    }
+}
+
+/// Formats the hint for a process that listens on an unexpected port.
+fn other_port(component: &Component, found: SocketAddr, expected: SocketAddr) -> String {
+    let (found, expected) = (found.port(), expected.port());
+    let hint = port_hint(found, component.is_compose_service());
+    format!("the process is listening on port {found}, not on {expected}: {hint}")
+}

@@ -1,0 +1,62 @@
+//! Starts an instance ahead of the events that will need it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Agent;
+use crate::base::id::ComponentName;
+use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::proxy::admission::Destination;
+
+/// Readiness timeout for an instance that is started for a release or for a dependent service.
+pub(crate) const PREWARM_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Agent {
+    /// Prewarms an instance on the node that would receive the next event, unless one is already
+    /// available.
+    pub(crate) async fn warm(
+        &self,
+        component: &ComponentName,
+        limit: Duration,
+    ) -> Result<(), RpcError> {
+        match self.event_sender.destination(component) {
+            Destination::Local => {
+                let ready = self.event_sender.warm(component, limit).await;
+                ready.map_err(RpcError::remote)
+            }
+            Destination::Node(node) | Destination::First(node) => {
+                let (cluster, request) = (&self.context.cluster, WarmUp(component.clone()));
+                let call = async {
+                    // Retry once: if two nodes dial each other simultaneously, one connection is
+                    // closed and its request is lost.
+                    match cluster.call(node, &request).await {
+                        Err(RpcError::Unreachable(_)) => cluster.call(node, &request).await,
+                        result => result,
+                    }
+                };
+                let result = tokio::time::timeout(limit, call).await;
+                result.unwrap_or(Err(RpcError::Timeout))
+            }
+        }
+    }
+}
+
+/// Waits for a ready instance of a component, and starts one if necessary.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct WarmUp(pub(crate) ComponentName);
+
+impl Rpc for WarmUp {
+    const METHOD: &'static str = "warm_up";
+    /// Longer than the handler's own timeout, so that the caller receives the handler's more
+    /// specific error.
+    const TIMEOUT: Duration = Duration::from_secs(PREWARM_TIMEOUT.as_secs() + 5);
+    type Response = ();
+    type State = Agent;
+
+    async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
+        let ready = agent.event_sender.warm(&self.0, PREWARM_TIMEOUT).await;
+        ready.map_err(RpcError::remote)
+    }
+}

@@ -1,0 +1,80 @@
+//! The state of each certificate that the cluster has or needs.
+
+use std::collections::BTreeSet;
+
+use super::acme;
+use crate::admin::api::{CertificateState, CertificateView, rfc3339};
+use crate::base::clock::Clock;
+use crate::daemon::context::Context;
+use crate::pki::certificates::{Certificate, CertificateRecord};
+
+pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
+    let orderer =
+        acme::leader(&context.view, context.clock.now()).map(|node| context.cluster.name(node));
+    let (ca, now) = (acme::unanimous_ca(&context.view), Clock::wall());
+    let definitions = context.catalog.read();
+    let (records, wanted) = (
+        &definitions.certificates.0,
+        definitions.wanted_certificates(),
+    );
+    let wildcards = definitions
+        .sources
+        .enabled_hosts()
+        .filter(|host| host.starts_with("*."));
+    let wildcards = wildcards.filter(|host| !host.ends_with(".localhost"));
+    let names = records
+        .keys()
+        .chain(&wanted)
+        .map(String::as_str)
+        .chain(wildcards);
+    let view = |name: &str| {
+        let none = CertificateRecord::default();
+        let (record, is_wanted) = (records.get(name).unwrap_or(&none), wanted.contains(name));
+        let (certificate, failures) = (record.certificate.as_ref(), record.failures.as_ref());
+        let not_ordered = match (is_wanted, &orderer) {
+            (false, _) if name.starts_with("*.") && certificate.is_none() => Some(
+                "wildcard certificates cannot be issued automatically; upload one with `maelctl cert put`",
+            ),
+            (true, None) => Some(
+                "automatic certificates (ACME) are disabled on all nodes; start maelstromd with --https and without `--acme-ca none`",
+            ),
+            (false, _) | (true, Some(_)) => None,
+        };
+        let is_outdated = is_wanted
+            && certificate
+                .zip(ca)
+                .is_some_and(|(certificate, ca)| certificate.is_from_other_ca(ca));
+        let ca_conflict = (is_wanted && ca.is_none())
+            .then_some("the nodes use different CAs; set the same --acme-ca on every node");
+        let state = match certificate {
+            Some(certificate) if certificate.not_after <= now => CertificateState::Expired,
+            None if not_ordered.is_some() => CertificateState::Missing,
+            _ if failures.is_some() => CertificateState::Failing,
+            None => CertificateState::Ordering,
+            Some(_) if is_outdated => CertificateState::Ordering,
+            Some(certificate) if is_wanted || certificate.is_own() => CertificateState::Valid,
+            Some(_) => CertificateState::Unused,
+        };
+        let next_try = failures.map(|all| all.next_try).or_else(|| {
+            certificate
+                .filter(|_| !is_outdated)
+                .map(Certificate::renews_at)
+        });
+        CertificateView {
+            name: name.to_owned(),
+            state,
+            own: record.is_own(),
+            issuer: certificate.map(|certificate| certificate.issuer.clone()),
+            expires_at: certificate.map(|certificate| rfc3339(certificate.not_after)),
+            next_try_at: next_try
+                .filter(|_| is_wanted && orderer.is_some())
+                .map(rfc3339),
+            error: not_ordered
+                .or_else(|| failures.map(|all| &*all.reason))
+                .or(ca_conflict)
+                .map(str::to_owned),
+            node: orderer.clone().filter(|_| is_wanted),
+        }
+    };
+    BTreeSet::from_iter(names).into_iter().map(view).collect()
+}

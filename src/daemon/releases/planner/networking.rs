@@ -1,0 +1,224 @@
+//! Gives a project's direct services their addresses, describes published ports, and rejects known
+//! port conflicts before a stop-first update takes a component down. Docker detects conflicts with
+//! other programs when the instance starts.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde_json::json;
+
+use super::ReleasePlanner;
+use crate::admin::api::{ApiError, ErrorCode, PlannedAction, ProjectPlan, rfc3339};
+use crate::base::id::{NodeId, ProjectName};
+use crate::model::component::{HOST_NUMBERS, Kind, PortMapping, RESTART_LABEL, UpdateOrder, merge};
+use crate::model::source::Trigger;
+use crate::model::{Component, Source};
+use crate::placement::scheduler::needs;
+use crate::registry::rows::releases::ProjectSnapshot;
+use crate::runtime::mesh_names::CALL_PORT;
+
+impl ReleasePlanner<'_> {
+    /// Gives a fixed address to each direct service, except to one that can roll without downtime:
+    /// it is routed, and nothing keeps two instances from running at once.
+    pub(crate) fn assign_addresses(
+        &self,
+        project: &ProjectName,
+        target: &mut ProjectSnapshot,
+    ) -> Result<(), ApiError> {
+        let definitions = self.catalog.read();
+        // A rollback brings back a removed service while its successors still run.
+        let taken = definitions.host_numbers(project);
+        let mut free = HOST_NUMBERS.filter(|number| taken.values().all(|used| used != number));
+        let routes = target.sources.values();
+        let routes = routes.filter(|doc| doc.get("http").or_else(|| doc.get("tcp")).is_some());
+        let routed = BTreeSet::from_iter(routes.filter_map(|doc| doc["component"].as_str()));
+        for (name, wanted) in &mut target.components {
+            merge(&mut wanted.doc, &json!({"host_number": null}));
+            let Ok(new) = Component::parse_stored(name, &wanted.doc, &[]) else {
+                continue;
+            };
+            let rolls =
+                routed.contains(name.as_str()) && new.update_order == UpdateOrder::StartFirst;
+            if new.direct_project().is_none() || new.kind == Kind::Job || rolls {
+                continue;
+            }
+            let number = taken.get(name).copied().or_else(|| free.next());
+            wanted.doc["host_number"] = json!(number.ok_or_else(|| {
+                let most = HOST_NUMBERS.count();
+                let message = format!("project {project} has more than {most} direct services");
+                ApiError::invalid(message).hint("split the project")
+            })?);
+        }
+        Ok(())
+    }
+
+    /// Makes a release restart the services whose dependency gives up its fixed address.
+    pub(super) fn restart_stale_callers(&self, target: &mut ProjectSnapshot) {
+        let (definitions, mut stale) = (self.catalog.read(), Vec::new());
+        for (name, wanted) in &target.components {
+            if let (Some(old), Ok(new)) = (
+                definitions.component(name),
+                definitions.wanted(name, wanted),
+            ) {
+                // Not the current time, because a plan must equal the one that was confirmed.
+                let restart = json!({"labels": {RESTART_LABEL: rfc3339(old.updated)}});
+                let callers = definitions.stale_callers(&old.value, &new).into_iter();
+                stale.extend(callers.map(|caller| (caller, restart.clone())));
+            }
+        }
+        for (caller, restart) in stale {
+            if let Some(wanted) = target.components.get_mut(&caller) {
+                merge(&mut wanted.doc, &restart);
+            }
+        }
+    }
+
+    /// Checks a release's ports and adds new ones to its plan. The bindings must be planned already.
+    pub(crate) fn plan_ports(
+        &self,
+        plan: &mut ProjectPlan,
+        target: &ProjectSnapshot,
+    ) -> Result<(), ApiError> {
+        let mut components = self.target_components(target);
+        for component in &mut components {
+            component.home = target.bindings.get(&component.name).cloned().map(Arc::new);
+        }
+        for change in plan
+            .changes
+            .iter_mut()
+            .filter(|change| change.kind == "component")
+        {
+            let has_new_ports = change.action == PlannedAction::Create
+                || change
+                    .fields
+                    .iter()
+                    .any(|field| field.starts_with("publish"));
+            if let Some(component) = components
+                .iter()
+                .find(|component| component.name.as_str() == change.name)
+                && let Some(text) = self.check_published_ports(component, &components)?
+                && has_new_ports
+            {
+                change.effect = format!("{}; {text}", change.effect);
+            }
+        }
+        for (name, doc) in &target.sources {
+            let Ok(source) = Source::parse(name, doc) else {
+                continue;
+            };
+            if let Some(port) = source.tcp_port() {
+                let definitions = self.catalog.read();
+                // A release writes its sources after its components.
+                let kept = definitions
+                    .publishers()
+                    .filter(|other| !target.components.contains_key(&other.name));
+                let publisher = kept.chain(&components).find(|other| {
+                    other
+                        .workload
+                        .published_ports()
+                        .iter()
+                        .any(|mapping| mapping.uses_tcp_port(port))
+                });
+                if let Some(publisher) = publisher {
+                    let message = format!(
+                        "event source {name}: port conflict: component {} publishes port {port}",
+                        publisher.name
+                    );
+                    return Err(ApiError::new(ErrorCode::Conflict, message)
+                        .hint("free up the port, or set a different port in `tcp.listen`"));
+                }
+            }
+            if let Trigger::Tcp(tcp) = &source.trigger
+                && let Some(component) = components
+                    .iter()
+                    .find(|component| component.name == source.component)
+                && let Some(warning) = tcp.warning(component)
+            {
+                plan.warnings.push(format!("{name}: {warning}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Describes the published ports of a bound component, or fails if one is taken. `coming` are
+    /// the components that are deployed along with it.
+    pub(crate) fn check_published_ports(
+        &self,
+        component: &Component,
+        coming: &[Component],
+    ) -> Result<Option<String>, ApiError> {
+        let mappings = component.workload.published_ports();
+        for mapping in mappings {
+            let listener = self.listener_on(component, mapping);
+            let is_ingress = listener.is_some();
+            if let Some(owner) = listener.or_else(|| self.port_owner(component, mapping, coming)) {
+                let (name, port) = (&component.name, mapping.host_port);
+                let message =
+                    format!("component {name}: published port {port} is already used by {owner}");
+                let hint = if is_ingress {
+                    format!(
+                        "publish a different port, or serve this one through the ingress: add `--host HOST`, or \
+                         `x-maelstrom: {{http: {{host: HOST, port: {}}}}}` (with `upstream_tls: true` for an HTTPS port)",
+                        mapping.container_port
+                    )
+                } else {
+                    "free up the port, publish a different port, or select another node with the constraint `node=NAME`".to_owned()
+                };
+                return Err(ApiError::new(ErrorCode::Conflict, message).hint(hint));
+            }
+        }
+        let place = match &component.home {
+            Some(binding) if component.direct_project().is_some() => {
+                format!(
+                    "is open to other machines and projects on node {}",
+                    binding.name
+                )
+            }
+            Some(binding) => format!("is pinned to node {}", binding.name),
+            None => "is limited to one instance per node".to_owned(),
+        };
+        let ports = Vec::from_iter(mappings.iter().map(ToString::to_string)).join(", ");
+        Ok((!mappings.is_empty()).then(|| {
+            format!("publishes {ports}, so the component {place} and uses stop-first updates")
+        }))
+    }
+
+    /// Names a listener of the daemon that has this port on a node where the component may run.
+    fn listener_on(&self, component: &Component, mapping: &PortMapping) -> Option<String> {
+        let (placement, status) = (self.view.placement(), self.view.status());
+        let (_, info) = status.nodes.iter().find(|(node, info)| {
+            let mut ports = info.ports.iter().copied().chain([CALL_PORT]);
+            ports.any(|port| mapping.uses_tcp_port(port))
+                && !placement.violates_constraints(**node, &needs(component))
+        })?;
+        Some(format!("a listener of node {}", info.name))
+    }
+
+    fn port_owner(
+        &self,
+        component: &Component,
+        mapping: &PortMapping,
+        coming: &[Component],
+    ) -> Option<String> {
+        let placement = self.view.placement();
+        let may_run = |candidate: &Component, node: NodeId| {
+            !placement.violates_constraints(node, &needs(candidate))
+        };
+        let mut nodes = Vec::from_iter(self.view.status().nodes.keys().copied());
+        nodes.retain(|node| may_run(component, *node));
+        let definitions = self.catalog.read();
+        if !mapping.is_udp
+            && let Some(source) = definitions.sources.tcp().get(&mapping.host_port.get())
+        {
+            return Some(format!("event source {}", source.name));
+        }
+        // Current definitions count even if the release changes them, which it may do later.
+        let other = definitions.publishers().chain(coming).find(|other| {
+            let mut theirs = other.workload.published_ports().iter();
+            other.name != component.name
+                && theirs.any(|published| published.conflicts_with(mapping))
+                && nodes.iter().any(|node| may_run(other, *node))
+        })?;
+        Some(format!("component {}", other.name))
+    }
+}

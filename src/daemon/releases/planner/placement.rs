@@ -1,0 +1,197 @@
+//! Adds the nodes of a project's direct services and volumes to the release plan. `node::binding`
+//! chooses them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ReleasePlanner, is_affected, json_hash};
+use crate::admin::api::{ApiError, PlannedVolume, ProjectPlan};
+use crate::base::id::{NodeId, ProjectName};
+use crate::model::Component;
+use crate::model::units::format_bytes;
+use crate::node::binding::{DataLocations, ProjectPlacement, VolumeNodeConflict, combined_needs};
+use crate::placement::scheduler::needs;
+use crate::registry::rows::releases::ProjectSnapshot;
+
+/// Separates the plan's hash from its default node in [`ProjectPlan::base`]. Carrying the node keeps
+/// a change in load from invalidating a plan while the user confirms it.
+const BASE_SEPARATOR: char = '-';
+
+/// The result of searching the nodes for existing data.
+pub(crate) struct DataSearch {
+    /// The components that mount the data, with their current bindings.
+    pub(crate) components: Vec<Component>,
+    pub(crate) data: DataLocations,
+    pub(crate) live: BTreeSet<NodeId>,
+    /// The names of the nodes that could not be searched.
+    pub(crate) unreachable: Vec<String>,
+}
+
+impl ReleasePlanner<'_> {
+    /// Records the project's nodes in `plan` and `target`. `confirmed` is the base of
+    /// the plan that the user saw. `origin` is the node on which Docker Compose ran the project.
+    pub(crate) fn place_project(
+        &self,
+        name: &ProjectName,
+        plan: &mut ProjectPlan,
+        target: &mut ProjectSnapshot,
+        search: &DataSearch,
+        confirmed: Option<&str>,
+        origin: Option<NodeId>,
+    ) -> Result<(), ApiError> {
+        let (components, unreachable) = (&search.components, &search.unreachable);
+        let preferred = confirmed.and_then(|base| base.split_once(BASE_SEPARATOR)?.1.parse().ok());
+        let current = self.catalog.read().project_nodes.node(name);
+        let ProjectPlacement {
+            bindings,
+            default_node,
+            direct_node,
+        } = self.place(search, preferred.or(origin), current)?;
+        target.bindings = bindings;
+        target.direct_node = direct_node.map(|node| (node, self.node_bindings.name(node)));
+        plan.node = target.direct_node.as_ref().map(|(_, name)| name.clone());
+        let (direct, mesh): (Vec<_>, Vec<_>) = components
+            .iter()
+            .partition(|component| component.direct_project().is_some());
+        self.check_room(name, &direct, direct_node)?;
+        [plan.direct, plan.mesh] = [direct, mesh].map(|all| {
+            all.iter()
+                .map(|component| component.name.to_string())
+                .collect()
+        });
+        for component in components {
+            self.check_external_volumes(component, target, search)
+                .map_err(|error| error.note_missing(unreachable))?;
+            if !component.is_global
+                && component.spans_nodes()
+                && component.has_shared_writes()
+                && !target.bindings.contains_key(&component.name)
+                && is_affected(plan, component.name.as_str())
+            {
+                plan.warnings.push(format!(
+                    "{}: the per-node instance limit spreads replicas across nodes, but volume data is not shared between nodes, so replicas will see different data",
+                    component.name
+                ));
+            }
+        }
+        let mut volumes = BTreeMap::new();
+        for binding in target.bindings.values() {
+            for source in binding.volumes.iter().chain(&binding.paths) {
+                let volume = PlannedVolume {
+                    name: source.clone(),
+                    node: binding.name.clone(),
+                    node_id: binding.node.to_string(),
+                    new: !search
+                        .data
+                        .nodes
+                        .get(source)
+                        .is_some_and(|nodes| nodes.contains(&binding.node)),
+                    host_path: binding.paths.contains(source),
+                    ..PlannedVolume::default()
+                };
+                volumes.insert((source, binding.node), volume);
+            }
+        }
+        let base = json_hash(&(&plan.base, Vec::from_iter(volumes.keys())));
+        plan.base = format!("{base:016x}");
+        plan.volumes = volumes.into_values().collect();
+        if !unreachable.is_empty() && plan.volumes.iter().any(|volume| volume.new) {
+            let names = unreachable.join(", ");
+            plan.warnings.push(format!(
+                "cannot check for existing volume data on these unreachable nodes: {names}"
+            ));
+        }
+        if let Some(node) = default_node {
+            plan.base = format!("{}{BASE_SEPARATOR}{node}", plan.base);
+        }
+        Ok(())
+    }
+
+    /// Fails if memory is what keeps the `direct` services from running together: on the node that
+    /// was chosen for them, or else on any.
+    fn check_room(
+        &self,
+        project: &ProjectName,
+        direct: &[&Component],
+        chosen: Option<NodeId>,
+    ) -> Result<(), ApiError> {
+        let (placement, needs) = (self.view.placement(), combined_needs(direct));
+        let status = self.view.status();
+        let sizes = status.nodes.iter().filter(|(node, _)| {
+            chosen.is_none_or(|chosen| chosen == **node)
+                && !placement.violates_constraints(**node, &needs)
+        });
+        match sizes.map(|(_, info)| (info.memory, &info.name)).max() {
+            Some((memory, node)) if memory < needs.reserve => {
+                let (needed, memory) = (format_bytes(needs.reserve), format_bytes(memory));
+                let message = format!(
+                    "project {project} fits no node: its direct services run together and reserve {needed} of memory, but node {node} has {memory}"
+                );
+                Err(ApiError::invalid(message).hint(
+                    "lower `mem_reservation` (default 128m), or spread the project: a service with replicas or a `deploy.placement.constraints` entry of its own can run on another node",
+                ))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(crate) fn place(
+        &self,
+        DataSearch {
+            components, data, ..
+        }: &DataSearch,
+        preferred: Option<NodeId>,
+        direct_node: Option<NodeId>,
+    ) -> Result<ProjectPlacement, ApiError> {
+        let placement = self.view.placement();
+        let placed = self.node_bindings.with(|directory| {
+            directory.place_project(components, data, preferred, direct_node, &placement)
+        });
+        placed.map_err(|VolumeNodeConflict(nodes)| {
+            let names = Vec::from_iter(nodes.into_iter().map(|node| self.node_bindings.name(node)))
+                .join(" and ");
+            ApiError::invalid(format!(
+                "volumes that one service or the direct services of one project use must be on the same node, but are on different nodes: {names}"
+            ))
+            .hint("move the data to one node (see `maelctl volume move`), or use only one node's data by setting the constraint `node=NAME`")
+        })
+    }
+
+    /// Fails if an external volume is missing on a node that would run `component`.
+    fn check_external_volumes(
+        &self,
+        component: &Component,
+        target: &ProjectSnapshot,
+        DataSearch { data, live, .. }: &DataSearch,
+    ) -> Result<(), ApiError> {
+        let (placement, needs) = (self.view.placement(), needs(component));
+        for volume in component
+            .data_sources()
+            .filter(|source| target.external_volumes.contains(*source))
+        {
+            let mut nodes = live.clone();
+            nodes.retain(|node| placement.fits(*node, &needs) == Some(true));
+            let nodes = target
+                .bindings
+                .get(&component.name)
+                .map_or(nodes, |binding| [binding.node].into());
+            let place = match data
+                .nodes
+                .get(volume)
+                .map(|holders| nodes.difference(holders).next())
+            {
+                Some(None) => continue,
+                Some(Some(node)) => format!("node {}", self.node_bindings.name(*node)),
+                None => "any node".to_owned(),
+            };
+            let message = format!(
+                "component {}: external volume {volume} was not found on {place}",
+                component.name
+            );
+            let hint = format!(
+                "check the volume name, or run `docker volume create {volume}` on the node"
+            );
+            return Err(ApiError::invalid(message).hint(hint));
+        }
+        Ok(())
+    }
+}

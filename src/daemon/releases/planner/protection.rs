@@ -1,0 +1,171 @@
+//! Plans the snapshots and snapshot settings of a release, and reports its unprotected volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ReleasePlanner, json_hash, planned};
+use crate::admin::api::{ApiError, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
+use crate::base::id::NodeId;
+use crate::daemon::volumes::snapshots;
+use crate::deploy::release::SnapshotState;
+use crate::model::Component;
+use crate::model::snapshot::SnapshotPolicy;
+use crate::registry::rows::projects::ReleaseOwner;
+use crate::registry::rows::releases::ProjectSnapshot;
+use crate::runtime::VolumeState;
+
+impl ReleasePlanner<'_> {
+    /// Authorizes the changes to snapshot settings and adds them to the plan.
+    pub(crate) fn plan_policies(
+        &self,
+        plan: &mut ProjectPlan,
+        target: &mut ProjectSnapshot,
+        may_set_policy: impl Fn(&str, &SnapshotPolicy, &SnapshotPolicy) -> Result<(), ApiError>,
+    ) -> Result<(), ApiError> {
+        let mounted = BTreeSet::from_iter(
+            self.target_components(target)
+                .iter()
+                .flat_map(Component::writable_volumes),
+        );
+        for (volume, update) in std::mem::take(&mut target.policies) {
+            if !mounted.contains(&volume) {
+                plan.warnings.push(format!(
+                    "the snapshot settings of volume {volume:.80} are ignored, because no service of the project writes to it"
+                ));
+                continue;
+            }
+            let old = self.catalog.read().snapshot_policies.get(&volume);
+            let new = old.updated(&update).map_err(|(field, error)| {
+                ApiError::invalid(format!("volume {volume}: {field}: {error}"))
+            })?;
+            if new != old {
+                may_set_policy(&volume, &old, &new)?;
+                let effect = "changes the snapshot settings";
+                plan.changes.push(PlannedChange {
+                    fields: changed_fields(&old, &new),
+                    ..planned(PlannedAction::Change, "volume", &volume, effect)
+                });
+            }
+            target.policies.insert(volume, update);
+        }
+        Ok(())
+    }
+
+    /// Adds the protection of each volume to the plan, and returns the snapshots to take.
+    pub(crate) fn plan_snapshots(
+        &self,
+        owner: &ReleaseOwner,
+        plan: &mut ProjectPlan,
+        target: &mut ProjectSnapshot,
+        no_snapshot: bool,
+    ) -> BTreeMap<String, SnapshotState> {
+        let at_risk = self.existing_volumes_at_risk(owner, target);
+        for (volume, node) in &at_risk {
+            let node_id = node.to_string();
+            if !plan
+                .volumes
+                .iter()
+                .any(|planned| planned.name == *volume && planned.node_id == node_id)
+            {
+                plan.volumes.push(PlannedVolume {
+                    name: volume.clone(),
+                    node: self.node_bindings.name(*node),
+                    node_id,
+                    ..PlannedVolume::default()
+                });
+            }
+        }
+        let components = self.target_components(target);
+        let spread = components
+            .iter()
+            .filter(|component| component.spans_nodes());
+        for volume in BTreeSet::from_iter(spread.flat_map(Component::writable_volumes)) {
+            if plan.volumes.iter().all(|planned| planned.name != volume) {
+                plan.warnings.push(format!(
+                    "volume {volume} is unprotected: it has a separate copy on each node, and snapshots do not cover such volumes"
+                ));
+            }
+        }
+        let wanted = self.catalog.read().volumes_at_risk(owner, target);
+        for volume in &mut plan.volumes {
+            let Some(node) = volume.node_id.parse().ok().filter(|_| !volume.host_path) else {
+                volume.unprotected = Some("snapshots do not cover bind mounts".to_owned());
+                continue;
+            };
+            if components
+                .iter()
+                .any(|component| component.volume_driver(&volume.name).is_some())
+            {
+                volume.unprotected =
+                    Some("snapshots do not cover volumes with a custom driver".to_owned());
+                continue;
+            }
+            let old = self.catalog.read().snapshot_policies.get(&volume.name);
+            let update = target.policies.get(&volume.name);
+            let new = update.and_then(|update| old.updated(update).ok());
+            let new = new.unwrap_or_else(|| old.clone());
+            volume.unprotected = self.impossible(&new, node);
+            // A failure under other settings may not happen again.
+            let failure = snapshots::failure(&self.catalog.read(), &volume.name)
+                .filter(|_| new == old && volume.unprotected.is_none());
+            let is_wanted =
+                !no_snapshot && volume.unprotected.is_none() && wanted.contains(&volume.name);
+            volume.snapshot = is_wanted && at_risk.get(&volume.name) == Some(&node);
+            if is_wanted && !volume.snapshot && !volume.new {
+                volume.unprotected =
+                    Some("snapshots begin after the volume is first mounted".to_owned());
+            } else if let Some(cause) = failure {
+                volume.unprotected = Some(format!("the last snapshot failed: {cause}"));
+                target
+                    .optional_snapshots
+                    .extend(volume.snapshot.then(|| volume.name.clone()));
+            }
+        }
+        // A snapshot is optional only if the confirmed plan said so.
+        let optional = json_hash(&target.optional_snapshots) >> 32;
+        plan.base.insert_str(0, &format!("{optional:08x}"));
+        let planned = plan.volumes.iter().filter(|volume| volume.snapshot);
+        planned
+            .map(|volume| (volume.name.clone(), SnapshotState::Pending))
+            .collect()
+    }
+
+    pub(super) fn existing_volumes_at_risk(
+        &self,
+        owner: &ReleaseOwner,
+        target: &ProjectSnapshot,
+    ) -> BTreeMap<String, NodeId> {
+        let definitions = self.catalog.read();
+        let at_risk = definitions.volumes_at_risk(owner, target);
+        if at_risk.is_empty() {
+            return BTreeMap::new();
+        }
+        let mut owners = snapshots::owners(&definitions);
+        owners.retain(|volume, node| {
+            at_risk.contains(volume)
+                && !definitions.has_volume_driver(volume)
+                && definitions.volume_claims.expected(*node, volume) != VolumeState::Absent
+        });
+        owners
+    }
+
+    /// The reason why no snapshot can be attempted, if there is one.
+    pub(super) fn impossible(&self, policy: &SnapshotPolicy, node: NodeId) -> Option<String> {
+        if policy.every.is_none() {
+            return Some("snapshots are disabled".to_owned());
+        }
+        let support = snapshots::unsupported(self.view, node)?;
+        Some(format!("{support} on the volume's node"))
+    }
+}
+
+fn changed_fields(old: &SnapshotPolicy, new: &SnapshotPolicy) -> Vec<String> {
+    let (from, to) = (new.diff(old), old.diff(new));
+    [
+        ("every", from.every, to.every),
+        ("keep", from.keep, to.keep),
+        ("max_freeze", from.max_freeze, to.max_freeze),
+    ]
+    .into_iter()
+    .filter_map(|(field, from, to)| Some(format!("{field}: {} -> {}", from?, to?)))
+    .collect()
+}

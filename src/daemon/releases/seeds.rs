@@ -1,0 +1,185 @@
+//! Finds the conflicts between a release's local files and its volumes, before anything changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use crate::admin::api::{ApiError, ErrorCode, ProjectPlan};
+use crate::daemon::context::Context;
+use crate::daemon::volumes::seeds::{MergePreview, PreviewMerge};
+use crate::model::component::VolumeKind;
+use crate::model::seed::{Obstacle, OnConflict, Resolution};
+use crate::registry::rows::releases::ProjectSnapshot;
+
+/// The seeded volumes whose place another local mount takes, as after renaming a directory. Docker
+/// would still show their files.
+fn replaced_volumes(context: &Context, target: &ProjectSnapshot) -> Vec<PreviewMerge> {
+    let (definitions, mut replaced) = (context.catalog.read(), BTreeMap::new());
+    for (name, wanted) in &target.components {
+        let (Some(old), Ok(new)) = (
+            definitions.component(name),
+            definitions.wanted(name, wanted),
+        ) else {
+            continue;
+        };
+        for mount in &old.value.volumes {
+            let mut local = new
+                .volumes
+                .iter()
+                .filter(|volume| volume.seed.is_some() || volume.kind == VolumeKind::Files);
+            if let Some(seed) = mount.seed
+                && !target.seeds.contains_key(&mount.source)
+                && local.any(|volume| Path::new(&mount.target).starts_with(&volume.target))
+            {
+                let request = PreviewMerge {
+                    volume: mount.source.clone(),
+                    index: seed.index,
+                    target: mount.target.clone(),
+                    is_file: mount.is_single_file(),
+                    is_rollback: false,
+                    is_replaced: true,
+                };
+                replaced.insert(mount.source.clone(), request);
+            }
+        }
+    }
+    replaced.into_values().collect()
+}
+
+/// Fails unless `answer` resolves all conflicts, and records it in `target`.
+pub(crate) async fn resolve_seeds(
+    context: &Context,
+    plan: &mut ProjectPlan,
+    target: &mut ProjectSnapshot,
+    answer: Option<OnConflict>,
+    is_rollback: bool,
+) -> Result<(), ApiError> {
+    let answer = answer.or_else(|| is_rollback.then_some(OnConflict::Keep));
+    let mounts = BTreeMap::from_iter(target.mounts().map(|mount| (mount.source.clone(), mount)));
+    let (mut problems, mut hints) = (Vec::new(), BTreeSet::new());
+    for (volume, seed) in &target.seeds {
+        let current = context
+            .catalog
+            .read()
+            .seed(volume)
+            .map(|desired| desired.seed.index);
+        let Some(mount) = mounts.get(volume).filter(|_| current != Some(seed.index)) else {
+            continue;
+        };
+        let request = PreviewMerge {
+            volume: volume.clone(),
+            index: seed.index,
+            target: mount.target.clone(),
+            is_file: mount.is_single_file(),
+            is_rollback,
+            is_replaced: false,
+        };
+        let planned = plan
+            .volumes
+            .iter()
+            .filter(|planned| planned.name == *volume);
+        let mut nodes =
+            BTreeSet::from_iter(planned.filter_map(|planned| planned.node_id.parse().ok()));
+        if nodes.is_empty() {
+            nodes = context.cluster.live_nodes();
+        }
+        for node in nodes {
+            let preview = context.cluster.call(node, &request).await.map_err(|error| {
+                let message = format!("nothing was changed: cannot compare volume {volume} with the local files: {error}");
+                ApiError::new(ErrorCode::Unavailable, message)
+            })?;
+            let Some(MergePreview {
+                conflicts,
+                retained,
+                deleted,
+                obstacle,
+                fingerprint,
+            }) = preview
+            else {
+                continue;
+            };
+            if !deleted.is_empty() && !is_rollback {
+                plan.warnings.push(format!("volume {volume}: deleting files that were deleted locally (a rollback restores them): {deleted}"));
+            }
+            if !retained.is_empty() {
+                plan.warnings.push(format!("volume {volume}: keeping files that are not in the mount's local source directory, because they may be application data: {retained}"));
+            }
+            let resolution = Resolution {
+                answer,
+                fingerprint,
+            };
+            if conflicts.is_empty() {
+                target
+                    .resolutions
+                    .entry(volume.clone())
+                    .or_insert(resolution);
+                continue;
+            }
+            target.resolutions.insert(volume.clone(), resolution);
+            let (cause, hint) = explain(obstacle);
+            let problem = format!("volume {volume}: {cause}: {conflicts}");
+            let outcome = match (answer, obstacle) {
+                (Some(OnConflict::Overwrite), None) => {
+                    "applying the local changes and deletions to these files"
+                }
+                (Some(OnConflict::Keep), None) => "keeping the volume's version of these files",
+                (
+                    Some(OnConflict::Keep),
+                    Some(Obstacle::BinaryFiles | Obstacle::Directory | Obstacle::NoAccess),
+                ) => "skipping all local changes for this volume",
+                _ => {
+                    problems.push(problem);
+                    hints.insert(hint);
+                    continue;
+                }
+            };
+            plan.warnings.push(format!("{problem}; {outcome}"));
+        }
+    }
+    if !is_rollback && answer != Some(OnConflict::Overwrite) {
+        for request in replaced_volumes(context, target) {
+            let previews = context.cluster.gather_all(&request).await.responses;
+            if let Some(found) = previews
+                .into_values()
+                .flatten()
+                .find(|preview| !preview.conflicts.is_empty())
+            {
+                problems.push(format!(
+                    "unmounting volume {} would hide files that a container has written: {}",
+                    request.volume, found.conflicts
+                ));
+                hints.insert("if the container still needs these files, copy them to the new mount's local source directory with `maelctl cp`. To continue, add `--on-conflict overwrite`; the old volume is unmounted but not deleted");
+            }
+        }
+    }
+    if problems.is_empty() {
+        return Ok(());
+    }
+    let message = format!("nothing was changed: {}", problems.join("; "));
+    Err(ApiError::new(ErrorCode::Conflict, message).hint(Vec::from_iter(hints).join("; ")))
+}
+
+/// Returns the cause of a conflict and its remedy.
+fn explain(obstacle: Option<Obstacle>) -> (&'static str, &'static str) {
+    match obstacle {
+        None => (
+            "files have changed both locally and in the volume, or binary files exist only in the volume",
+            "add `--on-conflict keep` to keep the volume's version, or `--on-conflict overwrite` to apply the local changes and deletions",
+        ),
+        Some(Obstacle::BinaryFiles) => (
+            "binary files have changed both locally and in the volume; merging could corrupt a database",
+            "add the database files to `.maelignore`, or use `--on-conflict keep` to leave the volume unchanged. To replace the files, use `maelctl cp`",
+        ),
+        Some(Obstacle::HiddenFiles) => (
+            "a new nested mount would hide files that a container has written",
+            "copy those files to the new mount's source with `maelctl cp`, then delete the originals with `maelctl exec`",
+        ),
+        Some(Obstacle::Directory) => (
+            "a local file would replace a directory that contains files written by a container",
+            "rename the directory in the container with `maelctl exec`",
+        ),
+        Some(Obstacle::NoAccess) => (
+            "maelstromd must run as root on the Docker host to update a writable mount",
+            "add `:ro` to the mount, or run maelstromd as root. To skip updating a mounted directory, use `--on-conflict keep`",
+        ),
+    }
+}

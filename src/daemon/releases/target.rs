@@ -1,0 +1,277 @@
+//! Builds the target state of a release: from a project spec, which it validates while pinning images
+//! and encrypting secrets, or from the release that a rollback restores.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::str::FromStr;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures_util::future::try_join_all;
+
+use crate::admin::api::{ApiError, ComponentSpec, ErrorCode, ProjectSpec};
+use crate::base::id::{ComponentName, ProjectName, SourceName};
+use crate::base::time::Wall;
+use crate::daemon::context::Context;
+use crate::deploy::release::{Project, Release, find_cycle};
+use crate::model::cfg::CfgKey;
+use crate::model::component::{Kind, RESTART_LABEL};
+use crate::model::{Component, Source};
+use crate::registry::catalog::Catalog;
+use crate::registry::image_digest::{UnresolvedDigest, pin};
+use crate::registry::rows::releases::{
+    DesiredComponent, ProjectSnapshot, SettingRow, SnapshotKind,
+};
+use crate::registry::rows::settings::{Setting, SettingRows};
+use crate::registry::rows::{Definitions, Rows as _};
+use crate::registry::workers;
+
+/// Maximum components per project. The largest of 98 real-world compose files has 57 services.
+const COMPONENTS_MAX: usize = 200;
+
+fn parsed<T: FromStr<Err: Display>>(what: &str, text: &str) -> Result<T, ApiError> {
+    let invalid = |error| ApiError::invalid(format!("{what}: {text:.80} {error}"));
+    text.parse().map_err(invalid)
+}
+
+/// Validates a spec. Also returns the images not found in any registry, and adds a warning for each
+/// whose registry could not be asked.
+///
+/// The caller authorizes each component: `may_run` an existing one before its image is resolved, and
+/// `complete` the parsed definition.
+pub(crate) async fn check_spec(
+    context: &Context,
+    project: &ProjectName,
+    spec: ProjectSpec,
+    warnings: &mut Vec<String>,
+    may_run: &impl Fn(&ComponentName) -> Result<(), ApiError>,
+    complete: &impl Fn(&mut Component) -> Result<(), ApiError>,
+) -> Result<(ProjectSnapshot, Vec<String>), ApiError> {
+    if !(1..=COMPONENTS_MAX).contains(&spec.components.len()) {
+        let count = spec.components.len();
+        return Err(ApiError::invalid(format!(
+            "project {project} has {count} components; a project must have 1 to {COMPONENTS_MAX}"
+        )));
+    }
+    let checked = spec.components.into_iter().map(async |(name, spec)| {
+        let name: ComponentName = parsed("components", &name)?;
+        let checked = check_component(context, &name, spec, may_run, complete).await?;
+        Ok::<_, ApiError>((checked, name))
+    });
+    let (mut content, mut unresolved) = (ProjectSnapshot::default(), BTreeSet::new());
+    for ((wanted, unpinned), name) in try_join_all(checked).await? {
+        match unpinned {
+            Some(unpinned) if unpinned.is_kept => warnings.push(unpinned.note),
+            Some(_) => unresolved.extend(wanted.doc["image"].as_str().map(str::to_owned)),
+            None => {}
+        }
+        content.components.insert(name, wanted);
+    }
+    let after = content.components.iter();
+    let after =
+        BTreeMap::from_iter(after.map(|(name, wanted)| (name.clone(), wanted.after.clone())));
+    if let Some(other) = after
+        .values()
+        .flatten()
+        .find(|name| !after.contains_key(*name))
+    {
+        return Err(ApiError::invalid(format!(
+            "`after` refers to {other}, which is not a component of the project"
+        )));
+    }
+    if let Some(names) = find_cycle(&after) {
+        let names = Vec::from_iter(names.iter().map(ComponentName::as_str)).join(", ");
+        return Err(ApiError::invalid(format!(
+            "`after` forms a dependency cycle between {names}"
+        )));
+    }
+    for (name, doc) in spec.sources {
+        let name: SourceName = parsed("sources", &name)?;
+        let source = Source::parse(&name, &doc);
+        let source =
+            source.map_err(|invalid| ApiError::fields(&format!("source {name}"), invalid))?;
+        let wanted = content.components.get(&source.component);
+        if wanted.is_none_or(|wanted| wanted.doc.get("kind").is_some_and(|kind| kind == "worker")) {
+            return Err(ApiError::invalid(format!(
+                "event source {name}: invalid target: {} must be a service, job or function in this project",
+                source.component
+            )));
+        }
+        content.sources.insert(name, source.to_doc());
+    }
+    content.seeds = content
+        .mounts()
+        .filter_map(|mount| Some((mount.source, mount.seed?)))
+        .collect();
+    content.host = spec.host;
+    content.inputs = spec.inputs;
+    content.notes = spec.notes;
+    content.policies = spec.snapshot_policies;
+    content.external_volumes = spec.external_volumes;
+    Ok((content, Vec::from_iter(unresolved)))
+}
+
+/// Validates one component. Also returns why no registry resolved its image.
+async fn check_component(
+    context: &Context,
+    name: &ComponentName,
+    spec: ComponentSpec,
+    may_run: &impl Fn(&ComponentName) -> Result<(), ApiError>,
+    complete: &impl Fn(&mut Component) -> Result<(), ApiError>,
+) -> Result<(DesiredComponent, Option<UnresolvedDigest>), ApiError> {
+    // Authorize before the stored password is sent to an image registry.
+    if context.catalog.read().component(name).is_some() {
+        may_run(name)?;
+    }
+    let mut doc = spec.definition;
+    if let Some(before) = context.catalog.read().component(name) {
+        before.value.unmask(&mut doc);
+    }
+    let (doc, unpinned) = pin(&context.runtime, &context.catalog, name, doc).await;
+    let mut component = Component::parse(name, &doc)
+        .map_err(|invalid| ApiError::fields(&format!("component {name}"), invalid))?;
+    // Dropping the label would replace the instances and run their migrations again.
+    if let Some(before) = context.catalog.read().component(name)
+        && let Some(time) = before.value.labels.get(RESTART_LABEL)
+        && Wall::parse(time).is_some()
+    {
+        component
+            .labels
+            .insert(RESTART_LABEL.to_owned(), time.clone());
+    }
+    complete(&mut component)?;
+    if spec.runs && component.kind != Kind::Job {
+        return Err(ApiError::invalid(format!(
+            "the `runs` field is set, but component {name} is not a job"
+        )));
+    }
+    let mut canonical = component.to_doc();
+    if workers::has_explicit_kind(&doc) {
+        canonical["kind"] = serde_json::json!(component.kind);
+    }
+    let mut wanted = DesiredComponent {
+        service: spec.service,
+        doc: canonical,
+        after: spec
+            .after
+            .iter()
+            .map(|name| parsed("after", name))
+            .collect::<Result<_, _>>()?,
+        runs: spec.runs,
+        settings: BTreeMap::new(),
+    };
+    for (setting, value) in spec.secrets {
+        let key = CfgKey {
+            component: Some(name.clone()),
+            name: parsed("secrets", &setting)?,
+        };
+        wanted
+            .settings
+            .insert(setting, secret_row(&context.catalog, &key, value)?);
+    }
+    Ok((wanted, unpinned))
+}
+
+/// Builds a secret's row. Reuses the current row if the value is unchanged, to avoid replacing
+/// instances.
+fn secret_row(
+    catalog: &Catalog,
+    key: &CfgKey,
+    value: Option<String>,
+) -> Result<SettingRow, ApiError> {
+    let current = catalog
+        .read()
+        .settings
+        .get(key)
+        .and_then(Setting::row)
+        .cloned();
+    let Some(value) = value else {
+        let missing = || {
+            let hint = format!(
+                "set the secret with `maelctl cfg put {} --secret --file -`",
+                key.flags()
+            );
+            ApiError::invalid(format!(
+                "{key} has no value: the project does not provide one, and none is stored in the cluster"
+            ))
+            .hint(hint)
+        };
+        return current.as_ref().map(SettingRow::from).ok_or_else(missing);
+    };
+    let value = BASE64_STANDARD.decode(value);
+    let value =
+        value.map_err(|_| ApiError::invalid(format!("secrets: {key} is not valid base64")))?;
+    let place = SettingRows::key(&key.row_name())?;
+    let is_same = |row: &_| catalog.cluster_key.decrypt(&place, row).as_ref() == Ok(&value);
+    match current.filter(is_same) {
+        Some(row) => Ok((&row).into()),
+        None => Ok((&catalog.setting_row(key, &value, true)?.0).into()),
+    }
+}
+
+/// Replaces the secrets in the target of a rollback with their current values, because an old one
+/// may have leaked or been revoked. Returns the names of those that differed.
+pub(crate) fn keep_current_secrets(
+    definitions: &Definitions,
+    target: &mut ProjectSnapshot,
+) -> BTreeSet<String> {
+    let mut kept = BTreeSet::new();
+    for (component, wanted) in &mut target.components {
+        for (name, row) in &mut wanted.settings {
+            let Some(key) = CfgKey::from_row_name(&format!("{component}/{name}")) else {
+                continue;
+            };
+            let secret = definitions
+                .settings
+                .get(&key)
+                .filter(|setting| setting.is_secret());
+            let current = secret.and_then(Setting::row).map(SettingRow::from);
+            if let Some(current) = current.filter(|current| current != row) {
+                *row = current;
+                kept.insert(name.clone());
+            }
+        }
+    }
+    kept
+}
+
+/// The number of the release that an undo restores, and its state.
+pub(crate) fn undo_target(
+    definitions: &Definitions,
+    name: &ProjectName,
+    project: &Project,
+    to: Option<u32>,
+) -> Result<(u32, ProjectSnapshot), ApiError> {
+    let content = |release: &Release, side| {
+        definitions
+            .releases
+            .get(name, release.id, side)
+            .map(|content| ProjectSnapshot::clone(content))
+    };
+    let Some(number) = to else {
+        let found = project.origin().and_then(|origin| {
+            let mut before = content(origin, SnapshotKind::Before)?;
+            let parent = project
+                .releases()
+                .find(|release| Some(release.number) == origin.parent);
+            let parent = parent.and_then(|release| content(release, SnapshotKind::Target));
+            before.seeds = parent.map(|parent| parent.seeds).unwrap_or_default();
+            Some((origin.parent?, before))
+        });
+        return found.ok_or_else(|| {
+            let message = format!("project {name} has no earlier release to roll back to");
+            let hint = format!("deploy a corrected Compose file, or remove the project with `maelctl project rm {name}`");
+            ApiError::new(ErrorCode::NotFound, message).hint(hint)
+        });
+    };
+    let release = project.succeeded().find(|release| release.number == number);
+    let found = release.and_then(|release| {
+        content(release, SnapshotKind::Target).zip(content(release, SnapshotKind::Before))
+    });
+    let (target, before) = found.ok_or_else(|| {
+        let message =
+            format!("release {number} of project {name} was not found or did not succeed");
+        let hint = format!("`maelctl project show {name}` lists its releases");
+        ApiError::new(ErrorCode::NotFound, message).hint(hint)
+    })?;
+    Ok((number, target.applied_to(before)))
+}

@@ -1,0 +1,111 @@
+//! Explains what a release is waiting for. Uses only replicated state, so every node can respond.
+
+use crate::base::id::{ComponentName, ProjectName};
+use crate::deploy::release::{Project, Stage};
+use crate::deploy::{Revision, progress};
+use crate::model::Component;
+use crate::model::component::Kind;
+use crate::model::instance::InstanceState;
+use crate::node::ClusterView;
+use crate::node::status::StatusView;
+use crate::placement::scheduler::needs;
+use crate::registry::catalog::Catalog;
+use crate::registry::rows::releases::SnapshotKind;
+use crate::registry::rows::revisions;
+
+/// Returns the reason the release is waiting, for each component that has one. Includes unchanged
+/// components, because a migration job hangs if no node can run its database.
+pub(crate) fn reasons(
+    catalog: &Catalog,
+    view: &ClusterView,
+    name: &ProjectName,
+    project: &Project,
+) -> Vec<String> {
+    let release = &project.release;
+    if release.stage != Stage::Rolling {
+        return Vec::new();
+    }
+    let target = catalog
+        .read()
+        .releases
+        .get(name, release.id, SnapshotKind::Target)
+        .cloned();
+    let Some(target) = target else {
+        return vec!["the release's definitions have not replicated to this node yet".to_owned()];
+    };
+    if let Some((volume, _)) = release.next_snapshot() {
+        return vec![format!("the snapshot of volume {volume} has not finished")];
+    }
+    let needs_lock = !target.jobs.is_empty() || !release.snapshots.is_empty();
+    if needs_lock && !release.is_locked {
+        return vec!["not all nodes have acknowledged the deploy lock".to_owned()];
+    }
+    let names = target.components.keys().chain(target.external_jobs());
+    names
+        .filter_map(|name| {
+            let entry = catalog.read().component(name).cloned()?;
+            let is_due = target.jobs.contains(name) && !release.ran.contains(name);
+            if entry.value.overrides.is_stopped || (entry.value.kind == Kind::Job && !is_due) {
+                return None;
+            }
+            let revision = revisions::current_revision(&catalog.read(), name)?;
+            Some(format!(
+                "{name}: {}",
+                reason(view, &entry.value, &revision)?
+            ))
+        })
+        .collect()
+}
+
+/// Describes the problem of a starting component. An instance that is only slow also has one: the
+/// reason why it is not ready yet.
+pub(crate) fn start_problem(status: &StatusView, name: &ComponentName, problem: &str) -> String {
+    if status.start_failures(name).any(|failure| failure.count > 0) {
+        format!("failing to start: {problem}")
+    } else {
+        format!("not ready yet: {problem}")
+    }
+}
+
+fn reason(view: &ClusterView, component: &Component, revision: &Revision) -> Option<String> {
+    let (name, placement, needs) = (&component.name, view.placement(), needs(component));
+    let status = view.status();
+    let (_, nodes) = progress(
+        revision,
+        Some(0),
+        status.instance_reports(name),
+        status.start_failures(name),
+    );
+    let ready: u32 = nodes.values().map(|node| node.ready).sum();
+    let has = |state| {
+        status
+            .instance_reports(name)
+            .any(|report| report.state == state)
+    };
+    let mut loads = status.loads.get(name).into_iter().flatten();
+    Some(if ready == 0 && !placement.fits_anywhere(&needs) {
+        format!(
+            "no node can run the component: {}",
+            placement.explain_no_fit(&needs)
+        )
+    } else if let Some(problem) = nodes.values().find_map(|node| node.problem.as_ref()) {
+        start_problem(&status, name, problem)
+    } else if has(InstanceState::Pulling) {
+        "the image is being pulled".to_owned()
+    } else if has(InstanceState::Starting) {
+        "an instance has started and is not ready yet".to_owned()
+    } else if let Some((node, what)) =
+        loads.find_map(|(node, load)| Some((*node, load.waits_for.as_ref()?)))
+    {
+        format!("node {} is waiting for {what}", status.node_name(node))
+    } else if component.kind == Kind::Job && ready > 0 {
+        format!("the job is running; view the output with `maelctl logs {name}`")
+    } else if ready < component.remaining_min() {
+        format!(
+            "{ready} of {} instances are ready",
+            component.remaining_min()
+        )
+    } else {
+        return None;
+    })
+}

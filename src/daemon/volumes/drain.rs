@@ -1,0 +1,145 @@
+//! Finds what is bound to a draining node, and proposes destinations for its volumes. The client
+//! starts the moves.
+
+use std::collections::BTreeSet;
+
+use crate::admin::api::ProposedMove;
+use crate::base::id::NodeId;
+use crate::daemon::context::Context;
+use crate::model::node_mode::NodeMode;
+use crate::node::binding::combined_needs;
+use crate::placement::scheduler::needs;
+use crate::registry::rows::Definitions;
+use crate::registry::rows::node_bindings::VolumeGroup;
+
+#[derive(Debug, thiserror::Error)]
+enum NoDestination {
+    #[error("a component is pinned to the node because it mounts host path {0}")]
+    HostPath(String),
+    #[error(
+        "every eligible node already has a conflicting copy of one of the volumes to move; see `maelctl volume ls`"
+    )]
+    Copies,
+    #[error("no other schedulable node can run all of the components that use the volumes")]
+    NoFit,
+}
+
+/// Returns the names of the components that can run only on `node`.
+pub(crate) fn bound_components(context: &Context, node: NodeId) -> Vec<String> {
+    let (placement, definitions) = (context.view.placement(), context.catalog.read());
+    let components = definitions.components().map(|entry| &entry.value);
+    let bound = components.filter(|component| {
+        placement.is_bound(node, &needs(component))
+            && !definitions.leaves_with_project(component, node, &placement)
+    });
+    bound.map(|component| component.name.to_string()).collect()
+}
+
+/// Proposes one move per project, and per volume group outside of projects.
+pub(crate) fn propose_moves(context: &Context, from: NodeId) -> Vec<ProposedMove> {
+    // Claims list the volumes that hold data. A binding may list some that were never created.
+    let mut remaining = BTreeSet::from_iter(context.catalog.read().volume_claims.on(from));
+    let mut moves = Vec::new();
+    while let Some(first) = remaining.pop_first() {
+        let (group, related) = project_group(&context.catalog.read(), first.clone(), from);
+        let others = remaining.extract_if(.., |volume| group.volumes.contains(volume));
+        let volumes = Vec::from_iter([first].into_iter().chain(others));
+        // The per-node volumes of global components have no binding, and stay.
+        if group.nodes().contains(&from) {
+            let to = destination(context, &group, &related, from);
+            moves.push(ProposedMove {
+                volumes,
+                problem: to.as_ref().err().map(ToString::to_string),
+                to: to.ok(),
+            });
+        }
+    }
+    moves
+}
+
+/// Extends a volume's group by the other volumes of its projects on `node`. Also returns all nodes
+/// on which those projects have volumes.
+fn project_group(
+    definitions: &Definitions,
+    volume: String,
+    node: NodeId,
+) -> (VolumeGroup, BTreeSet<NodeId>) {
+    let (mut group, mut related) = (definitions.moving_group([volume]), BTreeSet::new());
+    while group.nodes().contains(&node) {
+        let projects = definitions
+            .projects
+            .values()
+            .map(|project| &project.members.components);
+        let members = projects.filter(|members| {
+            members
+                .iter()
+                .any(|name| group.components.contains_key(name))
+        });
+        let mut volumes = group.volumes.clone();
+        for entry in members
+            .flatten()
+            .filter_map(|name| definitions.component(name))
+        {
+            let Some(binding) = &entry.value.home else {
+                continue;
+            };
+            for volume in entry.value.named_volumes() {
+                related.insert(binding.node);
+                volumes.extend((binding.node == node).then(|| volume.source.clone()));
+            }
+        }
+        if volumes == group.volumes {
+            break;
+        }
+        group = definitions.moving_group(volumes);
+    }
+    (group, related)
+}
+
+/// Chooses a node for a group, preferring the `related` nodes, so that repeating an interrupted
+/// drain reunites a project. A node with stale copies is the last resort, because they have
+/// to be saved first.
+fn destination(
+    context: &Context,
+    group: &VolumeGroup,
+    related: &BTreeSet<NodeId>,
+    from: NodeId,
+) -> Result<String, NoDestination> {
+    if let Some(path) = group.host_paths().pop_first() {
+        return Err(NoDestination::HostPath(path));
+    }
+    let key = group
+        .node_bindings
+        .keys()
+        .next()
+        .ok_or(NoDestination::NoFit)?;
+    let needs = combined_needs(&Vec::from_iter(
+        group.components.values().map(|component| &**component),
+    ));
+    let placement = context.view.placement();
+    let choose =
+        |avoid: &[NodeId]| placement.first(key, &needs, avoid, |node| related.contains(&node));
+    // Read the modes from the cluster state, because node status lags behind a drain request.
+    let mut avoid = Vec::from_iter(context.cluster.live_nodes());
+    avoid.retain(|node| *node == from || context.catalog.node_mode(*node) != NodeMode::Active);
+    choose(&avoid).ok_or(NoDestination::NoFit)?;
+    let mut with_copy = avoid.clone();
+    let status = context.view.status();
+    for (node, info) in &status.nodes {
+        for volume in info.volumes.intersection(&group.volumes) {
+            with_copy.push(*node);
+            let last = context.catalog.read().volume_moves.get(volume).cloned();
+            if !last.is_some_and(|last| last.stale.contains(node)) {
+                avoid.push(*node);
+            }
+        }
+    }
+    let node = choose(&with_copy).or_else(|| choose(&avoid));
+    let node = node.ok_or(NoDestination::Copies)?;
+    context.node_bindings().with(|directory| {
+        let name = directory
+            .name(node)
+            .filter(|name| directory.named(name).len() == 1);
+        Ok(name.unwrap_or_else(|| node.to_string()))
+    })
+}

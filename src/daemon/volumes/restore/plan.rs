@@ -1,0 +1,654 @@
+//! Plans a restore: selects the volumes, a snapshot for each, and their target nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Nodes;
+use super::takeover::{self, TakeoverError};
+use crate::admin::api::{
+    ApiError, ErrorCode, RestorePlan, RestoreSelector, RestoreStep, RestoredVolume, VolumeContent,
+    VolumeView, rfc3339,
+};
+use crate::base::id::NodeId;
+use crate::base::time::Wall;
+use crate::daemon::cluster::rpc::RpcResult;
+use crate::daemon::context::Context;
+use crate::daemon::volumes::fencing::FindForeignVolume;
+use crate::daemon::volumes::rpc::ListVolumes;
+use crate::daemon::volumes::{conflict, snapshots};
+use crate::model::component::Kind;
+use crate::model::snapshot::{Location, Replica, Snapshot, Trigger};
+use crate::registry::rows::{Definitions, volume_restores};
+
+#[cfg(test)]
+mod tests;
+
+/// Number of rejected nodes that an error message lists.
+const REJECTIONS_SHOWN: usize = 5;
+
+type Volumes = BTreeSet<String>;
+
+/// A call of [`FindForeignVolume`].
+type Probe = (NodeId, Volumes);
+
+/// What the nodes have told about their container engines.
+#[derive(Debug, Default)]
+struct Survey {
+    /// The live nodes with a working runtime.
+    available: BTreeSet<NodeId>,
+    /// The volumes of the available nodes that responded.
+    volumes: BTreeMap<NodeId, Vec<VolumeView>>,
+    /// The names of the other available nodes.
+    unresponsive: Vec<String>,
+    probes: BTreeMap<Probe, RpcResult<FindForeignVolume>>,
+}
+
+/// Queries the nodes and plans a restore. `target` is the ID of the selector's `node`.
+pub(crate) async fn survey_and_plan(
+    context: &Context,
+    selector: &RestoreSelector,
+    target: Option<NodeId>,
+) -> Result<RestorePlan, ApiError> {
+    let cluster = &context.cluster;
+    let mut available = cluster.live_nodes();
+    available.retain(|node| {
+        let status = context.view.status();
+        let info = status.nodes.get(node);
+        info.is_none_or(|info| !info.is_runtime_lost)
+    });
+    let listed = cluster.gather(available.clone(), &ListVolumes).await;
+    let mut survey = Survey {
+        unresponsive: cluster.names(&(&listed.missing & &available)),
+        available,
+        volumes: listed.responses,
+        probes: BTreeMap::new(),
+    };
+    'plan: loop {
+        let nodes = Nodes::of(context);
+        let (result, assumed) = plan(&context.catalog.read(), &nodes, &survey, selector, target);
+        for (node, volumes) in assumed {
+            let request = FindForeignVolume(volumes);
+            let response = cluster.call(node, &request).await;
+            let has_passed = response == Ok(None);
+            survey.probes.insert((node, request.0), response);
+            if !has_passed {
+                continue 'plan;
+            }
+        }
+        return result;
+    }
+}
+
+/// Plans a restore. Which probes it needs depends on the nodes that it chooses, so it assumes that
+/// those missing from `survey` pass, and returns them. The result is valid only if they do.
+fn plan(
+    definitions: &Definitions,
+    nodes: &Nodes,
+    survey: &Survey,
+    selector: &RestoreSelector,
+    target: Option<NodeId>,
+) -> (Result<RestorePlan, ApiError>, Vec<Probe>) {
+    let warnings = survey.unresponsive.iter().map(|node| {
+        format!("cannot check node {node} for missing volumes: the node did not respond")
+    });
+    let mut owners = snapshots::owners(definitions);
+    for volume in selector.volumes.iter().chain(&selector.clone_as) {
+        if let Some(node) = volume_restores::owners(definitions, volume).pop_first() {
+            owners.entry(volume.clone()).or_insert(node);
+        }
+    }
+    let mut lost = Volumes::new();
+    for (volume, node) in &owners {
+        let mut local = survey.volumes.get(node).into_iter().flatten();
+        if !survey.available.contains(node)
+            || local.any(|copy| copy.name == *volume && copy.missing)
+        {
+            lost.insert(volume.clone());
+        }
+    }
+    let projects = definitions.projects.iter().map(|(name, project)| {
+        let members = project.members.components.iter();
+        let mounts = members
+            .filter_map(|name| definitions.component(name))
+            .flat_map(|entry| entry.value.named_volumes());
+        (
+            name.to_string(),
+            mounts.map(|mount| mount.source.clone()).collect(),
+        )
+    });
+    let mut planner = Planner {
+        definitions,
+        nodes,
+        survey,
+        selector,
+        target,
+        owners,
+        lost,
+        projects: projects.collect(),
+        steps: BTreeMap::new(),
+        warnings: warnings.collect(),
+        assumed: Vec::new(),
+    };
+    let result = planner.add_selected().map(|skipped| RestorePlan {
+        steps: planner.steps.into_values().collect(),
+        skipped,
+        warnings: planner.warnings,
+    });
+    (result, planner.assumed)
+}
+
+/// Volumes with the same key and target node are restored in one operation.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum StepKey {
+    Project(String),
+    Group(Volumes),
+}
+
+struct Planner<'a> {
+    definitions: &'a Definitions,
+    nodes: &'a Nodes,
+    survey: &'a Survey,
+    selector: &'a RestoreSelector,
+    /// The node that the user has chosen.
+    target: Option<NodeId>,
+    /// The node of each volume, and the lost volumes, as they will be after `steps`.
+    owners: BTreeMap<String, NodeId>,
+    lost: Volumes,
+    /// The volumes of each project.
+    projects: BTreeMap<String, Volumes>,
+    steps: BTreeMap<(StepKey, NodeId), RestoreStep>,
+    warnings: Vec<String>,
+    assumed: Vec<Probe>,
+}
+
+impl Planner<'_> {
+    /// Plans the restore of each selected group. Returns the reasons for skipping some of them.
+    fn add_selected(&mut self) -> Result<Vec<String>, ApiError> {
+        let mut pending = self.select()?;
+        let mut errors = Vec::new();
+        while let Some(first) = pending.first().cloned() {
+            let group = self.definitions.moving_group([first]).volumes;
+            let selected = &pending & &group;
+            pending = &pending - &group;
+            let warnings = self.warnings.len();
+            if let Err(error) = self.add_group(selected, group) {
+                self.warnings.truncate(warnings);
+                if !errors.contains(&error) {
+                    errors.push(error);
+                }
+            }
+        }
+        let skipped = Vec::from_iter(errors.iter().map(ToString::to_string));
+        if let Some(first) = errors.first().filter(|_| self.steps.is_empty()) {
+            return Err(ApiError::new(first.code, skipped.join("; ")));
+        }
+        self.warn_about_remaining();
+        for volume in self.steps.values().flat_map(|step| &step.volumes) {
+            let desired = self.definitions.seed(&volume.name);
+            if desired.is_some_and(|desired| !desired.seed.is_empty) {
+                self.warnings.push(format!("restoring volume {} does not revert files synced from the project directory by the current release; to revert them, run `maelctl rollback`", volume.name));
+            }
+        }
+        Ok(skipped)
+    }
+
+    /// Returns the selected volumes. A clone is selected under its new name.
+    fn select(&mut self) -> Result<Volumes, ApiError> {
+        let RestoreSelector {
+            volumes,
+            project,
+            from,
+            all,
+            clone_as,
+            ..
+        } = self.selector;
+        if clone_as.is_some() && volumes.len() != 1 {
+            return Err(ApiError::invalid(
+                "restoring under a new name (`--as`) requires exactly one volume",
+            ));
+        }
+        let is_unknown =
+            |name: &&String| !self.owners.contains_key(*name) && self.history(name).is_empty();
+        if let Some(name) = volumes.iter().find(is_unknown) {
+            let known = self.definitions.snapshots.iter();
+            let known = known.map(|(known, _)| known.as_str());
+            let others = known.filter(|known| *known != name.as_str());
+            return Err(ApiError::not_found("volume", name, others));
+        }
+        if let Some(name) = clone_as
+            .as_ref()
+            .filter(|name| self.owners.contains_key(*name))
+        {
+            return Err(
+                conflict(format!("volume {name} already exists")).hint("choose another name")
+            );
+        }
+        match (volumes.is_empty(), project, from, *all) {
+            (false, None, None, false) => Ok(volumes
+                .iter()
+                .map(|name| clone_as.as_ref().unwrap_or(name).clone())
+                .collect()),
+            (true, Some(project), None, false) => self.select_project(project),
+            (true, None, Some(from), false) => {
+                // Match by volume, because the membership no longer knows a removed node.
+                let on_node = self.owners.iter().filter(|(volume, node)| {
+                    node.to_string() == *from || self.node_name(volume, **node) == *from
+                });
+                let on_node: Volumes = on_node.map(|(volume, _)| volume.clone()).collect();
+                if on_node.is_empty() && self.nodes.directory().named(from).is_empty() {
+                    return Err(ApiError::new(
+                        ErrorCode::NotFound,
+                        format!("no volumes found on node {from:.80}"),
+                    ));
+                }
+                Ok(&on_node & &self.lost)
+            }
+            (true, None, None, true) => Ok(self.lost.clone()),
+            _ => Err(ApiError::invalid(
+                "set exactly one of `volumes`, `project`, `from` or `all`",
+            )),
+        }
+    }
+
+    fn select_project(&mut self, project: &str) -> Result<Volumes, ApiError> {
+        let unknown =
+            || ApiError::not_found("project", project, self.projects.keys().map(String::as_str));
+        let all = self.projects.get(project).ok_or_else(unknown)?;
+        // Recovering from a loss must not roll back the volumes that survived it.
+        let mut selected = all & &self.lost;
+        if selected.is_empty() || self.selector.at.is_some() {
+            selected.extend(
+                all.iter()
+                    .filter(|name| !self.history(name).is_empty())
+                    .cloned(),
+            );
+        }
+        if selected.is_empty() {
+            return Err(conflict(format!(
+                "project {project} has no volume with a snapshot"
+            )));
+        }
+        for name in all.difference(&selected) {
+            self.warnings
+                .push(format!("volume {name} is intact and will not be restored"));
+        }
+        Ok(selected)
+    }
+
+    /// Plans the restore of the `selected` members of a volume group.
+    fn add_group(&mut self, selected: Volumes, group: Volumes) -> Result<(), ApiError> {
+        let owner = group.iter().find_map(|name| self.owners.get(name)).copied();
+        let in_place = owner.filter(|node| {
+            self.survey.available.contains(node) && self.target.is_none_or(|target| target == *node)
+        });
+        let names = if owner == in_place { selected } else { group };
+        let mut chosen = BTreeMap::new();
+        for name in &names {
+            chosen.insert(name.clone(), self.choose_snapshot(name, &names));
+        }
+        let has_data = chosen.values().any(Option::is_some);
+        let mut volumes = Vec::new();
+        for (name, snapshot) in &chosen {
+            let content = match snapshot {
+                None => self.without_snapshot(name, has_data)?,
+                Some(snapshot) => VolumeContent::Snapshot {
+                    volume: self.source(name).to_owned(),
+                    id: snapshot.id.clone(),
+                    created_at: rfc3339(snapshot.taken),
+                    verified_at: rfc3339(snapshot.verified),
+                },
+            };
+            let version = super::version(self.definitions, name);
+            volumes.push(RestoredVolume {
+                name: name.clone(),
+                content,
+                from: owner.map(|node| self.owner_name(name, node)),
+                lost: self.lost.contains(name),
+                version,
+            });
+        }
+        let chosen = Vec::from_iter(chosen.into_values().flatten());
+        if chosen.windows(2).any(|pair| pair[0].id != pair[1].id) {
+            self.warnings.push(format!(
+                "the snapshots of {} are from different points in time",
+                list(&names)
+            ));
+        }
+        let candidates = match in_place.or(self.target) {
+            Some(node) => vec![node],
+            None => self.rank_nodes(&names, &chosen),
+        };
+        if owner.is_none() {
+            self.check_unused_names(&names)?;
+        }
+        let node = self.first_eligible(candidates, &names, has_data)?;
+        if let Some(owner) = owner.filter(|owner| *owner != node) {
+            self.warn_about_failover(&names, owner, node);
+        }
+        self.add_step(node, names, volumes);
+        Ok(())
+    }
+
+    /// The name of a volume's node. The node binding remembers it after the node was removed.
+    fn node_name(&self, volume: &str, node: NodeId) -> String {
+        let mut bindings = self.definitions.node_bindings.having(volume);
+        match bindings.find(|(_, binding)| binding.node == node) {
+            Some((_, binding)) => self.nodes.directory().name_of(&binding),
+            None => self.nodes.member_name(node),
+        }
+    }
+
+    /// The name of a volume's node, with its ID if a replacement has taken over the name.
+    fn owner_name(&self, volume: &str, owner: NodeId) -> String {
+        let name = self.node_name(volume, owner);
+        let is_namesake = |node: &NodeId| self.nodes.member_name(*node) == name;
+        if !self.survey.available.contains(&owner) && self.survey.available.iter().any(is_namesake)
+        {
+            format!("{owner} (the former {name})")
+        } else {
+            name
+        }
+    }
+
+    /// The volume whose snapshots are restored into volume `name`.
+    fn source<'b>(&'b self, name: &'b str) -> &'b str {
+        match (&self.selector.clone_as, self.selector.volumes.first()) {
+            (Some(clone), Some(source)) if clone == name => source,
+            _ => name,
+        }
+    }
+
+    /// A volume's snapshots, newest first.
+    fn history(&self, volume: &str) -> Vec<Snapshot> {
+        let history = self.definitions.snapshots.get(volume);
+        history
+            .map(|history| history.snapshots.clone())
+            .unwrap_or_default()
+    }
+
+    /// Chooses the newest matching snapshot that is readable for all volumes of `group` that share
+    /// it, so that they are restored to one instant.
+    fn choose_snapshot(&mut self, name: &str, group: &Volumes) -> Option<Snapshot> {
+        let source = self.source(name).to_owned();
+        let mut history = self.history(&source);
+        let until = match &self.selector.at {
+            None => Wall(u64::MAX),
+            Some(at) => match history.iter().find(|snapshot| snapshot.id == *at) {
+                Some(exact) => return Some(exact.clone()),
+                // For a volume that was not named, another volume's snapshot ID stands for its time.
+                None => Wall::parse(at).or_else(|| {
+                    self.time_of(at)
+                        .filter(|_| !self.selector.volumes.contains(&source))
+                })?,
+            },
+        };
+        // Times are displayed in whole seconds.
+        history.retain(|snapshot| {
+            snapshot.trigger != Trigger::Restore && snapshot.taken.0 / 1000 <= until.0 / 1000
+        });
+        let live = &self.nodes.live;
+        let is_reachable = |replica: &Replica| match replica.location {
+            Location::Node(node) => live.contains(&node),
+            Location::Offsite => true,
+        };
+        let unreadable: BTreeSet<String> = group
+            .iter()
+            .flat_map(|member| self.history(self.source(member)))
+            .filter(|snapshot| {
+                !snapshot
+                    .replicas
+                    .iter()
+                    .any(|replica| is_reachable(replica) && !replica.is_damaged)
+            })
+            .map(|snapshot| snapshot.id)
+            .collect();
+        let readable = history
+            .iter()
+            .find(|snapshot| !unreadable.contains(&snapshot.id));
+        // A damaged repository may still hold everything that one snapshot needs.
+        let chosen = readable.or_else(|| {
+            history
+                .iter()
+                .find(|snapshot| snapshot.replicas.iter().any(is_reachable))
+        })?;
+        if let Some(newest) = history.first().filter(|newest| newest.id != chosen.id) {
+            self.warnings.push(format!(
+                "snapshot {} of volume {source} is corrupt or unreachable; using an older snapshot",
+                newest.id
+            ));
+        }
+        if chosen.retired.is_some() && self.owners.contains_key(&source) {
+            self.warnings.push(format!(
+                "snapshot {} belongs to an earlier, deleted volume named {source}",
+                chosen.id
+            ));
+        }
+        Some(chosen.clone())
+    }
+
+    fn time_of(&self, id: &str) -> Option<Wall> {
+        let mut all = self
+            .definitions
+            .snapshots
+            .iter()
+            .flat_map(|(_, history)| &history.snapshots);
+        all.find(|snapshot| snapshot.id == id)
+            .map(|snapshot| snapshot.taken)
+    }
+
+    /// Decides whether a volume may start empty. By default it may only if it never had a snapshot
+    /// and would otherwise block the recovery of the rest of its group.
+    fn without_snapshot(
+        &self,
+        name: &String,
+        group_has_data: bool,
+    ) -> Result<VolumeContent, ApiError> {
+        let (source, is_lost) = (self.source(name), self.lost.contains(name));
+        let has_none = self.history(source).is_empty();
+        let is_implied = has_none && group_has_data && !self.selector.volumes.contains(name);
+        // A mistyped --at must not empty a volume.
+        let may_be_empty = is_lost && (has_none || self.selector.at.is_none());
+        if may_be_empty && (is_implied || self.selector.allow_empty) {
+            return Ok(VolumeContent::Empty);
+        }
+        let mut message = format!("volume {source} has no snapshot");
+        if !has_none {
+            let condition = if self.selector.at.is_some() {
+                "matches --at and is"
+            } else {
+                "is"
+            };
+            message += &format!(" that {condition} reachable (see `maelctl volume show {source}`)");
+        }
+        if may_be_empty {
+            message += &format!(
+                "; `maelctl volume restore {name} --allow-empty` recreates the volume with no data"
+            );
+        }
+        Err(ApiError::new(ErrorCode::NotFound, message))
+    }
+
+    fn project_of(&self, names: &Volumes) -> Option<(&String, &Volumes)> {
+        self.projects
+            .iter()
+            .find(|(_, volumes)| !volumes.is_disjoint(names))
+    }
+
+    /// Orders the available nodes by preference: with the project's other volumes, eligible for
+    /// its other lost volumes' components, without a stale copy, with a replica, and with the fewest volumes.
+    fn rank_nodes(&self, names: &Volumes, snapshots: &[Snapshot]) -> Vec<NodeId> {
+        let project = self.project_of(names).map_or(names, |(_, volumes)| volumes);
+        let lost = project & &self.lost;
+        let mut nodes = Vec::from_iter(self.survey.available.iter().copied());
+        nodes.sort_by_cached_key(|node| {
+            (
+                project
+                    .iter()
+                    .all(|name| self.owners.get(name) != Some(node)),
+                super::check_target(self.definitions, self.nodes, &lost, *node, true).is_err(),
+                names.iter().any(|name| self.has_stale_copy(name, *node)),
+                snapshots
+                    .iter()
+                    .any(|snapshot| snapshot.replica(Location::Node(*node)).is_none()),
+                self.owners.values().filter(|owner| *owner == node).count(),
+            )
+        });
+        nodes
+    }
+
+    fn has_stale_copy(&self, volume: &str, node: NodeId) -> bool {
+        self.owners.get(volume) != Some(&node) && self.nodes.with_volume(volume).contains(&node)
+    }
+
+    fn check_takeover(
+        &mut self,
+        names: &Volumes,
+        node: NodeId,
+        force: bool,
+    ) -> Result<(), TakeoverError> {
+        let incoming = takeover::check(self.definitions, self.nodes, names, node, force)?;
+        let probe = (node, incoming);
+        let Some(response) = self.survey.probes.get(&probe) else {
+            self.assumed.push(probe);
+            return Ok(());
+        };
+        takeover::check_probe(response.clone(), self.nodes.name(node))
+    }
+
+    /// Rejects a new volume that would shadow an unmanaged one on another node.
+    fn check_unused_names(&mut self, names: &Volumes) -> Result<(), ApiError> {
+        for name in names {
+            // The replicated status may still list a removed volume, so ask the node itself.
+            for node in self.nodes.with_volume(name) {
+                if let Err(TakeoverError::Exists { volume, node }) =
+                    self.check_takeover(names, node, true)
+                {
+                    return Err(conflict(format!(
+                        "volume {volume} already exists on node {node} and is not managed by Maelstrom; choose another name, or delete that volume and its data with `docker volume rm {volume}` on that node"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn first_eligible(
+        &mut self,
+        candidates: Vec<NodeId>,
+        names: &Volumes,
+        needs_restic: bool,
+    ) -> Result<NodeId, ApiError> {
+        let mut rejections = Vec::new();
+        for node in candidates {
+            if let Err(error) =
+                super::check_target(self.definitions, self.nodes, names, node, needs_restic)
+            {
+                rejections.push(error.to_string());
+                continue;
+            }
+            match self.check_takeover(names, node, self.selector.force) {
+                Ok(()) => return Ok(node),
+                Err(error @ (TakeoverError::Exists { .. } | TakeoverError::Target(..))) => {
+                    rejections.push(error.to_string());
+                }
+                Err(error) => return Err(conflict(error.to_string())),
+            }
+        }
+        rejections.truncate(REJECTIONS_SHOWN);
+        rejections.insert(0, format!("no eligible node for volume {}", list(names)));
+        Err(conflict(rejections.join("; ")))
+    }
+
+    fn add_step(&mut self, node: NodeId, names: Volumes, volumes: Vec<RestoredVolume>) {
+        let components = super::components(self.definitions, &names);
+        self.lost = &self.lost - &names;
+        self.owners
+            .extend(names.iter().map(|name| (name.clone(), node)));
+        let key = match self.project_of(&names) {
+            Some((project, _)) => StepKey::Project(project.clone()),
+            None => StepKey::Group(names),
+        };
+        let step = self
+            .steps
+            .entry((key, node))
+            .or_insert_with(|| RestoreStep {
+                node: self.nodes.name(node),
+                node_id: node.to_string(),
+                volumes: Vec::new(),
+                components: Vec::new(),
+                restarted: Vec::new(),
+            });
+        step.volumes.extend(volumes);
+        for component in components {
+            step.components.push(component.name.to_string());
+            if component.kind != Kind::Job
+                && component.min_instances > 0
+                && !component.overrides.is_stopped
+            {
+                step.restarted.push(component.name.to_string());
+            }
+        }
+    }
+
+    fn warn_about_failover(&mut self, names: &Volumes, owner: NodeId, to: NodeId) {
+        let node = self.owner_name(names.first().map_or("", String::as_str), owner);
+        let warning = if self.survey.available.contains(&owner) {
+            format!(
+                "the current data will remain on node {node} as an unmounted stale copy; to move a volume with its current data, use `maelctl volume move` instead"
+            )
+        } else {
+            format!(
+                "if node {node} is unreachable but still running, any new writes there will be lost; power off the node first"
+            )
+        };
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+        for name in names {
+            if self.has_stale_copy(name, to) {
+                self.warnings.push(format!("the restore replaces the stale copy of volume {name} on node {}, after saving that copy as a snapshot", self.nodes.name(to)));
+            }
+            self.warnings.extend(self.newer_copy(name));
+        }
+        let paths = self.definitions.moving_group(names.clone()).host_paths();
+        for path in paths {
+            self.warnings.push(format!(
+                "host path {path} is not included in snapshots, so its data stays on node {node}"
+            ));
+        }
+    }
+
+    /// Describes the copy that a move left behind, if no snapshot was taken after that move.
+    fn newer_copy(&self, volume: &str) -> Option<String> {
+        let last = self.definitions.volume_moves.get(volume)?;
+        let history = self.definitions.snapshots.get(volume)?;
+        let snapshot = history.current(last.epoch)?;
+        let source =
+            (last.holder() != last.from && snapshot.node != last.holder()).then_some(last.from)?;
+        let node = self.nodes.name(source);
+        self.nodes.with_volume(volume).contains(&source).then(|| {
+            format!(
+                "the stale copy of volume {volume} on node {node} is newer than the latest \
+                 snapshot; a restore with `--on {node}` saves that copy as a snapshot, which \
+                     you can then restore with `--at`"
+            )
+        })
+    }
+
+    /// Points to the lost volumes of the affected projects that the user has not named.
+    fn warn_about_remaining(&mut self) {
+        let named = Volumes::from_iter(self.selector.volumes.iter().cloned());
+        for (project, volumes) in &self.projects {
+            let remaining = &(volumes & &self.lost) - &named;
+            if !remaining.is_empty() && !volumes.is_disjoint(&named) {
+                self.warnings.push(format!(
+                    "project {project} has other lost volumes ({}); restore them with `maelctl volume restore --project {project}`",
+                    list(&remaining)
+                ));
+            }
+        }
+    }
+}
+
+fn list(names: &Volumes) -> String {
+    Vec::from_iter(names.iter().map(String::as_str)).join(", ")
+}

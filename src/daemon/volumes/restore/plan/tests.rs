@@ -1,0 +1,222 @@
+use super::*;
+use crate::model::component::NodeBinding;
+use crate::node::status::NodeInfo;
+use crate::registry::rows::Rows as _;
+use crate::registry::rows::node_bindings::NodeBindingRows;
+use crate::registry::rows::snapshots::SnapshotRows;
+
+/// The nodes `n1`, `n2` and `n3`.
+#[derive(Default)]
+struct TestCluster {
+    definitions: Definitions,
+    nodes: Nodes,
+    survey: Survey,
+}
+
+impl TestCluster {
+    fn new(live: &[u64]) -> Self {
+        let mut cluster = Self::default();
+        cluster.nodes.members = (1..=3).map(NodeId).collect();
+        for node in live.iter().copied().map(NodeId) {
+            let info = NodeInfo {
+                name: format!("n{}", node.0),
+                ..NodeInfo::default()
+            };
+            cluster.nodes.live.insert(node);
+            cluster.nodes.status.nodes.insert(node, info);
+            cluster.survey.available.insert(node);
+            cluster.survey.volumes.insert(node, Vec::new());
+        }
+        cluster
+    }
+
+    /// Binds a group of volumes to a node.
+    fn bind(&mut self, volumes: &[&str], node: u64) {
+        let binding = NodeBinding {
+            node: NodeId(node),
+            name: format!("n{node}"),
+            named: None,
+            volumes: volumes.iter().copied().map(str::to_owned).collect(),
+            paths: BTreeSet::new(),
+        };
+        let component = volumes[0].parse().unwrap();
+        NodeBindingRows::set(&mut self.definitions, component, Some(binding));
+    }
+
+    /// Records snapshot `sN` of a volume, with its only replica on `node`.
+    fn snapshot(&mut self, volume: &str, sequence: u64, node: u64) {
+        let recorded = self.definitions.snapshots.get(volume);
+        let mut history = recorded.cloned().unwrap_or_default();
+        history.insert(Snapshot {
+            id: format!("s{sequence}"),
+            epoch: 0,
+            sequence,
+            taken: Wall(sequence * 1000),
+            verified: Wall(sequence * 1000),
+            node: NodeId(1),
+            trigger: Trigger::Scheduled,
+            components: BTreeSet::new(),
+            bytes: 1,
+            apparent_bytes: 1,
+            freeze_ms: None,
+            version: sequence,
+            key: String::new(),
+            replicas: vec![Replica {
+                location: Location::Node(NodeId(node)),
+                restic_id: String::new(),
+                is_damaged: false,
+            }],
+            retired: None,
+        });
+        SnapshotRows::set(&mut self.definitions, volume.to_owned(), Some(history));
+    }
+
+    fn plan(&self, selector: &RestoreSelector) -> (Result<RestorePlan, ApiError>, Vec<Probe>) {
+        plan(&self.definitions, &self.nodes, &self.survey, selector, None)
+    }
+
+    /// Describes each volume of the plan as `VOLUME from SNAPSHOT on NODE`.
+    fn restored(&self, selector: &RestoreSelector) -> Vec<String> {
+        let mut restored = Vec::new();
+        for step in self.plan(selector).0.unwrap().steps {
+            for volume in &step.volumes {
+                let source = match &volume.content {
+                    VolumeContent::Snapshot { id, .. } => id.as_str(),
+                    VolumeContent::Empty => "nothing",
+                };
+                restored.push(format!("{} from {source} on {}", volume.name, step.node));
+            }
+        }
+        restored
+    }
+
+    #[track_caller]
+    fn rejects(&self, selector: &RestoreSelector, reason: &str) {
+        let error = self.plan(selector).0.unwrap_err();
+        assert!(error.message.contains(reason), "{error}");
+    }
+}
+
+fn select(volume: &str) -> RestoreSelector {
+    RestoreSelector {
+        volumes: vec![volume.to_owned()],
+        ..RestoreSelector::default()
+    }
+}
+
+#[test]
+fn volume_on_a_live_node_is_restored_in_place_without_its_group() {
+    let mut cluster = TestCluster::new(&[1, 2, 3]);
+    cluster.bind(&["data", "wal"], 1);
+    cluster.snapshot("data", 1, 2);
+    cluster.snapshot("data", 2, 2);
+    let mut selector = select("data");
+    assert_eq!(cluster.restored(&selector), ["data from s2 on n1"]);
+    selector.at = Some("s1".to_owned());
+    assert_eq!(cluster.restored(&selector), ["data from s1 on n1"]);
+}
+
+#[test]
+fn lost_group_is_restored_to_one_instant_on_the_node_with_the_replicas() {
+    let mut cluster = TestCluster::new(&[2, 3]);
+    cluster.bind(&["data", "wal"], 1);
+    cluster.snapshot("data", 1, 3);
+    cluster.snapshot("wal", 1, 3);
+    cluster.snapshot("data", 2, 3);
+    cluster.snapshot("wal", 2, 1);
+    assert_eq!(
+        cluster.restored(&select("data")),
+        ["data from s1 on n3", "wal from s1 on n3"]
+    );
+    let warnings = cluster.plan(&select("data")).0.unwrap().warnings.join("; ");
+    assert!(warnings.contains("snapshot s2 of volume data is corrupt or unreachable"));
+    assert!(warnings.contains("if node n1 is unreachable but still running"));
+}
+
+#[test]
+fn all_selects_lost_volumes_and_skips_those_without_a_snapshot() {
+    let mut cluster = TestCluster::new(&[2, 3]);
+    cluster.bind(&["cache"], 1);
+    for (volume, node) in [("data", 1), ("intact", 2), ("missing", 2)] {
+        cluster.bind(&[volume], node);
+        cluster.snapshot(volume, 1, 3);
+    }
+    let missing = VolumeView {
+        name: "missing".to_owned(),
+        missing: true,
+        ..VolumeView::default()
+    };
+    cluster.survey.volumes.insert(NodeId(2), vec![missing]);
+    let selector = RestoreSelector {
+        all: true,
+        ..RestoreSelector::default()
+    };
+    assert_eq!(
+        cluster.restored(&selector),
+        ["data from s1 on n3", "missing from s1 on n2"]
+    );
+    let skipped = cluster.plan(&selector).0.unwrap().skipped;
+    assert_eq!(skipped.len(), 1);
+    assert!(skipped[0].starts_with("volume cache has no snapshot"));
+}
+
+#[test]
+fn volume_starts_empty_only_if_allowed_or_if_it_would_block_its_group() {
+    let mut cluster = TestCluster::new(&[2, 3]);
+    cluster.bind(&["cache", "data"], 1);
+    cluster.snapshot("data", 1, 2);
+    let expected = ["cache from nothing on n2", "data from s1 on n2"];
+    assert_eq!(cluster.restored(&select("data")), expected);
+    let mut selector = select("cache");
+    cluster.rejects(&selector, "--allow-empty");
+    selector.allow_empty = true;
+    assert_eq!(cluster.restored(&selector), expected);
+    selector.at = Some("typo".to_owned());
+    cluster.rejects(&selector, "volume data has no snapshot that matches --at");
+}
+
+#[test]
+fn minority_restores_only_with_force() {
+    let mut cluster = TestCluster::new(&[2]);
+    cluster.bind(&["data"], 1);
+    cluster.snapshot("data", 1, 2);
+    let mut selector = select("data");
+    cluster.rejects(&selector, "no quorum");
+    selector.force = true;
+    assert_eq!(cluster.restored(&selector), ["data from s1 on n2"]);
+}
+
+#[test]
+fn failed_probe_rules_out_its_node() {
+    let mut cluster = TestCluster::new(&[2, 3]);
+    cluster.bind(&["data"], 1);
+    cluster.snapshot("data", 1, 2);
+    for node in [2, 3] {
+        let probe = (NodeId(node), Volumes::from(["data".to_owned()]));
+        let (_, assumed) = cluster.plan(&select("data"));
+        assert_eq!(assumed, std::slice::from_ref(&probe));
+        let foreign = Ok(Some("data".to_owned()));
+        cluster.survey.probes.insert(probe, foreign);
+    }
+    cluster.rejects(&select("data"), "no eligible node for volume data");
+}
+
+#[test]
+fn clone_needs_an_unused_name() {
+    let mut cluster = TestCluster::new(&[1, 2, 3]);
+    cluster.bind(&["data"], 1);
+    cluster.snapshot("data", 1, 2);
+    let clone_as = |name: &str| RestoreSelector {
+        clone_as: Some(name.to_owned()),
+        ..select("data")
+    };
+    assert_eq!(cluster.restored(&clone_as("copy")), ["copy from s1 on n2"]);
+    cluster.rejects(&clone_as("data"), "volume data already exists");
+
+    let info = cluster.nodes.status.nodes.get_mut(&NodeId(3)).unwrap();
+    info.volumes.insert("copy".to_owned());
+    let probe = (NodeId(3), Volumes::from(["copy".to_owned()]));
+    let foreign = Ok(Some("copy".to_owned()));
+    cluster.survey.probes.insert(probe, foreign);
+    cluster.rejects(&clone_as("copy"), "on node n3 and is not managed");
+}
