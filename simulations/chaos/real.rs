@@ -35,8 +35,6 @@ mod netns;
 mod network;
 mod nodes;
 mod plan;
-#[path = "../../tests/support/prober.rs"]
-mod prober;
 #[path = "../../tests/support/queue.rs"]
 mod queue;
 mod queues;

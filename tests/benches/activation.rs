@@ -19,6 +19,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use serde_json::json;
+
 use cluster::Cluster;
 use cluster::daemon::{Daemon, exchange, first_200, free_port, millis, quantile};
 
@@ -65,21 +67,11 @@ fn everything(measurements: &mut Measurements) {
 
 fn process(measurements: &mut Measurements) {
     let daemon = Daemon::start("process");
-    let this = std::env::current_exe()
-        .expect("a path")
-        .display()
-        .to_string();
-    let command = serde_json::json!([this, "--backend"]);
-    daemon.put(
-        "components",
+    let this = std::env::current_exe().expect("a path");
+    let idle = json!({"freeze": "never", "stop": "100ms"});
+    daemon.deploy(
         "cold",
-        &serde_json::json!({"command": command, "idle": {"freeze": "never", "stop": "100ms"}})
-            .to_string(),
-    );
-    daemon.put(
-        "sources",
-        "cold",
-        r#"{"component":"cold","http":{"host":"cold.localhost"}}"#,
+        &json!({"command": [this, "--backend"], "idle": idle}),
     );
     let (mut raw, mut ours) = (Vec::new(), Vec::new());
     for round in 0..=PROCESS_ROUNDS {
@@ -115,13 +107,7 @@ const JOB: &str = "the same command as a job";
 /// Measures a job against running its command directly.
 fn job(measurements: &mut Measurements) {
     let daemon = Daemon::start("process");
-    daemon.put(
-        "components",
-        "job",
-        r#"{"kind":"job","command":["/bin/true"]}"#,
-    );
-    let source = r#"{"component":"job","http":{"host":"job.localhost"}}"#;
-    daemon.put("sources", "job", source);
+    daemon.deploy("job", &json!({"kind": "job", "command": ["/bin/true"]}));
     let (mut raw, mut ours) = (Vec::new(), Vec::new());
     for round in 0..=PROCESS_ROUNDS {
         let start = Instant::now();
@@ -149,19 +135,17 @@ const EVENT: &str = "the same through maelstromd";
 
 fn put_function(daemon: &Daemon, more: serde_json::Value) {
     let this = std::env::current_exe().expect("a path");
-    let mut document = serde_json::json!({"kind": "function", "command": [this, "--function"]});
+    let mut document = json!({"kind": "function", "command": [this, "--function"]});
     for (field, value) in more.as_object().into_iter().flatten() {
         document[field] = value.clone();
     }
-    daemon.put("components", "function", &document.to_string());
-    let source = r#"{"component":"function","http":{"host":"function.localhost"}}"#;
-    daemon.put("sources", "function", source);
+    daemon.deploy("function", &document);
 }
 
 /// Measures event latency of a function that is frozen between events.
 fn events(measurements: &mut Measurements) {
     let daemon = Daemon::start("process");
-    put_function(&daemon, serde_json::json!({"max": 1}));
+    put_function(&daemon, json!({"max": 1}));
     assert_eq!(daemon.get("function.localhost"), 200);
     let address = daemon.instances()[0]["address"].clone();
     let instance: SocketAddr = address
@@ -210,8 +194,8 @@ fn bursts(measurements: &mut Measurements, rounds: usize) {
     let mut times = BURST_INSTANCE_LIMITS.map(|_| Vec::new());
     for round in 0..=rounds {
         for (max, times) in BURST_INSTANCE_LIMITS.iter().zip(&mut times) {
-            let env = serde_json::json!({"BUSY": "1"});
-            let more = serde_json::json!({"max": max, "env": env, "idle": {"stop": "100ms"}});
+            let env = json!({"BUSY": "1"});
+            let more = json!({"max": max, "env": env, "idle": {"stop": "100ms"}});
             put_function(&daemon, more);
             daemon.until("no instance is left from the put", || {
                 std::thread::sleep(Duration::from_millis(500));
@@ -239,28 +223,15 @@ const REMOTE: &str = "three nodes, cold, enters elsewhere";
 /// Measures the extra cold start latency when the instance starts on a node other than the ingress.
 fn across_nodes(measurements: &mut Measurements) {
     let cluster = Cluster::start_with("across", 3, &["--log", "info"]);
-    let this = std::env::current_exe()
-        .expect("a path")
-        .display()
-        .to_string();
-    let component = serde_json::json!({
+    let this = std::env::current_exe().expect("a path");
+    let component = json!({
         "command": [this, "--backend"], "idle": {"freeze": "never", "stop": "100ms"}, "instances": {"max": 1},
     });
-    cluster.nodes[0].put("components", "cold", &component.to_string());
-    cluster.nodes[0].put(
-        "sources",
-        "cold",
-        r#"{"component":"cold","http":{"host":"cold.localhost"}}"#,
-    );
+    cluster.nodes[0].deploy("cold", &component);
     cluster.everywhere("/v1/sources/cold", 200);
     // Wait for node status to propagate between the nodes.
     std::thread::sleep(Duration::from_secs(1));
-    let runs = |node: &Daemon| {
-        let name = node.get_json("/v1/version")["node"].clone();
-        node.instances()
-            .iter()
-            .any(|instance| instance["node"] == name)
-    };
+    let runs = |node: &Daemon| !node.own_instances().is_empty();
     let (mut local, mut remote, mut other) = (Vec::new(), Vec::new(), 0);
     for round in 0..PROCESS_ROUNDS * 2 {
         let node = &cluster.nodes[round % 3];
@@ -289,19 +260,11 @@ fn across_nodes(measurements: &mut Measurements) {
 
 fn frozen(measurements: &mut Measurements) {
     let daemon = Daemon::start("process");
-    let this = std::env::current_exe()
-        .expect("a path")
-        .display()
-        .to_string();
-    let document = serde_json::json!({
+    let this = std::env::current_exe().expect("a path");
+    let document = json!({
         "command": [this, "--backend"], "idle": {"freeze": "100ms", "stop": "10m"},
     });
-    daemon.put("components", "frozen", &document.to_string());
-    daemon.put(
-        "sources",
-        "frozen",
-        r#"{"component":"frozen","http":{"host":"frozen.localhost"}}"#,
-    );
+    daemon.deploy("frozen", &document);
     assert_eq!(daemon.get("frozen.localhost"), 200);
     let mut times = Vec::new();
     for _ in 0..PROCESS_ROUNDS {

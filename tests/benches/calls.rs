@@ -19,15 +19,12 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use serde_json::json;
 
-#[path = "../support/backend.rs"]
-mod backend;
 #[path = "../support/bench.rs"]
 mod bench;
-#[path = "../support/daemon.rs"]
-mod daemon;
 
+use bench::cluster::daemon::Daemon;
 use bench::{
-    MetricLines, Process, START, anon_rss_mib, free_address, median, number, put, start_caller,
+    MetricLines, Process, START, anon_rss_mib, backend, free_address, median, number, start_caller,
 };
 
 /// Command bytes for the benchmark server: `STREAM` requests an endless stream, `PING` a one-byte
@@ -50,9 +47,9 @@ fn main() -> anyhow::Result<()> {
     ping(call)?;
 
     let mut lines = MetricLines::default();
-    let before = anon_rss_mib(daemon.0.id());
+    let before = anon_rss_mib(daemon.pid());
     let silent: Result<Vec<_>, _> = (0..IDLE_CONNECTIONS).map(|_| ping(call)).collect();
-    let grown = (anon_rss_mib(daemon.0.id()) - before) * 1.048_576;
+    let grown = (anon_rss_mib(daemon.pid()) - before) * 1.048_576;
     lines.put("calls.silent_1000_mb", grown, 1);
     drop(silent?);
 
@@ -127,17 +124,13 @@ fn measure(address: SocketAddr, time: Duration) -> anyhow::Result<[f64; 2]> {
 
 /// Starts a daemon with the benchmark server and a caller component. Returns the daemon and the
 /// service mesh address at which the caller reaches the server.
-fn start_ours(dir: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {
-    let (http, api) = (free_address()?.to_string(), free_address()?);
-    let mut command = Command::new(daemon::binary());
-    command.args(["serve", "--runtime", "process", "--log", "error"]);
-    command.args(["--http", &http, "--peer", &http, "--api", &api.to_string()]);
-    command.arg("--data-dir").arg(dir.join("data"));
-    let daemon = Process::start(command)?;
+fn start_ours(dir: &Path, server: SocketAddr) -> anyhow::Result<(Daemon, SocketAddr)> {
+    let daemon = Daemon::start_in(dir.join("data"), "process", &["--log", "error"]);
     let binary = std::env::current_exe()?;
     let component = json!({"command": [binary, "--server"], "port": server.port(), "min": 1});
-    bench::until(START, || put(api, "/v1/components/bench", &component))?;
-    Ok((daemon, start_caller(api, dir, "bench", START)?))
+    daemon.put("components", "bench", &component);
+    let call = start_caller(&daemon, dir, "bench", START)?;
+    Ok((daemon, call))
 }
 
 fn start_haproxy(dir: &Path, server: SocketAddr) -> anyhow::Result<(Process, SocketAddr)> {

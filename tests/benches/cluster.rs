@@ -12,16 +12,15 @@
 )]
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Read};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::io::{BufRead as _, BufReader, PipeWriter};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-#[path = "../support/daemon.rs"]
-mod support;
+#[path = "../support/bench.rs"]
+mod bench;
 
-use support::{Ports, exchange, free_port, quantile};
+use bench::cluster::daemon::{Daemon, KillOnDrop, Ports, free_port, kill, quantile};
 
 /// Timeout for an event to reach all nodes.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,51 +29,29 @@ const ROUNDS_TIME_BUDGET: Duration = Duration::from_secs(150);
 /// Measurement window for idle traffic.
 const IDLE_WINDOW: Duration = Duration::from_secs(20);
 
-type TimestampedLogLines = Arc<Mutex<Vec<(Instant, String)>>>;
+/// The output of a process, with the time at which each line was read.
+#[derive(Default)]
+struct Log(Arc<Mutex<Vec<(Instant, String)>>>);
 
-/// A process whose log lines are collected. Killed when dropped.
-struct Process {
-    child: Child,
-    lines: TimestampedLogLines,
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn follow(source: impl Read + Send + 'static, lines: &TimestampedLogLines) {
-    let lines = Arc::clone(lines);
-    std::thread::spawn(move || {
-        for line in BufReader::new(source).lines().map_while(Result::ok) {
-            lines
-                .lock()
-                .expect("not poisoned")
-                .push((Instant::now(), line));
-        }
-    });
-}
-
-impl Process {
-    fn start(mut command: Command) -> Self {
-        let mut child = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("it starts");
-        let lines = TimestampedLogLines::default();
-        follow(child.stdout.take().expect("piped"), &lines);
-        follow(child.stderr.take().expect("piped"), &lines);
-        Self { child, lines }
+impl Log {
+    /// Returns a log of the lines that are written to the pipe.
+    fn follow() -> (Self, PipeWriter) {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        let log = Self::default();
+        let lines = Arc::clone(&log.0);
+        std::thread::spawn(move || {
+            for line in BufReader::new(reader).lines().map_while(Result::ok) {
+                let entry = (Instant::now(), line);
+                lines.lock().expect("not poisoned").push(entry);
+            }
+        });
+        (log, writer)
     }
 
     /// The time of the first line after `from` that contains all parts.
-    fn seen(&self, from: Instant, parts: &[&str]) -> Option<Instant> {
-        let lines = self.lines.lock().expect("not poisoned");
-        let fits = |line: &String| parts.iter().all(|part| line.contains(part));
+    fn seen(&self, from: Instant, parts: &[String]) -> Option<Instant> {
+        let lines = self.0.lock().expect("not poisoned");
+        let fits = |line: &String| parts.iter().all(|part| line.contains(part.as_str()));
         lines
             .iter()
             .rev()
@@ -83,35 +60,12 @@ impl Process {
             .last()
             .map(|(at, _)| *at)
     }
-
-    fn rss_mb(&self) -> f64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))
-            .unwrap_or_default();
-        let line = status
-            .lines()
-            .find(|line| line.starts_with("VmRSS:"))
-            .unwrap_or_default();
-        line.split_whitespace()
-            .nth(1)
-            .and_then(|kb| kb.parse::<f64>().ok())
-            .unwrap_or(f64::NAN)
-            / 1024.0
-    }
-
-    fn signal(&self, name: &str) {
-        let _ = Command::new("kill")
-            .args([&format!("-{name}"), &self.child.id().to_string()])
-            .status();
-    }
 }
 
 /// Milliseconds until the last process has logged a line with all parts.
-fn convergence_ms(all: &BTreeMap<usize, Process>, from: Instant, parts: &[&str]) -> Option<f64> {
+fn convergence_ms(all: &BTreeMap<usize, Log>, from: Instant, parts: &[String]) -> Option<f64> {
     while from.elapsed() < CONVERGENCE_TIMEOUT {
-        let seen: Option<Vec<Instant>> = all
-            .values()
-            .map(|process| process.seen(from, parts))
-            .collect();
+        let seen: Option<Vec<Instant>> = all.values().map(|log| log.seen(from, parts)).collect();
         if let Some(last) = seen.and_then(|seen| seen.into_iter().max()) {
             return Some((last - from).as_secs_f64() * 1e3);
         }
@@ -136,8 +90,11 @@ fn loopback() -> f64 {
 /// A cluster under benchmark, either Maelstrom or serf. Methods that return strings return the
 /// substrings that identify the corresponding event's log line.
 trait Cluster {
-    fn all(&mut self) -> &mut BTreeMap<usize, Process>;
-    fn start(&mut self, index: usize);
+    /// Starts a node that logs to `output`.
+    fn start(&mut self, index: usize, output: PipeWriter);
+    fn pid(&self, index: usize) -> u32;
+    /// Waits for the exit of a node that was killed or has left.
+    fn wait(&mut self, index: usize);
     /// Publishes a change on node `on`. Returns the substrings of the log line that shows its
     /// arrival.
     fn change(&mut self, on: usize, number: usize) -> Vec<String>;
@@ -145,40 +102,38 @@ trait Cluster {
     fn down(&self, index: usize) -> Vec<String>;
     fn left(&self, index: usize) -> Vec<String>;
     /// Asks a node to leave. Returns the time from which the leave is measured.
-    fn leave(&mut self, index: usize) -> Instant;
+    fn leave(&mut self, index: usize, log: &Log) -> Instant;
 }
 
-fn strs(parts: &[String]) -> Vec<&str> {
-    parts.iter().map(String::as_str).collect()
+/// Starts a node, and returns whether all others saw it in time.
+fn join(cluster: &mut dyn Cluster, logs: &mut BTreeMap<usize, Log>, index: usize) -> bool {
+    let (from, (log, output)) = (Instant::now(), Log::follow());
+    cluster.start(index, output);
+    let is_seen = logs.is_empty() || convergence_ms(logs, from, &cluster.up(index)).is_some();
+    logs.insert(index, log);
+    is_seen
 }
 
 /// Measures one cluster. Results are in table order.
 fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, f64)> {
     let (changes, deaths) = if count > 10 { (60, 8) } else { (100, 15) };
+    let mut logs = BTreeMap::new();
     for index in 0..count {
-        let from = Instant::now();
-        cluster.start(index);
-        if index > 0 {
-            let up = cluster.up(index);
-            let mut rest: BTreeMap<usize, Process> = std::mem::take(cluster.all());
-            let own = rest.remove(&index);
-            if convergence_ms(&rest, from, &strs(&up)).is_none() {
-                println!("!!!! {name}: node {index} was not seen by all");
-            }
-            rest.extend(own.map(|own| (index, own)));
-            *cluster.all() = rest;
+        if !join(cluster, &mut logs, index) {
+            println!("!!!! {name}: node {index} was not seen by all");
         }
     }
     std::thread::sleep(Duration::from_secs(3));
     let before = loopback();
     std::thread::sleep(IDLE_WINDOW);
     let idle = (loopback() - before) / IDLE_WINDOW.as_secs_f64() / count as f64;
-    let rss = cluster.all().values().map(Process::rss_mb).sum::<f64>() / count as f64;
+    let rss = (0..count).map(|index| bench::rss_mib(cluster.pid(index)));
+    let rss = rss.sum::<f64>() / count as f64;
     let mut times = Vec::new();
     for number in 0..changes {
         let from = Instant::now();
         let parts = cluster.change(number % count, number);
-        times.extend(convergence_ms(cluster.all(), from, &strs(&parts)));
+        times.extend(convergence_ms(&logs, from, &parts));
         std::thread::sleep(Duration::from_millis(20));
     }
     println!(
@@ -193,33 +148,19 @@ fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, 
     for round in (0..deaths * 2).take_while(|_| started_at.elapsed() < ROUNDS_TIME_BUDGET) {
         let index = 1 + round % (count - 1);
         let is_crash = round % 2 == 0;
-        let parts = if is_crash {
-            cluster.down(index)
+        let log = logs.remove(&index).expect("a running node");
+        let (from, parts) = if is_crash {
+            let from = Instant::now();
+            let _ = kill(cluster.pid(index), "KILL");
+            (from, cluster.down(index))
         } else {
-            cluster.left(index)
+            (cluster.leave(index, &log), cluster.left(index))
         };
-        let mut from = Instant::now();
-        if !is_crash {
-            from = cluster.leave(index);
-        }
-        let Some(mut gone) = cluster.all().remove(&index) else {
-            continue;
-        };
-        if is_crash {
-            from = Instant::now();
-            let _ = gone.child.kill();
-        }
         tried[usize::from(!is_crash)] += 1;
         let times = if is_crash { &mut crashes } else { &mut leaves };
-        times.extend(convergence_ms(cluster.all(), from, &strs(&parts)));
-        let _ = gone.child.wait();
-        let again = Instant::now();
-        let up = cluster.up(index);
-        let rest = std::mem::take(cluster.all());
-        cluster.start(index);
-        let own = std::mem::take(cluster.all());
-        let _ = convergence_ms(&rest, again, &strs(&up));
-        cluster.all().extend(rest.into_iter().chain(own));
+        times.extend(convergence_ms(&logs, from, &parts));
+        cluster.wait(index);
+        join(cluster, &mut logs, index);
         // Give the restarted node time to connect to all other nodes before the next round.
         std::thread::sleep(Duration::from_millis(1500));
     }
@@ -250,90 +191,59 @@ fn measure(name: &str, count: usize, cluster: &mut dyn Cluster) -> Vec<(String, 
     ]
 }
 
+/// Its nodes keep their data directories and ports across restarts.
 struct MaelstromCluster {
-    all: BTreeMap<usize, Process>,
-    dir: PathBuf,
-    ports: BTreeMap<usize, Ports>,
+    nodes: BTreeMap<usize, Daemon>,
+    dir: tempfile::TempDir,
     token: String,
 }
 
 impl Drop for MaelstromCluster {
     fn drop(&mut self) {
-        self.all.clear();
-        let _ = std::fs::remove_dir_all(&self.dir);
+        // Lets the nodes shut down in parallel.
+        self.nodes.values().for_each(Daemon::request_stop);
     }
 }
 
 impl Cluster for MaelstromCluster {
-    fn all(&mut self) -> &mut BTreeMap<usize, Process> {
-        &mut self.all
+    fn start(&mut self, index: usize, output: PipeWriter) {
+        let before = self.nodes.remove(&index);
+        let ports = before.as_ref().map_or_else(Ports::free, |node| node.ports);
+        let dir = before.map_or_else(|| self.dir.path().join(index.to_string()), Daemon::kill_9);
+        let node = Daemon::launch(dir, "process", ports.into(), |command| {
+            command.args(["--name", &format!("node-{index}-")]);
+            command.args(["--log", "info,maelstrom::registry=debug"]);
+            if let Some(seed) = self.nodes.get(&0) {
+                command.args(["--join", &seed.peer.to_string(), "--token", &self.token]);
+            }
+            command.stderr(output);
+        });
+        node.until("it answers", || node.is_responsive());
+        if index == 0 {
+            self.token = node.token();
+        }
+        self.nodes.insert(index, node);
     }
 
-    fn start(&mut self, index: usize) {
-        let ports = *self.ports.entry(index).or_insert_with(Ports::free);
-        let dir = self.dir.join(index.to_string());
-        let mut command = Command::new(support::binary());
-        command
-            .args([
-                "serve",
-                "--runtime",
-                "process",
-                "--name",
-                &format!("node-{index}-"),
-                "--data-dir",
-            ])
-            .arg(&dir);
-        command.args(["--log", "info,maelstrom::registry=debug"]);
-        for (flag, port) in [
-            ("--http", ports.http),
-            ("--api", ports.api),
-            ("--peer", ports.peer),
-        ] {
-            command.args([flag, &format!("127.0.0.1:{port}")]);
-        }
-        if index > 0 {
-            let seed = format!("127.0.0.1:{}", self.ports[&0].peer);
-            command.args(["--join", &seed, "--token", &self.token]);
-        }
-        let from = Instant::now();
-        let process = Process::start(command);
-        while process.seen(from, &["serving"]).is_none() && from.elapsed() < CONVERGENCE_TIMEOUT {
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        if index == 0 {
-            self.token = std::fs::read_to_string(dir.join("token"))
-                .expect("a token")
-                .trim()
-                .to_owned();
-        }
-        self.all.insert(index, process);
+    fn pid(&self, index: usize) -> u32 {
+        self.nodes[&index].pid()
+    }
+
+    fn wait(&mut self, index: usize) {
+        self.nodes.get_mut(&index).expect("a node").wait();
     }
 
     fn change(&mut self, on: usize, number: usize) -> Vec<String> {
         let name = format!("change-{number}-");
         let body = format!(r#"{{"command":["sleep","{number}"]}}"#);
-        let api = std::net::SocketAddr::from(([127, 0, 0, 1], self.ports[&on].api));
-        let request = format!(
-            "PUT /v1/components/{name} HTTP/1.1\r\nHost: {api}\r\nContent-Type: application/json\r\nContent-Length: {}\
-             \r\nConnection: close\r\n\r\n{body}",
-            body.len()
-        );
-        let (status, response) = exchange(
-            std::net::TcpStream::connect(api).expect("it accepts"),
-            &request,
-        );
+        let (status, response) =
+            self.nodes[&on].api("PUT", &format!("/v1/components/{name}"), &body);
         assert_eq!(status, 201, "{response}");
         vec!["applied a component change".into(), name]
     }
 
     fn up(&self, index: usize) -> Vec<String> {
-        vec![
-            "node is up".into(),
-            format!(
-                "127.0.0.1:{}",
-                self.ports.get(&index).map_or(0, |ports| ports.peer)
-            ),
-        ]
+        vec!["node is up".into(), self.nodes[&index].peer.to_string()]
     }
 
     fn down(&self, index: usize) -> Vec<String> {
@@ -344,12 +254,11 @@ impl Cluster for MaelstromCluster {
         vec!["node has left".into(), format!("node-{index}-")]
     }
 
-    fn leave(&mut self, index: usize) -> Instant {
-        let from = Instant::now();
-        let process = &self.all[&index];
-        process.signal("TERM");
+    fn leave(&mut self, index: usize, log: &Log) -> Instant {
+        let (from, parts) = (Instant::now(), ["leaving the cluster".to_owned()]);
+        self.nodes[&index].request_stop();
         loop {
-            if let Some(at) = process.seen(from, &["leaving the cluster"]) {
+            if let Some(at) = log.seen(from, &parts) {
                 return at;
             }
             if from.elapsed() > CONVERGENCE_TIMEOUT {
@@ -361,8 +270,9 @@ impl Cluster for MaelstromCluster {
 }
 
 /// A cluster of serf agents, observed through their logs.
+#[derive(Default)]
 struct Serf {
-    all: BTreeMap<usize, Process>,
+    agents: BTreeMap<usize, KillOnDrop>,
     ports: BTreeMap<usize, (u16, u16)>,
 }
 
@@ -381,11 +291,7 @@ impl Serf {
 }
 
 impl Cluster for Serf {
-    fn all(&mut self) -> &mut BTreeMap<usize, Process> {
-        &mut self.all
-    }
-
-    fn start(&mut self, index: usize) {
+    fn start(&mut self, index: usize, output: PipeWriter) {
         let (bind, rpc) = *self
             .ports
             .entry(index)
@@ -404,8 +310,19 @@ impl Cluster for Serf {
         if index > 0 {
             command.arg(format!("-retry-join=127.0.0.1:{}", self.ports[&0].0));
         }
-        self.all.insert(index, Process::start(command));
+        let errors = output.try_clone().expect("a pipe");
+        command.stdin(Stdio::null()).stdout(output).stderr(errors);
+        let agent = KillOnDrop(command.spawn().expect("it starts"));
+        self.agents.insert(index, agent);
         std::thread::sleep(Duration::from_millis(500));
+    }
+
+    fn pid(&self, index: usize) -> u32 {
+        self.agents[&index].0.id()
+    }
+
+    fn wait(&mut self, index: usize) {
+        let _ = self.agents.remove(&index).expect("an agent").0.wait();
     }
 
     fn change(&mut self, on: usize, number: usize) -> Vec<String> {
@@ -426,7 +343,7 @@ impl Cluster for Serf {
         vec!["EventMemberLeave: ".into(), format!("node-{index}-")]
     }
 
-    fn leave(&mut self, index: usize) -> Instant {
+    fn leave(&mut self, index: usize, _: &Log) -> Instant {
         let from = Instant::now();
         self.ask(index, &["leave"]);
         from
@@ -449,25 +366,15 @@ fn main() {
         .is_ok_and(|s| s.success());
     let mut measurements = Vec::new();
     for count in sizes {
-        let dir = std::env::temp_dir().join(format!(
-            "maelstrom-bench-cluster-{}-{count}",
-            std::process::id()
-        ));
-        std::fs::create_dir_all(&dir).expect("a directory");
         let mut ours = MaelstromCluster {
-            all: BTreeMap::new(),
-            dir,
-            ports: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            dir: tempfile::tempdir().expect("a directory"),
             token: String::new(),
         };
         let mine = measure(&format!("cluster.n{count}"), count, &mut ours);
         drop(ours);
         let theirs = if has_serf && !alone {
-            let mut serf = Serf {
-                all: BTreeMap::new(),
-                ports: BTreeMap::new(),
-            };
-            measure(&format!("serf.n{count}"), count, &mut serf)
+            measure(&format!("serf.n{count}"), count, &mut Serf::default())
         } else {
             println!("!!!! serf was not started: its figures are missing");
             Vec::new()

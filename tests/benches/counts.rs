@@ -17,22 +17,21 @@
 )]
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 
-#[path = "../support/backend.rs"]
-mod backend;
 #[path = "../support/bench.rs"]
 mod bench;
 
-use backend::PIECE;
-use bench::{Process, exchange, free_address, put};
+use bench::backend::{self, PIECE};
+use bench::cluster::daemon::{Daemon, Ports, subcommand};
 
 const BASELINE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/benches/counts.txt");
 /// Maximum allowed ratio of a count to its baseline.
@@ -49,16 +48,7 @@ const ALLOCATORS: [&str; 4] = ["malloc", "calloc", "realloc", "posix_memalign"];
 type RequestFn = Box<dyn FnMut() -> anyhow::Result<()>>;
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let result = if arguments.iter().any(|argument| argument == "--backend") {
-        backend::run()
-    } else {
-        run(&arguments)
-    };
-    result.unwrap_or_else(|error| {
-        eprintln!("!!!! {error:#}");
-        ExitCode::FAILURE
-    })
+    backend::run_or(run)
 }
 
 fn run(arguments: &[String]) -> anyhow::Result<ExitCode> {
@@ -138,15 +128,14 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
         .prefix("maelstrom-bench-")
         .tempdir()?;
     let mut local = Node::start(daemon, dir.path(), "home", &[])?;
-    until_ok(local.api, "/v1/version")?;
+    until_ok(local.daemon.api, "/v1/version")?;
     let component = serde_json::json!({
         "command": [std::env::current_exe()?, "--backend"],
         "instances": {"min": 1, "max": 1}, "constraints": ["node=home"], "protocol": "http",
     });
-    put(local.api, "/v1/components/bench", &component)?;
-    let source = serde_json::json!({"component": "bench", "http": {"host": "localhost"}});
-    put(local.api, "/v1/sources/bench", &source)?;
-    let http = local.http;
+    local.daemon.put("components", "bench", &component);
+    local.daemon.route("bench", "localhost");
+    let http = local.daemon.http;
     until_ok(http, "/")?;
     let mut counts = Vec::new();
     counts.extend(count("http1", &mut [&mut local], http1(http)?, 40)?);
@@ -161,22 +150,18 @@ fn measure(daemon: &Path) -> anyhow::Result<Vec<(String, f64)>> {
     // sending the next.
     let mut streaming = component.clone();
     streaming["buffer"] = false.into();
-    put(local.api, "/v1/components/bench", &streaming)?;
+    local.daemon.put("components", "bench", &streaming);
     counts.extend(count("mebibyte", &mut [&mut local], mebibyte(http)?, 2)?);
-    put(local.api, "/v1/components/bench", &component)?;
+    local.daemon.put("components", "bench", &component);
 
-    let callee = bench::start_caller(local.api, dir.path(), "bench", STEP_TIMEOUT)?;
+    let callee = bench::start_caller(&local.daemon, dir.path(), "bench", STEP_TIMEOUT)?;
     counts.extend(count("call", &mut [&mut local], http1(callee)?, 40)?);
 
-    let token = output(
-        Command::new(daemon)
-            .args(["token", "--data-dir"])
-            .arg(&local.data),
-    )?;
-    let join = ["--join", &http.to_string(), "--token", &token];
+    let token = subcommand(daemon, None, "token", &local.daemon.dir, "")?;
+    let join = ["--join", &local.daemon.peer.to_string(), "--token", &token];
     let mut remote = Node::start(daemon, dir.path(), "away", &join)?;
-    until_ok(remote.http, "/")?;
-    let client = http1(remote.http)?;
+    until_ok(remote.daemon.http, "/")?;
+    let client = http1(remote.daemon.http)?;
     counts.extend(count("hop", &mut [&mut local, &mut remote], client, 40)?);
     Ok(counts)
 }
@@ -187,48 +172,30 @@ fn with_routes(daemon: &Path, routes: usize) -> anyhow::Result<f64> {
     // Concurrent writes share an fsync and a rebuild of the routing table.
     const WRITERS: usize = 16;
     let dir = tempfile::tempdir()?;
-    let (http, api) = (free_address()?.to_string(), free_address()?);
     // Writing the routes under callgrind would take hours.
-    let mut command = Command::new(daemon);
-    command
-        .args([
-            "serve",
-            "--runtime",
-            "process",
-            "--log",
-            "error",
-            "--name",
-            "home",
-        ])
-        .args(["--http", &http, "--peer", &http, "--api", &api.to_string()])
-        .arg("--data-dir")
-        .arg(dir.path().join("home"));
-    let native = Process::start(command)?;
-    until_ok(api, "/v1/version")?;
+    let native = launch(&[daemon.as_os_str()], dir.path(), "home", |_| {})?;
+    until_ok(native.api, "/v1/version")?;
     let component = serde_json::json!({
         "command": [std::env::current_exe()?, "--backend"], "max": 1, "protocol": "http",
     });
-    put(api, "/v1/components/bench", &component)?;
+    native.put("components", "bench", &component);
     let put_route = &|n: usize| {
         let source = serde_json::json!({"component": "bench", "http": {
             "host": "localhost", "method": "GET", "path": format!("/r{n:04}/{{id}}"), "allow": ["127.0.0.0/8"],
         }});
-        put(api, &format!("/v1/sources/r{n}"), &source)
+        native.put("sources", &format!("r{n}"), &source);
     };
     std::thread::scope(|scope| {
-        let writers = Vec::from_iter((0..WRITERS).map(|first| {
-            scope.spawn(move || (first..routes).step_by(WRITERS).try_for_each(put_route))
-        }));
-        writers
-            .into_iter()
-            .try_for_each(|writer| writer.join().ok().context("a writer panicked")?)
-    })?;
-    drop(native);
+        for first in 0..WRITERS {
+            scope.spawn(move || (first..routes).step_by(WRITERS).for_each(put_route));
+        }
+    });
+    native.stop();
 
     let mut node = Node::start(daemon, dir.path(), "home", &[])?;
     let path = format!("/r{:04}/7", routes - 1);
-    until_ok(node.http, &path)?;
-    let (mut stream, head) = (connect(node.http)?, format!("GET {path} HTTP/1.1"));
+    until_ok(node.daemon.http, &path)?;
+    let (mut stream, head) = (connect(node.daemon.http)?, format!("GET {path} HTTP/1.1"));
     let client = Box::new(move || send_request(&mut stream, &head, "200", "\r\n\r\n0"));
     let [(_, instructions), _] = count("routes", &mut [&mut node], client, 40)?;
     Ok(instructions)
@@ -312,55 +279,54 @@ impl Cost {
     }
 }
 
+/// Starts a daemon that logs only errors, to the terminal.
+fn launch(
+    program: &[&OsStr],
+    dir: &Path,
+    name: &str,
+    change: impl FnOnce(&mut Command),
+) -> std::io::Result<Daemon> {
+    let site = Ports::free().into();
+    Daemon::try_launch(program, dir.join(name), "process", site, |command| {
+        command.args(["--log", "error", "--name", name]);
+        change(command.stderr(Stdio::inherit()));
+    })
+}
+
 /// A daemon in callgrind.
 struct Node {
-    process: Process,
-    daemon: PathBuf,
-    data: PathBuf,
-    /// The HTTP address, also used for peer traffic over UDP.
-    http: SocketAddr,
-    api: SocketAddr,
+    daemon: Daemon,
+    binary: PathBuf,
     /// Number of callgrind dumps read.
     dumps: u32,
 }
 
 impl Node {
-    fn start(daemon: &Path, dir: &Path, name: &str, more: &[&str]) -> anyhow::Result<Self> {
-        let (data, http, api) = (dir.join(name), free_address()?, free_address()?);
-        let mut command = Command::new("valgrind");
-        command
-            .args(["--quiet", "--tool=callgrind", "--vgdb=no"])
-            .args(["--compress-strings=no", "--compress-pos=no"])
-            // Make callgrind dump its counters on each new connection, for which the daemon calls
-            // `getsockname` once.
-            .arg("--dump-before=getsockname")
-            .arg(format!("--callgrind-out-file={}.out", data.display()))
-            .arg(daemon)
-            .args(["serve", "--runtime", "process", "--log", "error", "--name", name])
-            .args(["--http", &http.to_string(), "--peer", &http.to_string()])
-            .args(["--api", &api.to_string(), "--data-dir"])
-            .arg(&data)
+    fn start(binary: &Path, dir: &Path, name: &str, more: &[&str]) -> anyhow::Result<Self> {
+        // Make callgrind dump its counters on each new connection, for which the daemon calls
+        // `getsockname` once.
+        let callgrind = "valgrind --quiet --tool=callgrind --vgdb=no --compress-strings=no \
+            --compress-pos=no --dump-before=getsockname";
+        let out = format!("--callgrind-out-file={}.out", dir.join(name).display());
+        let mut program = Vec::from_iter(callgrind.split(' ').map(OsStr::new));
+        program.extend([OsStr::new(&out), binary.as_os_str()]);
+        let daemon = launch(&program, dir, name, |command| {
             // Skip connection draining on shutdown, which would take too long with the slowed
             // clock.
-            .args(["--drain-timeout", "1ms"])
-            .args(more)
-            // Run instances as root, so that the caller component can write its address to the
-            // benchmark's directory.
-            .env("TOKIO_WORKER_THREADS", "1")
-            .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1")
-            .env("FAKETIME", "+0 x0.02")
+            command.args(["--drain-timeout", "1ms"]).args(more);
+            command.env("TOKIO_WORKER_THREADS", "1");
+            command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketime.so.1");
+            command.env("FAKETIME", "+0 x0.02");
             // Stop glibc from copying with `rep movsb` on some CPUs, which callgrind counts once
             // per byte.
-            .env(
+            command.env(
                 "GLIBC_TUNABLES",
                 "glibc.cpu.x86_rep_movsb_threshold=0x10000000:glibc.cpu.x86_rep_stosb_threshold=0x10000000",
             );
+        });
         Ok(Self {
-            process: Process::start(command)?,
-            daemon: daemon.to_owned(),
-            data,
-            http,
-            api,
+            daemon: daemon.context("valgrind did not start")?,
+            binary: binary.to_owned(),
             dumps: 0,
         })
     }
@@ -368,11 +334,11 @@ impl Node {
     /// Adds the costs since the last call.
     fn collect(&mut self, cost: &mut Cost) -> anyhow::Result<()> {
         // Open a new connection, which makes callgrind write a dump before the response is sent.
-        until_ok(self.http, maelstrom::proxy::ingress::HEALTH)?;
-        let (before, data) = (self.dumps, self.data.display());
+        until_ok(self.daemon.http, maelstrom::proxy::ingress::HEALTH)?;
+        let (before, data) = (self.dumps, self.daemon.dir.display());
         while let Ok(dump) = fs::read_to_string(format!("{data}.out.{}", self.dumps + 1)) {
             self.dumps += 1;
-            cost.add(&self.daemon, &dump)
+            cost.add(&self.binary, &dump)
                 .context("a file of callgrind is malformed")?;
         }
         ensure!(self.dumps > before, "callgrind wrote no file");
@@ -383,7 +349,9 @@ impl Node {
 impl Drop for Node {
     /// Removes libfaketime's leftover files.
     fn drop(&mut self) {
-        let pid = self.process.0.id();
+        // Do not wait long for a graceful stop on the slowed clock.
+        let _ = self.daemon.try_stop(Duration::from_secs(10));
+        let pid = self.daemon.pid();
         for name in ["faketime_shm", "sem.faketime_sem"] {
             let _ = fs::remove_file(format!("/dev/shm/{name}_{pid}"));
         }
@@ -391,15 +359,7 @@ impl Drop for Node {
 }
 
 fn until_ok(address: SocketAddr, path: &str) -> anyhow::Result<()> {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    bench::until(STEP_TIMEOUT, || {
-        let response = exchange(address, &request).context(address)?;
-        ensure!(
-            response.starts_with("HTTP/1.1 200"),
-            "{address}{path}: {response}"
-        );
-        Ok(())
-    })
+    bench::until(STEP_TIMEOUT, || bench::get_ok(address, "localhost", path))
 }
 
 fn output(command: &mut Command) -> anyhow::Result<String> {

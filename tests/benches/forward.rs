@@ -25,21 +25,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-#[path = "../support/backend.rs"]
-mod backend;
 #[path = "../support/bench.rs"]
 mod bench;
-#[path = "../support/cluster.rs"]
-mod cluster;
-#[path = "../support/load.rs"]
-mod load;
 
 use bench::{
-    MetricLines, Process, cpu_seconds, free_address, median, number, start_nginx, wait_for_response,
+    MetricLines, Process, backend, cluster, cpu_seconds, free_address, load, median, number,
+    start_nginx, wait_for_response,
 };
 use cluster::Cluster;
 use cluster::daemon::quantile;
-use load::{ClosedLoopResult, Connection, HttpResponse};
+use load::{ClosedLoopResult, Connection};
 
 const HOST: &str = "bench.localhost";
 /// Enough connections to saturate the nodes. The all-nodes test opens this many to each.
@@ -54,19 +49,7 @@ const SOCKETS: usize = 2_000;
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let is_backend = arguments.iter().any(|argument| argument == "--backend");
-    match if is_backend {
-        backend::run()
-    } else {
-        measure(&arguments)
-    } {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("!!!! {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    backend::run_or(measure)
 }
 
 fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
@@ -84,13 +67,13 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
         println!("!!!! NOT MEASURED: nginx: {error:#}");
     }
     let mut lines = MetricLines::default();
-    let is_whole = runtime.block_on(harness.all_entrances(requests, &mut lines));
+    let is_whole = harness.all_entrances(requests, &mut lines);
     let cut = harness.cut_relayed();
     if let Err(error) = &cut {
         println!("!!!! NOT MEASURED: through a third node: {error:#}");
     }
     let has_relay = cut.is_ok();
-    runtime.block_on(harness.rounds(peers.as_ref().ok(), has_relay, rounds, &mut lines));
+    harness.rounds(peers.as_ref().ok(), has_relay, rounds, &mut lines);
     drop(cut);
     harness.large_bodies(rounds, &mut lines)?;
     let is_open = runtime.block_on(harness.sockets(&mut lines));
@@ -117,21 +100,14 @@ impl Harness {
             "command": [this, "--backend"], "concurrency": 5_000, "instances": {"min": 1, "max": 1},
             "max_body": "unlimited",
         });
-        cluster.nodes[0].put("components", "bench", &component.to_string());
-        let source = serde_json::json!({"component": "bench", "http": {"host": HOST}});
-        cluster.nodes[0].put("sources", "bench", &source.to_string());
+        cluster.nodes[0].put("components", "bench", &component);
+        cluster.nodes[0].route("bench", HOST);
         cluster.everywhere("/v1/sources/bench", 200);
         for node in &cluster.nodes {
             wait_for_response(node.http, HOST)?;
         }
-        let is_home = |node: &cluster::daemon::Daemon| {
-            let name = node.get_json("/v1/version")["node"].clone();
-            node.instances()
-                .iter()
-                .any(|instance| instance["node"] == name)
-        };
         let homes: Vec<usize> = (0..3)
-            .filter(|&index| is_home(&cluster.nodes[index]))
+            .filter(|&index| !cluster.nodes[index].own_instances().is_empty())
             .collect();
         ensure!(
             homes.len() == 1,
@@ -178,16 +154,9 @@ impl Harness {
         (0..3).map(|index| cpu_seconds(self.pid(index))).sum()
     }
 
-    async fn all_entrances(&self, requests: u64, lines: &mut MetricLines) -> bool {
-        let ingresses: Vec<SocketAddr> = self.cluster.nodes.iter().map(|node| node.http).collect();
-        let all = load::closed(
-            &ingresses,
-            CONNECTIONS,
-            requests,
-            &load::get(HOST, "/"),
-            is_hello,
-        )
-        .await;
+    fn all_entrances(&self, requests: u64, lines: &mut MetricLines) -> bool {
+        let (ingresses, get) = (self.cluster.ingresses(), load::get(HOST, "/"));
+        let all = load::closed(&ingresses, CONNECTIONS, requests, &get, is_hello);
         println!(
             "{} requests at three entrances: {} failed {:?}",
             all.asked, all.failed, all.reasons
@@ -197,7 +166,7 @@ impl Harness {
         all.failed == 0 && all.asked == requests
     }
 
-    async fn rounds(
+    fn rounds(
         &self,
         peers: Option<&NginxChain>,
         has_relay: bool,
@@ -227,7 +196,7 @@ impl Harness {
         }
         for round in 0..=rounds {
             for route in &mut routes {
-                let sample = route.sample().await;
+                let sample = route.sample();
                 // The first round warms connections and caches and is not counted.
                 if round > 0 {
                     route.samples.push(sample);
@@ -247,51 +216,28 @@ impl Harness {
                 route.name
             );
         }
-        let over = |one: usize, other: usize, column: usize, combine: fn(f64, f64) -> f64| {
+        let over = |first: usize, other: usize, column: usize, combine: fn(f64, f64) -> f64| {
             // Compare within each round, so that machine noise affects both sides equally.
-            let pairs = routes[one].samples.iter().zip(&routes[other].samples);
-            median(pairs.map(|(one, other)| combine(one[column], other[column])))
+            let pairs = routes[first].samples.iter().zip(&routes[other].samples);
+            median(pairs.map(|(first, other)| combine(first[column], other[column])))
         };
-        lines.put(
-            "forward.added_p50_ms",
-            over(1, 0, 0, |away, here| (away - here) / 1e3),
-            3,
-        );
-        lines.put(
-            "forward.added_p99_ms",
-            over(1, 0, 1, |away, here| (away - here) / 1e3),
-            3,
-        );
-        lines.put(
-            "forward.busy_added_p50_ms",
-            over(1, 0, 2, |away, here| (away - here) / 1e3),
-            3,
-        );
+        let added_ms = |longer: f64, shorter: f64| (longer - shorter) / 1e3;
+        let ratio = |first: f64, other: f64| first / other;
+        lines.put("forward.added_p50_ms", over(1, 0, 0, added_ms), 3);
+        lines.put("forward.added_p99_ms", over(1, 0, 1, added_ms), 3);
+        lines.put("forward.busy_added_p50_ms", over(1, 0, 2, added_ms), 3);
         lines.put("forward.cpu_us", routes[1].median(5), 1);
         if has_relay {
             let last = routes.len() - 1;
-            let ratio = |relayed: f64, away: f64| relayed / away;
             lines.put("forward.relayed_cpu_ratio", over(last, 1, 5, ratio), 3);
             lines.put("forward.relayed_p50_ratio", over(last, 1, 0, ratio), 3);
             lines.put("forward.relayed_busy_p50_ratio", over(last, 1, 2, ratio), 3);
         }
         if peers.is_some() {
-            lines.put(
-                "forward.nginx_added_p50_ms",
-                over(3, 2, 0, |chain, one| (chain - one) / 1e3),
-                3,
-            );
-            lines.put(
-                "forward.nginx_added_p99_ms",
-                over(3, 2, 1, |chain, one| (chain - one) / 1e3),
-                3,
-            );
+            lines.put("forward.nginx_added_p50_ms", over(3, 2, 0, added_ms), 3);
+            lines.put("forward.nginx_added_p99_ms", over(3, 2, 1, added_ms), 3);
             lines.put("forward.nginx_chain_cpu_us", routes[3].median(5), 1);
-            lines.put(
-                "forward.cpu_ratio_vs_nginx_chain",
-                over(1, 3, 5, |ours, theirs| ours / theirs),
-                3,
-            );
+            lines.put("forward.cpu_ratio_vs_nginx_chain", over(1, 3, 5, ratio), 3);
         }
     }
 
@@ -432,8 +378,8 @@ impl Drop for LinkCut {
     }
 }
 
-fn is_hello(response: &HttpResponse) -> bool {
-    response.body == "Hello, world\n"
+fn is_hello(body: &str) -> bool {
+    body == "Hello, world\n"
 }
 
 async fn socket(ingress: SocketAddr) -> Result<tokio::net::TcpStream, String> {
@@ -445,7 +391,8 @@ async fn socket(ingress: SocketAddr) -> Result<tokio::net::TcpStream, String> {
         let mut connection = Connection::open(ingress)
             .await
             .map_err(|error| error.to_string())?;
-        let head = connection.upgrade(request.as_bytes()).await?;
+        connection.write(request.as_bytes()).await?;
+        let head = connection.head().await?;
         if !head.starts_with("http/1.1 101") {
             return Err(head);
         }
@@ -493,10 +440,10 @@ impl<'a> Route<'a> {
         }
     }
 
-    async fn sample(&self) -> [f64; 6] {
-        let mut alone = self.load(1, SERIAL_REQUESTS).await.latencies_us;
+    fn sample(&self) -> [f64; 6] {
+        let mut alone = self.load(1, SERIAL_REQUESTS).latencies_us;
         let before = (self.cpu)();
-        let mut busy = self.load(CONNECTIONS, CONCURRENT_REQUESTS).await;
+        let mut busy = self.load(CONNECTIONS, CONCURRENT_REQUESTS);
         let cpu = ((self.cpu)() - before) * 1e6 / CONCURRENT_REQUESTS as f64;
         [
             quantile(&mut alone, 0.5),
@@ -508,15 +455,9 @@ impl<'a> Route<'a> {
         ]
     }
 
-    async fn load(&self, connections: usize, requests: u64) -> ClosedLoopResult {
-        let closed = load::closed(
-            &[self.address],
-            connections,
-            requests,
-            &load::get(HOST, "/"),
-            is_hello,
-        )
-        .await;
+    fn load(&self, connections: usize, requests: u64) -> ClosedLoopResult {
+        let get = load::get(HOST, "/");
+        let closed = load::closed(&[self.address], connections, requests, &get, is_hello);
         if closed.failed > 0 {
             println!(
                 "!!!! {}: {} of {requests} failed: {:?}",

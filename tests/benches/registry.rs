@@ -16,10 +16,10 @@ use maelstrom::crdt::{Kind, Registry, Row, WritePrecondition};
 use maelstrom::model::Component;
 use maelstrom::registry::store::Store;
 
-#[path = "../support/daemon.rs"]
-mod support;
+#[path = "../support/bench.rs"]
+mod bench;
 
-use support::{Daemon, Ports, millis, quantile};
+use bench::cluster::daemon::{Daemon, Ports, millis, quantile};
 
 const ROWS: usize = 100_000;
 const PUTS: usize = 100;
@@ -56,8 +56,7 @@ fn fill(dir: &Path) {
 }
 
 fn components(node: &Daemon) -> Vec<(String, u64, Option<u64>)> {
-    let list = node.get_json("/v1/nodes");
-    let items = list["items"].as_array().cloned().unwrap_or_default();
+    let items = node.list("/v1/nodes");
     let view = |item: &serde_json::Value| {
         let name = item["name"].as_str().unwrap_or_default().to_owned();
         (
@@ -67,20 +66,6 @@ fn components(node: &Daemon) -> Vec<(String, u64, Option<u64>)> {
         )
     };
     items.iter().map(view).collect()
-}
-
-fn rss(node: &Daemon) -> f64 {
-    let status =
-        std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap_or_default();
-    let line = status
-        .lines()
-        .find(|line| line.starts_with("VmRSS:"))
-        .unwrap_or_default();
-    line.split_whitespace()
-        .nth(1)
-        .and_then(|kb| kb.parse::<f64>().ok())
-        .unwrap_or(f64::NAN)
-        * 1024.0
 }
 
 fn main() {
@@ -105,7 +90,7 @@ fn main() {
     let (first, _) = start(&full, "full", &[]);
     let dir = first.kill_9();
     let (node, restart) = start(&dir, "full", &[]);
-    let rss_row = rss(&node) / ROWS as f64;
+    let rss_row = bench::rss_mib(node.pid()) * 1_048_576.0 / ROWS as f64;
 
     let token = node.token();
     let seed = format!("127.0.0.1:{}", node.ports.peer);

@@ -13,27 +13,20 @@
 )]
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-#[path = "../support/backend.rs"]
-mod backend;
 #[path = "../support/bench.rs"]
 mod bench;
-#[path = "../support/cluster.rs"]
-mod cluster;
-#[path = "../support/load.rs"]
-mod load;
 
 use backend::Record;
-use bench::{MetricLines, number};
+use bench::load::{Client, IngressPool, Load, RequestResult};
+use bench::{MetricLines, backend, cluster, number};
 use cluster::Cluster;
 use cluster::daemon::{Daemon, quantile};
-use load::{IngressPool, OpenLoop, RequestResult};
 
 const HOST: &str = "api.localhost";
 const RATE: u64 = 1_000;
@@ -77,13 +70,12 @@ fn main() -> ExitCode {
 }
 
 /// Builds the request with this id: a GET, which may be retried, or a POST, which must not.
-fn request(id: u64) -> Vec<u8> {
+fn request(id: u64) -> String {
     let target = format!("/once?id={id}&ms={HANDLER_LATENCY_MS} HTTP/1.1\r\nHost: {HOST}\r\n");
     match id % 2 {
         0 => format!("GET {target}\r\n"),
         _ => format!("POST {target}Content-Length: 8\r\n\r\nabcdefgh"),
     }
-    .into_bytes()
 }
 
 struct Harness {
@@ -110,8 +102,7 @@ impl Harness {
             version: 0,
         };
         harness.put();
-        let source = json!({"component": "api", "http": {"host": HOST}});
-        harness.cluster.nodes[0].put("sources", "api", &source.to_string());
+        harness.cluster.nodes[0].route("api", HOST);
         harness.cluster.everywhere("/v1/sources/api", 200);
         harness
     }
@@ -119,10 +110,7 @@ impl Harness {
     /// Puts the component with an environment that differs each time, which triggers a rollout.
     fn put(&mut self) {
         self.version += 1;
-        let this = std::env::current_exe()
-            .expect("a path")
-            .display()
-            .to_string();
+        let this = std::env::current_exe().expect("a path");
         let component = json!({
             "command": [this, "--backend"],
             "env": {"RECORD": self.records, "VERSION": self.version.to_string()},
@@ -130,21 +118,13 @@ impl Harness {
             "instances": {"min": 2, "max": 6},
             "rollout": {"bake_time": "0s"},
         });
-        self.cluster.nodes[0].put("components", "api", &component.to_string());
-    }
-
-    fn entrances(&self) -> Vec<SocketAddr> {
-        self.cluster.nodes.iter().map(|node| node.http).collect()
+        self.cluster.nodes[0].put("components", "api", &component);
     }
 
     /// The instances of all live nodes, each as reported by its own node.
     fn instances(&self) -> Vec<(usize, serde_json::Value)> {
         let own = |(index, node): (usize, &Daemon)| {
-            let name = node.get_json("/v1/version")["node"].clone();
-            let own = node
-                .instances()
-                .into_iter()
-                .filter(move |instance| instance["node"] == name);
+            let own = node.own_instances().into_iter();
             own.map(move |instance| (index, instance))
                 .collect::<Vec<_>>()
         };
@@ -189,9 +169,10 @@ impl Harness {
     }
 
     fn phase(&mut self, phase: &str, first: u64, lines: &mut MetricLines) {
-        let ingresses = IngressPool::new(&self.entrances());
+        let ingresses = IngressPool::new(&self.cluster.ingresses());
         self.until("two instances serve", Self::is_current);
-        let load = OpenLoop::start(&ingresses, self.rate, first, request);
+        let client = Client::balanced(&ingresses, request);
+        let load = Load::open_loop(client, Duration::from_secs(1) / self.rate, first);
         std::thread::sleep(LOAD_BEFORE);
         let target = self.busiest_node();
         let started_at = Instant::now();
@@ -292,7 +273,7 @@ fn report(
     let (target, at, took) = event;
     let failed: Vec<&RequestResult> = results
         .iter()
-        .filter(|result| result.result.is_err())
+        .filter(|result| result.result().is_err())
         .collect();
     let executed = |result: &&RequestResult| record.executed.get(&result.id).copied().unwrap_or(0);
     let duplicated: Vec<&RequestResult> = results
@@ -301,11 +282,11 @@ fn report(
         .collect();
     let unwritten = results
         .iter()
-        .filter(|result| result.result.is_ok() && executed(result) == 0)
+        .filter(|result| result.result().is_ok() && executed(result) == 0)
         .count();
     let mut latencies: Vec<f64> = results
         .iter()
-        .filter(|result| result.result.is_ok())
+        .filter(|result| result.result().is_ok())
         .map(RequestResult::latency_ms)
         .collect();
     println!(
@@ -327,7 +308,7 @@ fn report(
         println!(
             "    executed twice: {method} due {:+.0} ms: {:?}",
             since(at, result.planned),
-            result.result
+            result.result()
         );
     }
     if phase != "kill" {
@@ -346,10 +327,7 @@ fn report(
     }
     // Requests in flight on the killed node, received directly or forwarded to it.
     let was_there = |result: &RequestResult| {
-        let lost = result
-            .result
-            .as_ref()
-            .is_err_and(|reason| reason.starts_with("502 "));
+        let lost = result.status() == 502;
         result.planned < at + took && (result.entrance == Some(target) || lost)
     };
     let (in_flight, other): (Vec<&RequestResult>, Vec<&RequestResult>) =
@@ -359,7 +337,7 @@ fn report(
         .filter(|result| result.id % 2 == 1)
         .count();
     let is_disturbed = |result: &&RequestResult| {
-        result.done > at && (result.result.is_err() || result.latency_ms() > DISTURBED_MS)
+        result.done > at && (result.result().is_err() || result.latency_ms() > DISTURBED_MS)
     };
     let disturbed = results
         .iter()
@@ -381,7 +359,7 @@ fn report(
 fn explain(failed: &[&RequestResult], at: Instant) {
     let mut kinds: BTreeMap<String, (usize, f64, f64)> = BTreeMap::new();
     for result in failed {
-        let reason = result.result.as_ref().err().cloned().unwrap_or_default();
+        let reason = result.result().err().unwrap_or_default();
         let method = if result.id % 2 == 0 { "GET" } else { "POST" };
         // Remove the error ID, which would make every reason unique.
         let words = reason.split(" (error ID").next().unwrap_or_default();

@@ -20,20 +20,14 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-#[path = "../support/backend.rs"]
-mod backend;
 #[path = "../support/bench.rs"]
 mod bench;
-#[path = "../support/cluster.rs"]
-mod cluster;
-#[path = "../support/load.rs"]
-mod load;
 
 use backend::{Record, micros};
-use bench::{MetricLines, number};
+use bench::{MetricLines, backend, cluster, load, number};
 use cluster::Cluster;
 use cluster::daemon::{Daemon, quantile};
-use load::{ClosedLoopResult, HttpResponse};
+use load::ClosedLoopResult;
 
 const HOST: &str = "scale.localhost";
 /// Concurrent requests per instance.
@@ -123,32 +117,19 @@ impl Drop for Harness {
     }
 }
 
-/// The number of a node's own instances.
-fn own(node: &Daemon) -> usize {
-    let name = node.get_json("/v1/version")["node"].clone();
-    node.instances()
-        .iter()
-        .filter(|instance| instance["node"] == name)
-        .count()
-}
-
 impl Harness {
     fn start() -> Self {
         let records = cluster::dir("scale-records");
         std::fs::create_dir_all(&records).expect("a folder");
         let cluster = Cluster::start_with("scale", 3, &["--log", "info"]);
-        let this = std::env::current_exe()
-            .expect("a path")
-            .display()
-            .to_string();
+        let this = std::env::current_exe().expect("a path");
         let component = json!({
             "command": [this, "--backend"], "env": {"RECORD": records},
             "concurrency": {"limit": CONCURRENCY, "target": CONCURRENCY},
             "instances": {"max": TARGET_INSTANCES * 2}, "idle": {"freeze": "never", "stop": IDLE}, "queue": 1_000,
         });
-        cluster.nodes[0].put("components", "scale", &component.to_string());
-        let source = json!({"component": "scale", "http": {"host": HOST}});
-        cluster.nodes[0].put("sources", "scale", &source.to_string());
+        cluster.nodes[0].put("components", "scale", &component);
+        cluster.nodes[0].route("scale", HOST);
         cluster.everywhere("/v1/sources/scale", 200);
         // Wait for node status to propagate between the nodes.
         std::thread::sleep(Duration::from_secs(1));
@@ -156,6 +137,7 @@ impl Harness {
     }
 
     fn living(&self) -> usize {
+        let own = |node: &Daemon| node.own_instances().len();
         self.cluster.nodes.iter().map(own).sum()
     }
 
@@ -168,10 +150,6 @@ impl Harness {
     /// Sends `requests` requests. `connections` is the number of connections to each node.
     fn load(&self, connections: &[usize], requests: u64) -> ClosedLoopResult {
         let request = load::get(HOST, &format!("/once?id=1&ms={WORK_MS}"));
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .expect("a runtime");
         let ingresses: Vec<SocketAddr> = self
             .cluster
             .nodes
@@ -179,7 +157,7 @@ impl Harness {
             .zip(connections)
             .flat_map(|(node, count)| vec![node.http; *count])
             .collect();
-        runtime.block_on(load::closed(&ingresses, 1, requests, &request, is_done))
+        load::closed(&ingresses, 1, requests, &request, is_done)
     }
 
     fn round(&self, round: u64, all: &mut Measurements) {
@@ -258,6 +236,6 @@ impl Harness {
     }
 }
 
-fn is_done(response: &HttpResponse) -> bool {
-    response.body.starts_with('1')
+fn is_done(body: &str) -> bool {
+    body.starts_with('1')
 }

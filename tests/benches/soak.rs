@@ -5,31 +5,20 @@
 //! a cold start every five seconds and a component change every minute. Before the load starts, it
 //! reports the idle memory of the cluster, and of a single node that uses Docker if available.
 
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "a benchmark reports to the terminal"
-)]
+#![expect(clippy::print_stdout, reason = "a benchmark reports to the terminal")]
 #![expect(
     clippy::disallowed_methods,
     reason = "a benchmark waits on the real clock"
 )]
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-#[path = "../support/backend.rs"]
-mod backend;
 #[path = "../support/bench.rs"]
 mod bench;
-#[path = "../support/cluster.rs"]
-mod cluster;
-#[path = "../support/load.rs"]
-mod load;
 
-use bench::{MetricLines, number, wait_for_response};
+use bench::{MetricLines, backend, cluster, load, number, wait_for_response};
 use cluster::Cluster;
 use cluster::daemon::Daemon;
 
@@ -46,19 +35,7 @@ const WARM_MINUTES: u64 = 10;
 const IDLE_TIME: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let is_backend = arguments.iter().any(|argument| argument == "--backend");
-    match if is_backend {
-        backend::run()
-    } else {
-        measure(&arguments)
-    } {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("!!!! {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    backend::run_or(measure)
 }
 
 /// Resource usage of one node.
@@ -129,9 +106,6 @@ fn measure_idle(cluster: &Cluster, lines: &mut MetricLines) {
 
 fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
     let minutes = number(arguments, "--minutes", 120)?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
     let cluster = Cluster::start_with("soak", 3, &["--log", "info"]);
     let mut lines = MetricLines::default();
     measure_idle(&cluster, &mut lines);
@@ -140,30 +114,30 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
     let cron =
         serde_json::json!({"component": "web", "cron": {"schedule": "* * * * * *", "path": "/"}});
     first.put("components", "web", &component(0)?);
-    first.put("sources", "web", &http.to_string());
-    first.put("sources", "ticks", &cron.to_string());
+    first.put("sources", "web", &http);
+    first.put("sources", "ticks", &cron);
     let cold = serde_json::json!({
         "command": [std::env::current_exe()?, "--backend"], "idle": {"freeze": "1s", "stop": "2s"},
     });
     let wake =
         serde_json::json!({"component": "cold", "cron": {"schedule": "@every 5s", "path": "/"}});
-    first.put("components", "cold", &cold.to_string());
-    first.put("sources", "wake", &wake.to_string());
+    first.put("components", "cold", &cold);
+    first.put("sources", "wake", &wake);
     for node in &cluster.nodes {
         wait_for_response(node.http, HOST)?;
     }
-    let ingresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses = cluster.ingresses();
     let (started_at, mut failed, mut samples) = (Instant::now(), 0, Vec::new());
     println!(
         "minute, and for each node: MiB memory, without files, descriptors, threads, KiB on disk"
     );
     for minute in 0..=minutes {
         let sample: Vec<ResourceUsage> = cluster.nodes.iter().map(ResourceUsage::of).collect();
-        let texts = sample.iter().map(|one| {
-            let (memory, own, disk) = (one.memory_mib, one.anon_mib, one.disk_kib);
+        let texts = sample.iter().map(|usage| {
+            let (memory, own, disk) = (usage.memory_mib, usage.anon_mib, usage.disk_kib);
             format!(
                 "{memory:>6.1} {own:>5.1} {:>4} {:>3} {disk:>6}",
-                one.descriptors, one.threads
+                usage.descriptors, usage.threads
             )
         });
         println!("{minute:>4}  {}", texts.collect::<Vec<_>>().join("  |"));
@@ -172,10 +146,9 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
         while minute < minutes && started_at.elapsed().as_secs() < (minute + 1) * 60 {
             let second = Instant::now();
             let get = load::get(HOST, "/");
-            let result = load::closed(&ingresses, CONNECTIONS, RATE, &get, |response| {
-                response.body == "Hello, world\n"
+            let result = load::closed(&ingresses, CONNECTIONS, RATE, &get, |body| {
+                body == "Hello, world\n"
             });
-            let result = runtime.block_on(result);
             failed += result.failed;
             for reason in &result.reasons {
                 println!("!!!! {reason}");
@@ -197,15 +170,31 @@ fn measure(arguments: &[String]) -> anyhow::Result<ExitCode> {
         let growth = pairs.map(|(last, warm)| get(last) - get(warm));
         growth.fold(f64::MIN, f64::max)
     };
-    lines.put("soak.memory_growth_mib", growth(|one| one.memory_mib), 1);
-    lines.put("soak.own_memory_growth_mib", growth(|one| one.anon_mib), 1);
+    lines.put(
+        "soak.memory_growth_mib",
+        growth(|usage| usage.memory_mib),
+        1,
+    );
+    lines.put(
+        "soak.own_memory_growth_mib",
+        growth(|usage| usage.anon_mib),
+        1,
+    );
     lines.put(
         "soak.descriptors_growth",
-        growth(|one| one.descriptors as f64),
+        growth(|usage| usage.descriptors as f64),
         0,
     );
-    lines.put("soak.threads_growth", growth(|one| one.threads as f64), 0);
-    lines.put("soak.disk_growth_kib", growth(|one| one.disk_kib as f64), 0);
+    lines.put(
+        "soak.threads_growth",
+        growth(|usage| usage.threads as f64),
+        0,
+    );
+    lines.put(
+        "soak.disk_growth_kib",
+        growth(|usage| usage.disk_kib as f64),
+        0,
+    );
     lines.print();
     Ok(if failed == 0 {
         ExitCode::SUCCESS

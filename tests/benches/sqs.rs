@@ -24,18 +24,14 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-#[path = "../support/backend.rs"]
-mod backend;
 #[path = "../support/bench.rs"]
 mod bench;
-#[path = "../support/cluster.rs"]
-mod cluster;
 #[path = "../support/fault.rs"]
 mod fault;
 #[path = "../support/queue.rs"]
 mod queue;
 
-use bench::{MetricLines, cpu_seconds, median, number};
+use bench::{MetricLines, backend, cluster, cpu_seconds, median, number};
 use cluster::Cluster;
 use fault::Proxy;
 use queue::{Kind, Server};
@@ -114,7 +110,7 @@ async fn rate(setup: &BenchConfig, rounds: u64, server: &Server, lines: &mut Met
     node.put(
         "sources",
         "web",
-        &json!({"component": "worker", "http": {"host": "w.localhost"}}).to_string(),
+        &json!({"component": "worker", "http": {"host": "w.localhost"}}),
     );
     node.until("the component answers", || node.get("w.localhost") == 200);
     let address = node.instances()[0]["address"]
@@ -170,7 +166,7 @@ async fn rate(setup: &BenchConfig, rounds: u64, server: &Server, lines: &mut Met
                     "region": queue::REGION, "endpoint": format!("http://{}", proxy.address),
                 }});
                 let cpu = cpu_seconds(node.pid());
-                node.put("sources", "queue", &source.to_string());
+                node.put("sources", "queue", &source);
                 let done = finished(setup.messages, &proxy, || {
                     Some(cpu_seconds(node.pid()) - cpu)
                 })
@@ -258,7 +254,7 @@ async fn batches(server: &Server, lines: &mut MetricLines) {
             "queue": name, "path": path, "batch": batch,
             "region": queue::REGION, "endpoint": format!("http://{}", proxy.address),
         }});
-        cluster.nodes[0].put("sources", &name, &source.to_string());
+        cluster.nodes[0].put("sources", &name, &source);
         let rate = finished(SLOW_MESSAGES, &proxy, || None).await.rate;
         let (status, _) = cluster.nodes[0].api("DELETE", &format!("/v1/sources/{name}"), "");
         assert_eq!(status, 200);
@@ -269,14 +265,11 @@ async fn batches(server: &Server, lines: &mut MetricLines) {
 }
 
 fn put_component(cluster: &Cluster) {
-    let this = std::env::current_exe()
-        .expect("a path")
-        .display()
-        .to_string();
+    let this = std::env::current_exe().expect("a path");
     let component = json!({
         "command": [this, "--backend"], "concurrency": 1000, "instances": {"min": 1, "max": 1},
     });
-    cluster.nodes[0].put("components", "worker", &component.to_string());
+    cluster.nodes[0].put("components", "worker", &component);
 }
 
 /// Waits until all messages are deleted. The rate counts from the first receive with messages to
@@ -399,7 +392,7 @@ async fn idle(server: &Server, lines: &mut MetricLines) {
     let source = json!({"component": "worker", "sqs": {
         "queue": "idle", "path": "/", "region": queue::REGION, "endpoint": format!("http://{}", proxy.address),
     }});
-    cluster.nodes[0].put("sources", "idle", &source.to_string());
+    cluster.nodes[0].put("sources", "idle", &source);
     cluster.until("somebody polls", || proxy.count("ReceiveMessage").calls > 0);
     // Ignore the first poll and the calls around it: they are not part of being idle.
     tokio::time::sleep(Duration::from_secs(1)).await;

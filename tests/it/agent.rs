@@ -5,7 +5,7 @@ mod containers;
 mod exec;
 mod functions;
 mod jobs;
-pub(crate) mod parking;
+mod parking;
 mod placement;
 mod singleton;
 mod stop;

@@ -1,6 +1,6 @@
 //! The admin API and `maelctl`.
 
-pub(crate) mod access;
+mod access;
 mod cfg;
 mod ctl;
 mod dashboard;

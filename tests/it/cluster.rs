@@ -32,9 +32,7 @@ fn a_put_on_any_of_five_nodes_reaches_all_and_killing_two_loses_nothing() {
     let four = cluster.kill_9(4);
     put(&cluster.nodes[0], "last-of-0");
     let zero = cluster.kill_9(0);
-    cluster.until("the others know", || {
-        cluster.nodes.iter().all(|node| count(node, "down") == 2)
-    });
+    cluster.until_all("the others know", |node| count(node, "down") == 2);
     put(&cluster.nodes[1], "while-away");
     assert_eq!(
         cluster.nodes[1]
@@ -71,11 +69,9 @@ fn concurrent_puts_in_a_partition_conflict_until_the_next_put() {
     cluster.all_alive();
     cluster.conflict_everywhere("api");
     cluster.nodes[2].put("components", "api", &component("settled"));
-    cluster.until("a put settles it everywhere", || {
-        cluster.nodes.iter().all(|node| {
-            let view = node.get_json("/v1/components/api");
-            view["conflict"].is_null() && view["definition"].to_string().contains("settled")
-        })
+    cluster.until_all("a put settles it everywhere", |node| {
+        let view = node.get_json("/v1/components/api");
+        view["conflict"].is_null() && view["definition"].to_string().contains("settled")
     });
 }
 
@@ -99,11 +95,8 @@ fn a_node_that_stops_gracefully_is_shown_as_left_and_not_as_down() {
     let mut cluster = Cluster::start("leave", 3);
     let mut last = cluster.nodes.pop().expect("three");
     assert_eq!(last.terminate(), Some(0));
-    cluster.until("the others see it leave", || {
-        cluster
-            .nodes
-            .iter()
-            .all(|node| states(node).contains(&("n2".to_owned(), "left".to_owned())))
+    cluster.until_all("the others see it leave", |node| {
+        states(node).contains(&("n2".to_owned(), "left".to_owned()))
     });
 }
 
@@ -112,7 +105,7 @@ fn a_wiped_node_at_the_same_address_is_a_new_node_and_gets_everything() {
     let mut cluster = Cluster::start("wiped", 3);
     put(&cluster.nodes[0], "kept");
     let bound = json!({"command": ["true"], "constraints": ["node=n2"]});
-    cluster.nodes[0].put("components", "bound", &bound.to_string());
+    cluster.nodes[0].put("components", "bound", &bound);
     cluster.everywhere("/v1/components/kept", 200);
     let (dir, site) = cluster.kill_9(2);
     std::fs::remove_dir_all(&dir).expect("wiped");
@@ -158,7 +151,7 @@ fn renamed_node_keeps_its_components_and_duplicate_names_are_disambiguated() {
     cluster.until("it runs there again", || {
         let instances = cluster.nodes[0].instances();
         let mut instances = instances.iter();
-        instances.any(|one| one["node"] == both && one["state"] == "ready")
+        instances.any(|instance| instance["node"] == both && instance["state"] == "ready")
     });
     for (method, path, body) in [
         ("GET", "/v1/nodes/n0", String::new()),
@@ -202,9 +195,7 @@ fn a_node_whose_registry_is_gone_or_damaged_joins_its_cluster_again_by_itself() 
         let back = Daemon::start_at(dir, "process", site, &["--name", "n2"]);
         cluster.nodes.push(back);
         cluster.everywhere("/v1/components/kept", 200);
-        cluster.until("three are alive", || {
-            cluster.nodes.iter().all(|node| count(node, "alive") == 3)
-        });
+        cluster.until_all("three are alive", |node| count(node, "alive") == 3);
     }
     let files = std::fs::read_dir(&cluster.nodes[2].dir).expect("its directory");
     let names = files.map(|file| file.expect("a file").file_name());
@@ -219,12 +210,10 @@ fn a_removed_node_that_restarts_says_why_it_cannot_join_and_exits_without_any_wo
     let file = kept.path().join("events");
     let script = format!("echo event >> {}", file.display());
     let job = json!({"kind": "job", "command": ["sh", "-c", script]});
-    cluster.nodes[0].put("components", "note", &job.to_string());
+    cluster.nodes[0].put("components", "note", &job);
     expect(0, &cluster.nodes[0], "invoke note --in 3s");
     let has_event = |node: &Daemon| node.get_json("/v1/queues")["items"] != json!([]);
-    cluster.until("every node has the event", || {
-        cluster.nodes.iter().all(has_event)
-    });
+    cluster.until_all("every node has the event", has_event);
     let (status, body) = cluster.nodes[0].api("DELETE", "/v1/nodes/n2", "");
     assert_eq!(status, 409, "it is alive: {body}");
     let (dir, site) = cluster.kill_9(2);
@@ -233,9 +222,7 @@ fn a_removed_node_that_restarts_says_why_it_cannot_join_and_exits_without_any_wo
     });
     let (status, body) = cluster.nodes[0].api("DELETE", "/v1/nodes/n2", "");
     assert_eq!(status, 200, "{body}");
-    cluster.until("nobody lists it", || {
-        cluster.nodes.iter().all(|node| states(node).len() == 2)
-    });
+    cluster.until_all("nobody lists it", |node| states(node).len() == 2);
     cluster.until("the event is handled", || {
         !cluster.nodes.iter().any(has_event)
     });
@@ -271,10 +258,7 @@ fn first_signal_to_a_removed_node_does_not_abort_its_drain() {
     let job = json!({
         "kind": "job", "command": ["sh", "-c", script], "constraints": ["place=n2"],
     });
-    cluster.nodes[0].put("components", "slow", &job.to_string());
-    let route = json!({"component": "slow", "http": {"host": "slow.localhost"}});
-    cluster.nodes[0].put("sources", "slow", &route.to_string());
-    cluster.routed_everywhere("slow");
+    cluster.deploy("slow", &job);
     let ingress = cluster.nodes[2].http;
     let request = std::thread::spawn(move || get(ingress, "slow.localhost"));
     cluster.until("the job runs", || started_at.exists());

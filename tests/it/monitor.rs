@@ -2,21 +2,24 @@
 //! a real Prometheus.
 
 mod alerts;
-pub(crate) mod doctor;
+mod doctor;
 mod event_log;
 mod logs;
 mod outages;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::background_clients::under_load;
 use crate::support::cluster::{self, Cluster};
-use crate::support::daemon::{Daemon, TEST_TIMEOUT, consistently, exchange, free_port, request};
+use crate::support::components::merged;
+use crate::support::daemon::{
+    Daemon, KillOnDrop, TEST_TIMEOUT, consistently, exchange, free_port, request,
+};
+use crate::support::load::under_load;
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::queue::{self, Kind, REGION, Server};
 use crate::support::reference;
@@ -24,29 +27,24 @@ use crate::support::sample::testapp;
 
 /// Deploys the component `api`, which responds to `/release` with this status.
 fn put(node: &Daemon, status: u16, more: Value) {
-    let mut doc = json!({"command": [testapp()], "min": 1, "max": 3, "concurrency": 100});
-    doc["env"] = json!({"STATUS": status.to_string()});
-    doc.as_object_mut()
-        .expect("an object")
-        .extend(more.as_object().cloned().unwrap_or_default());
-    node.put("components", "api", &doc.to_string());
+    let mut base = json!({"command": [testapp()], "min": 1, "max": 3, "concurrency": 100});
+    base["env"] = json!({"STATUS": status.to_string()});
+    node.put("components", "api", &merged(base, &more));
 }
 
 fn start(test: &str, nodes: usize, more: Value) -> Cluster {
     let cluster = Cluster::start(test, nodes);
     put(&cluster.nodes[0], 200, more);
-    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
-    cluster.nodes[0].put("sources", "api", &source.to_string());
+    cluster.nodes[0].route("api", "api.localhost");
     cluster.routed_everywhere("api");
     cluster
 }
 
 /// Sends a request with a forwarded address for `client`, and returns the status.
 fn send_request(node: &Daemon, method: &str, path: &str, client: u32) -> u16 {
-    let head = format!(
-        "{method} {path} HTTP/1.1\r\nHost: api.localhost\r\nX-Forwarded-For: 127.0.0.{client}\r\nConnection: close\r\n\r\n"
-    );
-    exchange(TcpStream::connect(node.http).expect("connected"), &head).0
+    let line = format!("{method} {path}");
+    let headers = format!("X-Forwarded-For: 127.0.0.{client}\r\n");
+    node.send(&line, "api.localhost", &headers).0
 }
 
 fn rollout(node: &Daemon) -> Value {
@@ -69,7 +67,7 @@ fn release_returning_500_is_rolled_back_and_leaves_no_open_problem() {
     let cluster = start("bake-bad", 3, json!({}));
     let node = &cluster.nodes[0];
     until_replaced(node, 1);
-    let ingresses: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses = cluster.ingresses();
     under_load(&ingresses, "/release", || {
         put(node, 500, json!({}));
         cluster.until("it is rolled back", || {
@@ -165,12 +163,12 @@ fn job_with_failing_runs_is_reported_but_not_rolled_back() {
         node.put(
             "components",
             "api",
-            &json!({"kind": "job", "command": [command]}).to_string(),
+            &json!({"kind": "job", "command": [command]}),
         )
     };
     put("true");
     let source = json!({"component": "api", "cron": {"schedule": "@every 1s", "retries": 0}});
-    node.put("sources", "often", &source.to_string());
+    node.put("sources", "often", &source);
     node.until("a run has succeeded", || {
         node.get_json("/v1/overview")["schedules"]["often"]["last_ok"].is_u64()
     });
@@ -306,7 +304,7 @@ fn a_stopped_node_is_one_problem_that_lists_what_it_takes_down() {
         json!({"constraints": ["node=n0"], "uses": ["db"]}),
     );
     let db = json!({"command": [testapp()], "min": 1, "constraints": ["node=n1"]});
-    cluster.nodes[0].put("components", "db", &db.to_string());
+    cluster.nodes[0].put("components", "db", &db);
     cluster.until("the cluster is healthy", || {
         cluster.nodes[0].states() == ["ready"; 2] && maelctl(&cluster.nodes[0], &["status"]).0 == 0
     });
@@ -406,12 +404,7 @@ fn top_paths_are_normalized_merged_across_nodes_and_shown_with_resource_usage() 
 fn trace_context_is_propagated_or_generated() {
     let cluster = start("trace", 1, json!({}));
     let seen = |sent: &str| {
-        let head =
-            format!("GET / HTTP/1.1\r\nHost: api.localhost\r\n{sent}Connection: close\r\n\r\n");
-        let (_, echo) = exchange(
-            TcpStream::connect(cluster.nodes[0].http).expect("connected"),
-            &head,
-        );
+        let (_, echo) = cluster.nodes[0].send("GET /", "api.localhost", sent);
         let value = |name| {
             echo.lines()
                 .find_map(|line| line.strip_prefix(name))
@@ -434,13 +427,10 @@ fn trace_context_is_propagated_or_generated() {
 }
 
 /// A Prometheus server that scrapes its targets every second. Killed on drop.
-struct Prometheus(Child, u16, tempfile::TempDir);
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+struct Prometheus {
+    _server: KillOnDrop,
+    port: u16,
+    dir: tempfile::TempDir,
 }
 
 impl Prometheus {
@@ -458,7 +448,8 @@ impl Prometheus {
             .arg(format!("--web.listen-address=127.0.0.1:{port}"))
             .current_dir(dir.path())
             .spawn();
-        Self(child.expect("Prometheus starts"), port, dir)
+        let _server = KillOnDrop(child.expect("Prometheus starts"));
+        Self { _server, port, dir }
     }
 
     /// Returns the finite values of a query.
@@ -471,7 +462,7 @@ impl Prometheus {
             serde_urlencoded::to_string([("query", query)]).expect("a query")
         );
         let asked = |stream| exchange(stream, &format!("GET {path} HTTP/1.0\r\n\r\n")).1;
-        let response = TcpStream::connect(("127.0.0.1", self.1))
+        let response = TcpStream::connect(("127.0.0.1", self.port))
             .map(asked)
             .unwrap_or_default();
         let response: Value = serde_json::from_str(&response).unwrap_or_default();
@@ -526,11 +517,7 @@ async fn prometheus_scrapes_three_nodes_and_has_data_for_the_dashboard_and_the_r
             json!({"queue": "jobs", "region": REGION, "endpoint": server.endpoint(), "wait": "2s"}),
         ),
     ] {
-        node.put(
-            "sources",
-            name,
-            &json!({"component": "api", name: section}).to_string(),
-        );
+        node.put("sources", name, &json!({"component": "api", name: section}));
     }
     cluster.routed_everywhere("http");
     let queries = queries();
@@ -553,7 +540,7 @@ async fn prometheus_scrapes_three_nodes_and_has_data_for_the_dashboard_and_the_r
         prometheus.values(redirects) == [5.0]
     });
 
-    let scraped = prometheus.2.path().join("scraped");
+    let scraped = prometheus.dir.path().join("scraped");
     for target in &targets {
         let (_, text) = exchange(
             TcpStream::connect(target).expect("connected"),

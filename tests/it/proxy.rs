@@ -2,8 +2,9 @@
 //! set of instances.
 
 mod cases;
-pub(crate) mod harness;
+mod harness;
 mod hop;
+mod tls;
 
 /// The instances run on the node that receives the requests.
 const TOPOLOGY: harness::Topology = harness::Topology::Local;

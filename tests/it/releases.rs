@@ -1,6 +1,6 @@
 //! Releases of projects and components, and what they are made from.
 
-pub(crate) mod compose;
+mod compose;
 mod compose_parity;
 mod deploys;
 mod previews;

@@ -3,4 +3,4 @@
 mod docker;
 mod engines;
 mod process;
-pub(crate) mod supervisor;
+mod supervisor;

@@ -1,5 +1,5 @@
 //! Event sources: cron, SQS and the embedded queue.
 
-pub(crate) mod cron;
+mod cron;
 mod event_queue;
 mod sqs;

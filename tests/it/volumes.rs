@@ -5,12 +5,13 @@ mod placement;
 mod snapshots;
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, index_of};
+use crate::support::components::container_with;
 use crate::support::daemon::{Daemon, binary};
 use crate::support::disk::{SlowCommits, SmallDisk};
 use crate::support::engine::{Engine, IMAGE};
@@ -19,13 +20,7 @@ use crate::support::maelctl::{self, code_and_text};
 use crate::support::workstation::{Workstation, assert_has};
 
 fn put(node: &Daemon, name: &str, more: &Value) {
-    let mut document = json!({
-        "image": IMAGE, "pull": "never", "env": {"BIND": "0.0.0.0"}, "min": 1, "memory": "16MiB",
-        "stop": {"grace": "1s"},
-    });
-    let fields = document.as_object_mut().expect("an object");
-    fields.extend(more.as_object().cloned().expect("an object"));
-    node.put("components", name, &document.to_string());
+    node.put("components", name, &container_with(more));
 }
 
 /// Waits until all nodes report exactly `count` ready instances, all on the bound node. Returns its
@@ -36,16 +31,12 @@ fn together(cluster: &Cluster, count: usize) -> usize {
         bound_node = cluster.nodes[0].get_json("/v1/components/db")["home"]["node"].clone();
         cluster.nodes.iter().all(|node| {
             let all = node.instances();
-            let is_there = |one: &Value| one["state"] == "ready" && one["node"] == bound_node;
+            let is_there =
+                |instance: &Value| instance["state"] == "ready" && instance["node"] == bound_node;
             all.len() == count && all.iter().all(is_there)
         })
     });
-    let name = bound_node.as_str().expect("a name");
-    name.trim_start_matches('n').parse().expect("a number")
-}
-
-fn volume_dir(machines: &DockerHosts, node: usize, volume: &str) -> PathBuf {
-    machines.engines[node].volumes().join(volume).join("_data")
+    index_of(&bound_node)
 }
 
 /// Writes 32 MiB, plus the metadata that databases depend on: ownership, modes and links.
@@ -113,8 +104,8 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     let to = 1 - from;
     let (source, target) = (format!("n{from}"), format!("n{to}"));
     let (old, new) = (
-        volume_dir(&machines, from, "files"),
-        volume_dir(&machines, to, "files"),
+        machines.volume_dir(from, "files"),
+        machines.volume_dir(to, "files"),
     );
     fill(&old);
     let move_it = ["volume", "move", "data", &target, "--yes"];
@@ -140,8 +131,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     machines.engines[from].call("POST", "/containers/create?name=other", Some(&other));
 
     // Requests to both nodes wait for the end of a move, even if the target learns of it late.
-    let route = json!({"component": "db", "http": {"host": "db.localhost"}});
-    cluster.nodes[0].put("sources", "db", &route.to_string());
+    cluster.nodes[0].route("db", "db.localhost");
     cluster.routed_everywhere("db");
     let slow_commits = SlowCommits::inject(&cluster.nodes[to]);
     let mut command = maelctl::command(&maelctl::address(&cluster.nodes[to]), &move_it);
@@ -158,7 +148,7 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
     assert_eq!(together(&cluster, 3), to);
     machines.engines[from].call("DELETE", "/containers/other", None);
     assert_same(&old, &new);
-    let lines = |node| std::fs::read(volume_dir(&machines, node, "data").join("lines"));
+    let lines = |node| std::fs::read(machines.volume_dir(node, "data").join("lines"));
     let [before, after] = [from, to].map(|node| lines(node).expect("a file"));
     assert!(!before.is_empty() && after.starts_with(&before));
 
@@ -201,7 +191,7 @@ fn the_removal_of_a_volume_waits_for_the_last_instance_that_had_it() {
     check(node, &["volume", "rm", "data", "--yes"], 0, "removed");
 
     assert_eq!(node.instances(), [Value::Null; 0]);
-    assert!(!volume_dir(&machines, 0, "data").exists());
+    assert!(!machines.volume_dir(0, "data").exists());
 }
 
 fn wait_for_event(node: &Daemon, text: &str) {
@@ -233,7 +223,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
             .1
             .contains("volume data is missing")
     });
-    assert!(!volume_dir(&machines, bound_node, "data").exists());
+    assert!(!machines.volume_dir(bound_node, "data").exists());
 
     check(node, &["volume", "rm", "data", "--yes"], 0, "removed");
     check(node, &["restart", "db"], 0, "");
@@ -246,7 +236,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
     machines.engines[other].call("DELETE", "/volumes/data", None);
     check(node, &["start", "db"], 0, "");
     wait_for_event(node, &format!("volume data is missing on node n{other}"));
-    assert!(!volume_dir(&machines, other, "data").exists());
+    assert!(!machines.volume_dir(other, "data").exists());
 
     let remove_old_copy = [
         "volume",
@@ -264,7 +254,7 @@ fn a_missing_volume_blocks_its_component_until_the_operator_accepts_the_loss() {
         6,
         "cannot verify the volume's copy",
     );
-    assert!(volume_dir(&machines, bound_node, "data").exists());
+    assert!(machines.volume_dir(bound_node, "data").exists());
 }
 
 #[test]
@@ -375,7 +365,7 @@ fn follow_remedy(node: &Daemon, reason: &str) {
 fn a_recreated_volume_blocks_its_component_until_the_operator_accepts_it() {
     let mut machines = DockerHosts::start("recreated", 1);
     let mut cluster = machines.cluster();
-    let data = volume_dir(&machines, 0, "data");
+    let data = machines.volume_dir(0, "data");
     let engine = &mut machines.engines[0];
     put(&cluster.nodes[0], "db", &json!({"volumes": ["data:/data"]}));
     together(&cluster, 1);

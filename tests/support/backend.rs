@@ -48,6 +48,21 @@ struct Backend {
     record: Option<File>,
 }
 
+/// Runs the backend if the arguments have `--backend`, and otherwise the benchmark.
+#[expect(clippy::print_stderr, reason = "a benchmark reports to the terminal")]
+pub fn run_or(benchmark: fn(&[String]) -> anyhow::Result<ExitCode>) -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let result = if arguments.iter().any(|argument| argument == "--backend") {
+        run()
+    } else {
+        benchmark(&arguments)
+    };
+    result.unwrap_or_else(|error| {
+        eprintln!("!!!! {error:#}");
+        ExitCode::FAILURE
+    })
+}
+
 /// Serves on the port that the environment variable `PORT` names.
 pub fn run() -> anyhow::Result<ExitCode> {
     let started = micros();

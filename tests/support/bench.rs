@@ -1,5 +1,5 @@
-//! Helpers that all benchmarks share, apart from daemons: child processes and their resource use,
-//! arguments, medians and report lines.
+//! What all benchmarks share: the backend, clusters and load, child processes and their resource
+//! use, arguments, medians and report lines.
 
 #![allow(
     dead_code,
@@ -9,15 +9,22 @@
 )]
 #![allow(unreachable_pub, reason = "shared by benchmarks only")]
 
+#[path = "backend.rs"]
+pub mod backend;
+#[path = "cluster.rs"]
+pub mod cluster;
+#[path = "load.rs"]
+pub mod load;
+
 use std::fs;
-use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use rustix::process::{Pid, Signal};
+
+use cluster::daemon::{Daemon, http_request, kill, try_exchange};
 
 /// Ticks per second in `/proc/<pid>/stat`. The kernel fixes this value on all platforms that we
 /// build for.
@@ -86,9 +93,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if let Some(pid) = i32::try_from(self.0.id()).ok().and_then(Pid::from_raw) {
-            let _ = rustix::process::kill_process(pid, Signal::TERM);
-        }
+        let _ = kill(self.0.id(), "TERM");
         let end = Instant::now() + Duration::from_secs(10);
         while matches!(self.0.try_wait(), Ok(None)) && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(10));
@@ -207,7 +212,7 @@ http {{
     Process::start(command)
 }
 
-/// Starts this program again as [`super::backend`].
+/// Starts this program again as [`backend`].
 pub fn start_backend(host: &str) -> anyhow::Result<(Process, SocketAddr)> {
     let address = free_address()?;
     let mut command = Command::new(std::env::current_exe()?);
@@ -219,44 +224,17 @@ pub fn start_backend(host: &str) -> anyhow::Result<(Process, SocketAddr)> {
     Ok((process, address))
 }
 
-/// Sends a request and reads until the server closes the connection.
-pub fn exchange(address: SocketAddr, request: &str) -> anyhow::Result<String> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(START))?;
-    stream.write_all(request.as_bytes())?;
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response)?;
-    Ok(String::from_utf8_lossy(&response).into_owned())
-}
-
-/// Puts a definition over the admin API.
-pub fn put(api: SocketAddr, path: &str, body: &serde_json::Value) -> anyhow::Result<()> {
-    let body = body.to_string();
-    let head = format!(
-        "PUT {path} HTTP/1.1\r\nHost: {api}\r\nConnection: close\r\nContent-Type: application/json\r\n"
-    );
-    let response = exchange(
-        api,
-        &format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()),
-    )?;
-    ensure!(response.starts_with("HTTP/1.1 2"), "PUT {path}: {response}");
-    Ok(())
-}
-
 pub fn wait_for_response(address: SocketAddr, host: &str) -> anyhow::Result<()> {
-    let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    let end = Instant::now() + START;
-    loop {
-        let response = exchange(address, &request);
-        if matches!(&response, Ok(text) if text.starts_with("HTTP/1.1 200")) {
-            return Ok(());
-        }
-        ensure!(
-            Instant::now() < end,
-            "no 200 from {address} within {START:?}: {response:?}"
-        );
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    until(START, || get_ok(address, host, "/"))
+}
+
+/// Sends a GET on a new connection, and expects a 200.
+pub fn get_ok(address: SocketAddr, host: &str, path: &str) -> anyhow::Result<()> {
+    let stream = TcpStream::connect(address).context(address)?;
+    stream.set_read_timeout(Some(START))?;
+    let (status, body) = try_exchange(stream, &http_request(&format!("GET {path}"), host, ""))?;
+    ensure!(status == 200, "{address}{path}: {status} {body}");
+    Ok(())
 }
 
 /// Returns a loopback address with a currently unused port. The port is not reserved.
@@ -278,7 +256,7 @@ pub fn until<T>(timeout: Duration, attempt: impl Fn() -> anyhow::Result<T>) -> a
 /// Starts a service mesh caller of `callee`. Returns its mesh address, which any local process can
 /// connect to.
 pub fn start_caller(
-    api: SocketAddr,
+    node: &Daemon,
     directory: &Path,
     callee: &str,
     timeout: Duration,
@@ -291,6 +269,6 @@ pub fn start_caller(
     let caller = serde_json::json!({
         "kind": "worker", "command": ["sh", "-c", script], "uses": [format!("callee={callee}")],
     });
-    put(api, "/v1/components/caller", &caller)?;
+    node.put("components", "caller", &caller);
     until(timeout, || Ok(fs::read_to_string(&file)?.trim().parse()?))
 }

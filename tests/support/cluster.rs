@@ -8,7 +8,9 @@
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,23 +37,21 @@ pub struct Cluster {
     /// Additional environment variables for every node.
     pub variables: Vec<(&'static str, String)>,
     pub runtime: &'static str,
-    /// The nodes' data directories. Declared after `nodes`, so that the daemons stop before their
-    /// directories are removed.
-    dirs: DataDirGuard,
+    /// Declared after `nodes`, so that the daemons stop before their directories are removed.
+    hosts: Vec<Host>,
 }
 
-/// The data directories, including those of nodes that a test has stopped for good. Dropping this
-/// removes them.
-#[derive(Default)]
-struct DataDirGuard(Vec<PathBuf>);
+/// The place of a node, whether or not it runs. Dropping this removes the data directory.
+struct Host {
+    dir: PathBuf,
+    site: NetworkLocation,
+}
 
-impl Drop for DataDirGuard {
+impl Drop for Host {
     fn drop(&mut self) {
-        for dir in &self.0 {
-            end_instances(dir);
-            // Ignore errors: most directories were already removed when their nodes were dropped.
-            let _ = std::fs::remove_dir_all(dir);
-        }
+        end_instances(&self.dir);
+        // Ignore errors: most directories were already removed when their nodes were dropped.
+        let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
@@ -72,15 +72,13 @@ pub fn dir(name: &str) -> PathBuf {
 
 impl Cluster {
     pub fn start(test: &str, count: usize) -> Self {
-        Self::start_at(test, (0..count).map(|_| Ports::free().into()).collect())
+        Self::start_with(test, count, &[])
     }
 
     /// Starts nodes on loopback with additional flags.
     pub fn start_with(test: &str, count: usize, flags: &[&str]) -> Self {
-        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let mut cluster = Self::empty();
-        cluster.flags = flags;
-        cluster.join(test, (0..count).map(|_| Ports::free().into()).collect())
+        let sites = (0..count).map(|_| Ports::free().into()).collect();
+        Self::start_on(test, sites, "process", flags)
     }
 
     /// Starts nodes on loopback, each behind a relay. A node advertises its relay's address.
@@ -129,15 +127,15 @@ impl Cluster {
             flags: Vec::new(),
             variables: Vec::new(),
             runtime: "process",
-            dirs: DataDirGuard::default(),
+            hosts: Vec::new(),
         }
     }
 
     pub fn join(mut self, test: &str, sites: Vec<NetworkLocation>) -> Self {
         for (index, site) in sites.into_iter().enumerate() {
             let dir = dir(&format!("{test}-{index}"));
-            self.dirs.0.push(dir.clone());
-            let node = self.run(dir, index, site);
+            self.add_host(dir.clone(), site.clone());
+            let node = self.run(dir, index, site, |command| self.join_first(index, command));
             if index == 0 {
                 node.until("the first answers", || node.is_responsive());
                 self.token = node.token();
@@ -151,9 +149,48 @@ impl Cluster {
         self
     }
 
-    /// Starts or restarts the node with this index without waiting for readiness. Node 0 is the
-    /// seed.
-    fn run(&self, dir: PathBuf, index: usize, site: NetworkLocation) -> Daemon {
+    /// Adds a host for [`Self::boot`]. Its index, unlike a position in `nodes`, stays the same while
+    /// other hosts are off.
+    pub fn add_host(&mut self, dir: PathBuf, site: NetworkLocation) {
+        self.hosts.push(Host { dir, site });
+    }
+
+    /// Starts the daemon of a host after `change` has modified its command, and waits for its API.
+    /// It joins the first running node, if there is one.
+    pub fn boot(&mut self, host: usize, change: impl FnOnce(&mut Command)) {
+        let Host { dir, site } = &self.hosts[host];
+        let node = self.run(dir.clone(), host, site.clone(), |command| {
+            if let Some(seed) = self.nodes.first() {
+                command.args(["--join", &seed.peer.to_string(), "--token", &seed.token()]);
+            }
+            change(command);
+        });
+        node.until("it answers", || node.is_responsive());
+        let position = (0..host).filter_map(|other| self.on_host(other)).count();
+        self.nodes.insert(position, node);
+    }
+
+    /// The daemon of a host, if it runs.
+    pub fn on_host(&self, host: usize) -> Option<&Daemon> {
+        let dir = &self.hosts[host].dir;
+        self.nodes.iter().find(|node| node.dir == *dir)
+    }
+
+    /// Takes the daemon of a host out of the cluster, if it runs.
+    pub fn take(&mut self, host: usize) -> Option<Daemon> {
+        let dir = &self.hosts[host].dir;
+        let position = self.nodes.iter().position(|node| node.dir == *dir)?;
+        Some(self.nodes.remove(position))
+    }
+
+    /// Starts or restarts the node with this index without waiting for readiness.
+    fn run(
+        &self,
+        dir: PathBuf,
+        index: usize,
+        site: NetworkLocation,
+        change: impl FnOnce(&mut Command),
+    ) -> Daemon {
         let name = format!("n{index}");
         let mut more = vec!["--name".to_owned(), name];
         if !self.flags.iter().any(|flag| flag == "--log") {
@@ -169,21 +206,18 @@ impl Cluster {
         if let Some(relay) = self.relays.get(index) {
             more.extend(["--advertise".to_owned(), relay.address.to_string()]);
         }
-        if index > 0 {
-            let seed = self
-                .relays
-                .first()
-                .map_or_else(|| self.nodes[0].peer, |relay| relay.address);
-            more.extend([
-                "--join".to_owned(),
-                seed.to_string(),
-                "--token".to_owned(),
-                self.token.clone(),
-            ]);
-        }
         Daemon::launch(dir, self.runtime, site, |command| {
-            _ = command.args(more).envs(self.variables.clone())
+            change(command.args(more).envs(self.variables.clone()));
         })
+    }
+
+    /// Makes node 0 the seed of every other node.
+    fn join_first(&self, index: usize, command: &mut Command) {
+        if index > 0 {
+            let relay = self.relays.first();
+            let seed = relay.map_or_else(|| self.nodes[0].peer, |relay| relay.address);
+            command.args(["--join", &seed.to_string(), "--token", &self.token]);
+        }
     }
 
     pub fn kill_9(&mut self, index: usize) -> (PathBuf, NetworkLocation) {
@@ -193,7 +227,7 @@ impl Cluster {
     }
 
     pub fn start_again(&mut self, index: usize, (dir, site): (PathBuf, NetworkLocation)) {
-        let node = self.run(dir, index, site);
+        let node = self.run(dir, index, site, |command| self.join_first(index, command));
         node.until("it answers", || node.is_responsive());
         self.nodes.insert(index, node);
     }
@@ -202,6 +236,22 @@ impl Cluster {
         self.until_within(TEST_TIMEOUT, what, done);
     }
 
+    /// Waits until a condition holds for all nodes.
+    pub fn until_all(&self, what: &str, mut holds: impl FnMut(&Daemon) -> bool) {
+        self.until(what, || self.nodes.iter().all(&mut holds));
+    }
+
+    /// Waits until `find` returns a value.
+    pub fn until_found<T>(&self, what: &str, mut find: impl FnMut() -> Option<T>) -> T {
+        let mut found = None;
+        self.until(what, || {
+            found = find();
+            found.is_some()
+        });
+        found.expect("it was found")
+    }
+
+    #[track_caller]
     pub fn until_within(&self, timeout: Duration, what: &str, mut done: impl FnMut() -> bool) {
         let start = std::time::Instant::now();
         while !done() {
@@ -214,42 +264,40 @@ impl Cluster {
 
     /// The last 40 log lines of every node.
     pub fn logs(&self) -> String {
-        let mut logs = String::new();
-        for (index, node) in self.nodes.iter().enumerate() {
-            let log = node.log();
-            let lines: Vec<&str> = log.lines().collect();
-            logs.push_str(&format!(
-                "--- node {index}\n{}\n",
-                lines[lines.len().saturating_sub(40)..].join("\n")
-            ));
-        }
-        logs
+        let tail = |node: &Daemon| format!("--- {}\n{}\n", node.dir.display(), node.log_tail());
+        self.nodes.iter().map(tail).collect()
     }
 
     pub fn all_alive(&self) {
-        self.until("all see all alive", || {
-            self.nodes
-                .iter()
-                .all(|node| count(node, "alive") == self.nodes.len())
+        self.until_all("all see all alive", |node| {
+            count(node, "alive") == self.nodes.len()
         });
     }
 
     pub fn everywhere(&self, path: &str, status: u16) {
-        self.until(&format!("{path} is {status} everywhere"), || {
-            self.nodes
-                .iter()
-                .all(|node| node.api("GET", path, "").0 == status)
+        self.until_all(&format!("{path} is {status} everywhere"), |node| {
+            node.api("GET", path, "").0 == status
         });
+    }
+
+    /// The HTTP address of each node.
+    pub fn ingresses(&self) -> Vec<SocketAddr> {
+        self.nodes.iter().map(|node| node.http).collect()
+    }
+
+    /// Like [`Daemon::deploy`] on the first node, and waits until every node has the route.
+    pub fn deploy(&self, name: &str, document: &Value) {
+        self.nodes[0].deploy(name, document);
+        self.routed_everywhere(name);
     }
 
     /// Waits until every node sends the requests for an event source to its component.
     pub fn routed_everywhere(&self, source: &str) {
         let path = format!("/v1/sources/{source}");
-        self.until(&format!("{path} is complete everywhere"), || {
+        self.until_all(&format!("{path} is complete everywhere"), |node| {
             // Wait until the event source is no longer orphaned, because its component may
             // replicate later than the source.
-            let is_complete = |node: &Daemon| node.get_json(&path)["orphaned"] == false;
-            self.nodes.iter().all(is_complete)
+            node.get_json(&path)["orphaned"] == false
         });
         // A source is listed shortly before it is routable. This request passes through the thread
         // that builds the routing table, so it acts as a barrier.
@@ -312,8 +360,7 @@ impl Drop for Cluster {
 
 /// The name and state of each node, as `node` sees them.
 pub fn states(node: &Daemon) -> Vec<(String, String)> {
-    let list = node.get_json("/v1/nodes");
-    let items = list["items"].as_array().cloned().unwrap_or_default();
+    let items = node.list("/v1/nodes");
     let text = |item: &Value, key: &str| item[key].as_str().unwrap_or_default().to_owned();
     items
         .iter()
@@ -326,9 +373,7 @@ pub fn count(node: &Daemon, state: &str) -> usize {
 }
 
 pub fn components(node: &Daemon) -> BTreeSet<String> {
-    let list = node.get_json("/v1/components");
-    let items = list["items"].as_array().cloned().unwrap_or_default();
-    items
+    node.list("/v1/components")
         .iter()
         .map(|item| item["name"].as_str().unwrap_or_default().to_owned())
         .collect()

@@ -275,10 +275,7 @@ pub async fn a_stopped_instance_gets_the_signal_first(fixture: impl RuntimeFixtu
     let expected = fixture.code_of_sigterm();
     let mut node = RuntimeHarness::new(fixture).await;
     let (spec, _) = node.start("asked", &[]).await;
-    node.runtime
-        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
-        .await
-        .expect("stopped");
+    node.stop(&spec.id).await.expect("stopped");
     assert_eq!(node.exit_of(&spec.id).await.code, Some(expected));
     node.nothing_remains(&spec.id).await;
 }
@@ -288,10 +285,7 @@ pub async fn a_frozen_instance_can_be_stopped(fixture: impl RuntimeFixture) {
     let mut node = RuntimeHarness::new(fixture).await;
     let (spec, _) = node.start("cold", &[]).await;
     node.runtime.freeze(&spec.id).await.expect("frozen");
-    node.runtime
-        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
-        .await
-        .expect("stopped");
+    node.stop(&spec.id).await.expect("stopped");
     assert_eq!(node.exit_of(&spec.id).await.code, Some(expected));
     node.nothing_remains(&spec.id).await;
 }
@@ -318,10 +312,7 @@ pub async fn stopping_an_instance_that_is_gone_is_no_error(fixture: impl Runtime
     let mut node = RuntimeHarness::new(fixture).await;
     let (spec, _) = node.start("gone", &[]).await;
     node.end(&spec.id).await;
-    node.runtime
-        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
-        .await
-        .expect("gone already");
+    node.stop(&spec.id).await.expect("gone already");
     assert!(node.no_more_events().await);
 }
 
@@ -337,13 +328,7 @@ pub async fn children_of_an_instance_end_with_it(fixture: impl RuntimeFixture) {
     let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("parent", &[]).await;
     for _ in 0..3 {
-        assert!(
-            get(started.address, "/spawn-child")
-                .await
-                .trim()
-                .parse::<u32>()
-                .is_ok()
-        );
+        spawn_child(started.address).await;
     }
     node.runtime
         .stop(&spec.id, "SIGTERM", Duration::from_secs(1))
@@ -353,22 +338,19 @@ pub async fn children_of_an_instance_end_with_it(fixture: impl RuntimeFixture) {
     node.nothing_remains(&spec.id).await;
 }
 
+/// Makes the sample application start a child process.
+async fn spawn_child(address: SocketAddr) {
+    let pid = get(address, "/spawn-child").await;
+    assert!(pid.trim().parse::<u32>().is_ok());
+}
+
 pub async fn children_end_when_the_instance_ends_by_itself(fixture: impl RuntimeFixture) {
     let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("orphans", &[]).await;
-    assert!(
-        get(started.address, "/spawn-child")
-            .await
-            .trim()
-            .parse::<u32>()
-            .is_ok()
-    );
+    spawn_child(started.address).await;
     try_get(started.address, "/exit?code=3").await;
     assert_eq!(node.exit_of(&spec.id).await.code, Some(3));
-    node.runtime
-        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
-        .await
-        .expect("nothing to stop");
+    node.stop(&spec.id).await.expect("nothing to stop");
     // Poll for the cleanup: removal began before the `stop` call, and Docker's container list lags
     // behind.
     node.nothing_remains_soon(&spec.id).await;
@@ -380,10 +362,7 @@ pub async fn an_exit_is_reported_exactly_once(fixture: impl RuntimeFixture) {
     node.fixture.kill(&started).await;
     let exit = node.exit_of(&spec.id).await;
     assert_eq!((exit.code, exit.out_of_memory), (Some(137), false));
-    node.runtime
-        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
-        .await
-        .expect("gone already");
+    node.stop(&spec.id).await.expect("gone already");
     assert!(node.no_more_events().await);
 }
 
@@ -407,10 +386,7 @@ pub async fn an_instance_that_fails_at_once_reports_its_exit_code_and_last_lines
         lines.iter().any(|line| line == "testapp starts"),
         "{lines:?}"
     );
-    node.runtime
-        .stop(&spec.id, "SIGTERM", TEST_TIMEOUT)
-        .await
-        .expect("cleared away");
+    node.stop(&spec.id).await.expect("cleared away");
     node.nothing_remains_soon(&spec.id).await;
 }
 
@@ -482,13 +458,7 @@ pub async fn an_instance_that_ended_while_no_daemon_ran_is_cleaned_up(
 ) {
     let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("dead", &[]).await;
-    assert!(
-        get(started.address, "/spawn-child")
-            .await
-            .trim()
-            .parse::<u32>()
-            .is_ok()
-    );
+    spawn_child(started.address).await;
     node.down();
     node.fixture.kill(&started).await;
     eventually("it is dead", || async {
@@ -725,6 +695,10 @@ impl<B: RuntimeFixture> RuntimeHarness<B> {
         tokio::time::timeout(Duration::from_millis(300), self.events.recv())
             .await
             .is_err()
+    }
+
+    async fn stop(&self, id: &InstanceId) -> Result<(), maelstrom::runtime::RuntimeError> {
+        self.runtime.stop(id, "SIGTERM", TEST_TIMEOUT).await
     }
 
     async fn end(&mut self, id: &InstanceId) {

@@ -9,14 +9,17 @@
 )]
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
-use std::io::{Read as _, Write as _};
+use std::ffi::OsStr;
+use std::fmt::Display;
+use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal};
+use serde_json::{Value, json};
 
 #[path = "ports.rs"]
 mod ports;
@@ -36,7 +39,7 @@ pub const AWS_TEST_ENV: [(&str, &str); 4] = [
 ];
 
 /// Sends a signal, named without the `SIG` prefix. Minimal systems have no `kill` binary.
-pub fn kill(pid: impl ToString, name: &str) -> std::io::Result<()> {
+pub fn kill(pid: impl ToString, name: &str) -> io::Result<()> {
     let signal = match name {
         "CONT" => Signal::CONT,
         "HUP" => Signal::HUP,
@@ -50,8 +53,18 @@ pub fn kill(pid: impl ToString, name: &str) -> std::io::Result<()> {
         _ => panic!("unknown signal {name}"),
     };
     let pid = pid.to_string().parse().ok().and_then(Pid::from_raw);
-    let pid = pid.ok_or(std::io::ErrorKind::InvalidInput)?;
+    let pid = pid.ok_or(io::ErrorKind::InvalidInput)?;
     Ok(rustix::process::kill_process(pid, signal)?)
+}
+
+/// A child process that is killed on drop.
+pub struct KillOnDrop(pub Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }
 
 /// Asserts that a condition stays true for `window`, for events that must not happen and so cannot
@@ -124,11 +137,46 @@ pub fn binary() -> PathBuf {
     }
 }
 
-/// Builds the `maelstromd serve` command for a test node.
-pub fn command(
+/// A command that runs `program`, which may have arguments, in a network namespace.
+fn command_in(netns: Option<&str>, program: &[impl AsRef<OsStr>]) -> Command {
+    let Some(netns) = netns else {
+        let mut command = Command::new(&program[0]);
+        command.args(&program[1..]);
+        return command;
+    };
+    // `nsenter` execs the program, so it stays a child of the test. `ip netns exec` would hide the
+    // cgroups.
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--net=/run/netns/{netns}"));
+    command.args(program);
+    command
+}
+
+/// Runs a `maelstromd` subcommand on a data directory, with one line of input. Returns its output.
+pub fn subcommand(
     binary: &Path,
+    netns: Option<&str>,
+    name: &str,
     dir: &Path,
-    log: &Path,
+    input: &str,
+) -> io::Result<String> {
+    let (stdin, mut writer) = io::pipe()?;
+    writeln!(writer, "{input}")?;
+    drop(writer);
+    let mut command = command_in(netns, &[binary]);
+    command.args([name, "--data-dir"]).arg(dir).stdin(stdin);
+    let output = command.output()?;
+    if !output.status.success() {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("maelstromd {name}: {errors}")));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+/// Builds the `maelstromd serve` command for a test node.
+fn serve_command(
+    program: &[impl AsRef<OsStr>],
+    dir: &Path,
     runtime: &str,
     site: NetworkLocation,
 ) -> Command {
@@ -136,17 +184,8 @@ pub fn command(
     let log = std::fs::OpenOptions::new()
         .append(true)
         .create(true)
-        .open(log);
-    let mut command = match netns {
-        // `nsenter` execs the daemon, so it stays a child of the test. `ip netns exec` would hide
-        // the cgroups.
-        Some(netns) => {
-            let mut command = Command::new("nsenter");
-            command.arg(format!("--net=/run/netns/{netns}")).arg(binary);
-            command
-        }
-        None => Command::new(binary),
-    };
+        .open(dir.join("daemon.log"));
+    let mut command = command_in(netns.as_deref(), program);
     command
         .args(["serve", "--runtime", runtime, "--data-dir"])
         .arg(dir);
@@ -226,14 +265,26 @@ impl Daemon {
         site: NetworkLocation,
         change: impl FnOnce(&mut Command),
     ) -> Self {
-        std::fs::create_dir_all(&dir).expect("a data directory");
-        let mut command = Self::command(&dir, runtime, site.clone());
+        Self::try_launch(&[binary()], dir, runtime, site, change).expect("maelstromd starts")
+    }
+
+    /// Like [`Self::launch`]. `program` is any `maelstromd`, optionally after a wrapper such as
+    /// valgrind and its arguments.
+    pub fn try_launch(
+        program: &[impl AsRef<OsStr>],
+        dir: PathBuf,
+        runtime: &str,
+        site: NetworkLocation,
+        change: impl FnOnce(&mut Command),
+    ) -> io::Result<Self> {
+        std::fs::create_dir_all(&dir)?;
+        let mut command = serve_command(program, &dir, runtime, site.clone());
         change(&mut command);
-        let child = command.spawn().expect("maelstromd starts");
+        let child = command.spawn()?;
         let NetworkLocation { ports, host, .. } = site;
         let api = (Ipv4Addr::LOCALHOST, ports.api).into();
         let (http, peer) = ((host, ports.http).into(), (host, ports.peer).into());
-        Self {
+        Ok(Self {
             child,
             stop_requested: false.into(),
             ports,
@@ -242,7 +293,19 @@ impl Daemon {
             api,
             dir,
             site,
+        })
+    }
+
+    /// Waits until `is_ready`. Returns false if the daemon exits or the time runs out first.
+    pub fn is_ready_within(&mut self, timeout: Duration, is_ready: impl Fn() -> bool) -> bool {
+        let start = Instant::now();
+        while self.exit_status().is_none() && start.elapsed() < timeout {
+            if is_ready() {
+                return true;
+            }
+            back_off(start);
         }
+        false
     }
 
     pub fn is_responsive(&self) -> bool {
@@ -257,28 +320,15 @@ impl Daemon {
     }
 
     pub fn command(dir: &Path, runtime: &str, site: impl Into<NetworkLocation>) -> Command {
-        command(
-            &binary(),
-            dir,
-            &dir.join("daemon.log"),
-            runtime,
-            site.into(),
-        )
+        serve_command(&[binary()], dir, runtime, site.into())
     }
 
     /// The token that lets other nodes join this cluster.
     pub fn token(&self) -> String {
         let mut token = String::new();
         self.until("it has a token", || {
-            let mut command = Command::new(binary());
-            let output = command
-                .arg("token")
-                .arg("--data-dir")
-                .arg(&self.dir)
-                .output()
-                .expect("maelstromd runs");
-            token = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-            output.status.success()
+            let output = subcommand(&binary(), None, "token", &self.dir, "");
+            output.map(|output| token = output).is_ok()
         });
         token
     }
@@ -288,12 +338,39 @@ impl Daemon {
     }
 
     /// Returns the JSON response to a GET.
-    pub fn get_json(&self, path: &str) -> serde_json::Value {
+    pub fn get_json(&self, path: &str) -> Value {
         serde_json::from_str(&self.api("GET", path, "").1).unwrap_or_default()
+    }
+
+    /// Returns the items of a list endpoint.
+    pub fn list(&self, path: &str) -> Vec<Value> {
+        let list = self.get_json(path);
+        list["items"].as_array().cloned().unwrap_or_default()
+    }
+
+    /// Returns the item of a list endpoint that has this name, or null.
+    pub fn find(&self, path: &str, name: &str) -> Value {
+        let mut items = self.list(path).into_iter();
+        items.find(|item| item["name"] == name).unwrap_or_default()
+    }
+
+    /// Returns the response to a GET that has one JSON document per line.
+    pub fn json_lines(&self, path: &str) -> Vec<Value> {
+        let (status, body) = self.api("GET", path, "");
+        assert_eq!(status, 200, "{body}");
+        let parse = |line| serde_json::from_str(line).expect("JSON");
+        body.lines().map(parse).collect()
     }
 
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.join("daemon.log")).unwrap_or_default()
+    }
+
+    /// The last 40 lines of the log.
+    pub fn log_tail(&self) -> String {
+        let log = self.log();
+        let lines = Vec::from_iter(log.lines());
+        lines[lines.len().saturating_sub(40)..].join("\n")
     }
 
     /// Kills the daemon as a crash would, without stopping instances. Returns the data directory
@@ -310,12 +387,37 @@ impl Daemon {
         std::mem::take(&mut self.dir)
     }
 
+    /// Stops the daemon gracefully, and kills it after `timeout`. An error says how it ended.
+    pub fn try_stop(&mut self, timeout: Duration) -> Result<(), String> {
+        if self.exit_status().is_none() {
+            self.request_stop();
+        }
+        match self.exit_within(timeout) {
+            Some(status) if status.success() => Ok(()),
+            Some(status) => Err(format!("ended with {status}")),
+            None => {
+                let _ = self.child.kill();
+                let _ = self.child.wait();
+                Err(format!("had not ended after {timeout:?}"))
+            }
+        }
+    }
+
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().ok().flatten()
+    }
+
+    fn exit_within(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let start = Instant::now();
+        while self.exit_status().is_none() && start.elapsed() < timeout {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        self.exit_status()
+    }
+
     /// Returns the exit code if the daemon has exited.
     pub fn ended(&mut self) -> Option<i32> {
-        self.child
-            .try_wait()
-            .expect("it is our child")
-            .and_then(|status| status.code())
+        self.exit_status()?.code()
     }
 
     /// Sends SIGTERM and returns the exit code.
@@ -326,14 +428,10 @@ impl Daemon {
 
     /// Waits for the daemon to exit and returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
-        let start = Instant::now();
-        while start.elapsed() < TEST_TIMEOUT {
-            if let Some(status) = self.child.try_wait().expect("it is our child") {
-                return status.code();
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        panic!("it did not end within {TEST_TIMEOUT:?}");
+        let Some(status) = self.exit_within(TEST_TIMEOUT) else {
+            panic!("it did not end within {TEST_TIMEOUT:?}");
+        };
+        status.code()
     }
 
     /// Sends SIGTERM unless that was done before, and does not wait.
@@ -350,12 +448,24 @@ impl Daemon {
         self.child.id()
     }
 
-    pub fn put(&self, kind: &str, name: &str, document: &str) {
-        let (status, body) = self.api("PUT", &format!("/v1/{kind}/{name}"), document);
+    pub fn put(&self, kind: &str, name: &str, document: &(impl Display + ?Sized)) {
+        let (status, body) = self.api("PUT", &format!("/v1/{kind}/{name}"), &document.to_string());
         assert!(
             (200..300).contains(&status),
             "put {kind} {name}: {status} {body}"
         );
+    }
+
+    /// Routes `host` to a component, by an event source of the component's name.
+    pub fn route(&self, component: &str, host: &str) {
+        let source = json!({"component": component, "http": {"host": host}});
+        self.put("sources", component, &source);
+    }
+
+    /// Puts a component, and routes `NAME.localhost` to it.
+    pub fn deploy(&self, name: &str, document: &Value) {
+        self.put("components", name, document);
+        self.route(name, &format!("{name}.localhost"));
     }
 
     pub fn api(&self, method: &str, path: &str, body: &str) -> (u16, String) {
@@ -374,8 +484,12 @@ impl Daemon {
 
     /// Sends `GET /` for `host` through the proxy on a new connection and returns the status.
     pub fn get(&self, host: &str) -> u16 {
-        let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        exchange(self.connect(host), &request).0
+        self.send("GET /", host, "").0
+    }
+
+    /// Sends an [`http_request`] through the proxy and returns status and body.
+    pub fn send(&self, line: &str, host: &str, headers: &str) -> (u16, String) {
+        exchange(self.connect(host), &http_request(line, host, headers))
     }
 
     /// Connects to the proxy as a client that may ask for `host`. A `.localhost` route needs a
@@ -385,7 +499,7 @@ impl Daemon {
         let Some(netns) = netns.filter(|_| host.ends_with(".localhost")) else {
             return TcpStream::connect(http).expect("the proxy accepts");
         };
-        let connect = || -> std::io::Result<TcpStream> {
+        let connect = || -> io::Result<TcpStream> {
             enter_netns(netns)?;
             let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)?;
             socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
@@ -399,8 +513,7 @@ impl Daemon {
     /// Sends a request through the proxy and returns status and body. On failure, appends the
     /// logged reason.
     pub fn ask(&self, host: &str, path: &str) -> (u16, String) {
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        let (status, body) = exchange(self.connect(host), &request);
+        let (status, body) = self.send(&format!("GET {path}"), host, "");
         (status, self.explained(body))
     }
 
@@ -425,10 +538,18 @@ impl Daemon {
         body
     }
 
-    pub fn instances(&self) -> Vec<serde_json::Value> {
+    pub fn instances(&self) -> Vec<Value> {
         let (_, body) = self.api("GET", "/v1/instances", "");
-        let value: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+        let value: Value = serde_json::from_str(&body).expect("JSON");
         value["items"].as_array().cloned().unwrap_or_default()
+    }
+
+    /// The instances that run on this node.
+    pub fn own_instances(&self) -> Vec<Value> {
+        let name = self.get_json("/v1/version")["node"].clone();
+        let mut instances = self.instances();
+        instances.retain(|instance| instance["node"] == name);
+        instances
     }
 
     pub fn states(&self) -> Vec<String> {
@@ -442,8 +563,7 @@ impl Daemon {
         let start = Instant::now();
         while !done() {
             if start.elapsed() > TEST_TIMEOUT {
-                let log = std::fs::read_to_string(self.dir.join("daemon.log")).unwrap_or_default();
-                panic!("{what}: not within {TEST_TIMEOUT:?}\n{log}");
+                panic!("{what}: not within {TEST_TIMEOUT:?}\n{}", self.log());
             }
             back_off(start);
         }
@@ -459,30 +579,18 @@ pub fn back_off(start: Instant) {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        if self.dir.as_os_str().is_empty() || matches!(self.child.try_wait(), Ok(Some(_))) {
-            if !self.dir.as_os_str().is_empty() {
-                let _ = std::fs::remove_dir_all(&self.dir);
-            }
+        if self.dir.as_os_str().is_empty() {
             return;
         }
         // Stop gracefully, so that no instance is orphaned. An SQS receive may take 20 s and is
         // never aborted.
-        self.request_stop();
-        let start = Instant::now();
-        while start.elapsed() < Duration::from_secs(40) {
-            if matches!(self.child.try_wait(), Ok(Some(_))) {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = self.try_stop(Duration::from_secs(40));
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
 /// Moves this thread into a network namespace.
-pub fn enter_netns(netns: &str) -> std::io::Result<()> {
+pub fn enter_netns(netns: &str) -> io::Result<()> {
     use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
     let file = std::fs::File::open(format!("/run/netns/{netns}"))?;
     Ok(move_into_link_name_space(
@@ -500,29 +608,55 @@ pub fn request(method: &str, path: &str, body: &str) -> String {
     )
 }
 
+/// Builds a raw HTTP request without a body. `line` is the method and the target, and each of
+/// `headers` ends with CRLF.
+pub fn http_request(line: &str, host: &str, headers: &str) -> String {
+    format!("{line} HTTP/1.1\r\nHost: {host}\r\n{headers}Connection: close\r\n\r\n")
+}
+
+/// Like [`http_request`], for a POST with a body.
+pub fn http_post(path: &str, host: &str, headers: &str, body: &str) -> String {
+    let headers = format!("{headers}Content-Length: {}\r\n", body.len());
+    http_request(&format!("POST {path}"), host, &headers) + body
+}
+
 /// Sends `GET /` on a new connection, reads the full response and returns its status.
 pub fn get(address: SocketAddr, host: &str) -> u16 {
-    let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    exchange(TcpStream::connect(address).expect("it accepts"), &request).0
+    let stream = TcpStream::connect(address).expect("it accepts");
+    exchange(stream, &http_request("GET /", host, "")).0
+}
+
+/// Sends a request on a new connection. The status is 0 if the connection is refused or breaks.
+pub fn try_send(address: SocketAddr, request: &str) -> (u16, String) {
+    let response = TcpStream::connect(address).and_then(|stream| try_exchange(stream, request));
+    response.unwrap_or_default()
+}
+
+/// Sends a request on a new connection, and returns the whole response as it arrived.
+pub fn raw_response(address: SocketAddr, request: &str) -> String {
+    let mut stream = TcpStream::connect(address).expect("it accepts");
+    stream.write_all(request.as_bytes()).expect("sent");
+    io::read_to_string(stream).expect("a response")
 }
 
 /// Sends a request and reads until the other side closes. Returns status and body.
-pub fn exchange(stream: impl std::io::Read + std::io::Write, request: &str) -> (u16, String) {
+pub fn exchange(stream: impl io::Read + io::Write, request: &str) -> (u16, String) {
     try_exchange(stream, request).expect("the request is sent")
 }
 
 /// Like [`exchange`], but tolerates the daemon exiting. The status is 0 without a response.
 pub fn try_exchange(
-    mut stream: impl std::io::Read + std::io::Write,
+    mut stream: impl io::Read + io::Write,
     request: &str,
-) -> std::io::Result<(u16, String)> {
+) -> io::Result<(u16, String)> {
     stream.write_all(request.as_bytes())?;
     let mut response = Vec::new();
     let _ = stream.read_to_end(&mut response);
     Ok(parse(&response))
 }
 
-fn parse(response: &[u8]) -> (u16, String) {
+/// The status, which is 0 if there is none, and the body of a whole response.
+pub fn parse(response: &[u8]) -> (u16, String) {
     let text = String::from_utf8_lossy(response);
     let status = text
         .split(' ')

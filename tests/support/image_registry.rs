@@ -3,18 +3,18 @@
 #![allow(unreachable_pub, reason = "shared by tests only")]
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::daemon::{TEST_TIMEOUT, free_port};
+use super::daemon::{KillOnDrop, TEST_TIMEOUT, free_port};
 
 /// A running registry. Dropping it makes its address unreachable.
 pub struct ImageRegistry {
     pub address: SocketAddr,
-    child: Child,
+    _child: KillOnDrop,
     _dir: TempDir,
 }
 
@@ -42,7 +42,7 @@ impl ImageRegistry {
             .spawn();
         let registry = Self {
             address,
-            child: child.expect("docker-registry"),
+            _child: KillOnDrop(child.expect("docker-registry")),
             _dir: dir,
         };
         let start = Instant::now();
@@ -51,12 +51,5 @@ impl ImageRegistry {
             std::thread::sleep(Duration::from_millis(50));
         }
         registry
-    }
-}
-
-impl Drop for ImageRegistry {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

@@ -1,145 +1,292 @@
-//! Benchmark load generator: HTTP/1.1 over persistent connections, recording every result.
+//! The HTTP load of all tests, benchmarks and chaos runs. It shares no code with the daemon.
 //!
-//! Closed-loop load sends a connection's next request after each response. Open-loop load sends at
-//! fixed times and measures latency from the scheduled time, avoiding coordinated omission.
+//! A [`Client`] says what is sent and how, and a [`Load`] when. Every request is recorded, and none
+//! is retried. Closed-loop load sends a client's next request after each response. Open-loop load
+//! sends at fixed times and measures latency from the scheduled time, avoiding coordinated omission.
 
 #![allow(
     dead_code,
     clippy::disallowed_methods,
-    reason = "each benchmark uses its part, in real time"
+    reason = "each test and benchmark uses its part, in real time"
 )]
-#![allow(unreachable_pub, reason = "shared by benchmarks only")]
+#![allow(unreachable_pub, reason = "shared by tests only")]
+
+#[path = "load/connection.rs"]
+mod connection;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use maelstrom::base::telemetry;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
-/// Per-request timeout.
+use super::cluster::Cluster;
+use super::cluster::daemon::{TEST_TIMEOUT, http_request};
+pub use connection::{Connection, HttpResponse, IngressPool};
+
+/// Timeout of a request on a persistent connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum failure messages retained. All failures are counted.
+/// Maximum failure messages in a [`ClosedLoopResult`]. All failures are counted.
 const FAILURE_REASONS_MAX: usize = 20;
 
-/// A connection with one request at a time.
-pub struct Connection {
-    stream: TcpStream,
-    read: Vec<u8>,
+/// Minimum number of responses to wait for, both before and after a test changes the cluster.
+const MIN_RESPONSES: usize = 20;
+
+/// A probe without a complete response after this time has failed, even if its client keeps waiting.
+const PROBE_DEADLINE: Duration = Duration::from_secs(5);
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub struct HttpResponse {
-    pub status: u16,
-    pub body: String,
-    /// Whether the server closes the connection after this response.
-    pub closes: bool,
+#[derive(Debug)]
+pub struct RequestResult {
+    pub id: u64,
+    /// Index of the client's address that accepted the connection, if any.
+    pub entrance: Option<usize>,
+    /// Scheduled send time.
+    pub planned: Instant,
+    pub done: Instant,
+    pub response: Result<HttpResponse, String>,
 }
 
-impl Connection {
-    pub async fn open(address: SocketAddr) -> std::io::Result<Self> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        Ok(Self {
-            stream,
-            read: Vec::with_capacity(4096),
-        })
+impl RequestResult {
+    fn unanswered(id: u64, planned: Instant) -> Self {
+        Self {
+            id,
+            entrance: None,
+            planned,
+            done: planned,
+            response: Err("no answer in time".to_owned()),
+        }
     }
 
-    /// Sends a request and awaits the complete response.
-    pub async fn exchange(&mut self, request: &[u8]) -> Result<HttpResponse, String> {
-        let attempt = async {
-            self.stream
-                .write_all(request)
-                .await
-                .map_err(|error| format!("sending: {error}"))?;
-            self.read_response().await
+    /// The status, which is 0 without a response.
+    pub fn status(&self) -> u16 {
+        self.response.as_ref().map_or(0, |response| response.status)
+    }
+
+    /// The body of a 200, or the failure reason.
+    pub fn result(&self) -> Result<&str, String> {
+        match &self.response {
+            Ok(response) if response.status == 200 => Ok(&response.body),
+            Ok(response) => Err(format!("{} {}", response.status, response.body.trim())),
+            Err(reason) => Err(reason.clone()),
+        }
+    }
+
+    pub fn latency_ms(&self) -> f64 {
+        (self.done - self.planned).as_secs_f64() * 1e3
+    }
+}
+
+/// Where a client gets the connection for a request.
+enum Connections {
+    New(Vec<SocketAddr>),
+    Persistent(SocketAddr, Mutex<Option<Connection>>),
+    Balanced(Arc<IngressPool>),
+}
+
+pub struct Client {
+    connections: Connections,
+    /// Builds the raw request for a request ID.
+    request: Box<dyn Fn(u64) -> String + Send + Sync>,
+    /// Time after which the client disconnects.
+    timeout: Duration,
+    /// The requests left in a closed loop. Clients may share them.
+    quota: Arc<AtomicU64>,
+}
+
+impl Client {
+    /// Connects anew for each request, round robin, and waits until the server closes the
+    /// connection. A refused or reset connection is a failure.
+    pub fn new(
+        ingresses: &[SocketAddr],
+        request: impl Fn(u64) -> String + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            connections: Connections::New(ingresses.to_vec()),
+            request: Box::new(request),
+            timeout: Duration::MAX,
+            quota: Arc::new(AtomicU64::new(u64::MAX)),
+        }
+    }
+
+    /// Uses persistent connections like a load balancer, which skips addresses that refuse them.
+    pub fn balanced(pool: &Arc<IngressPool>, request: fn(u64) -> String) -> Self {
+        Self {
+            connections: Connections::Balanced(Arc::clone(pool)),
+            timeout: REQUEST_TIMEOUT,
+            ..Self::new(&[], request)
+        }
+    }
+
+    async fn connect(&self, id: u64) -> Result<(usize, Connection), String> {
+        let (index, address, idle) = match &self.connections {
+            Connections::New(ingresses) => {
+                let index = id as usize % ingresses.len();
+                (index, ingresses[index], None)
+            }
+            Connections::Persistent(address, idle) => (0, *address, lock(idle).take()),
+            Connections::Balanced(pool) => return pool.connect(id).await,
         };
-        tokio::time::timeout(REQUEST_TIMEOUT, attempt)
-            .await
-            .unwrap_or_else(|_| Err("no answer in time".to_owned()))
+        let connection = match idle {
+            Some(connection) => Ok(connection),
+            None => Connection::open(address).await,
+        };
+        let connection = connection.map_err(|error| format!("connecting: {error}"))?;
+        Ok((index, connection))
     }
 
-    /// Reads a response head, leaving the remainder buffered.
-    pub async fn head(&mut self) -> Result<String, String> {
-        loop {
-            if let Some(at) = self.read.windows(4).position(|four| four == b"\r\n\r\n") {
-                let rest = self.read.split_off(at + 4);
-                return Ok(
-                    String::from_utf8_lossy(&std::mem::replace(&mut self.read, rest))
-                        .to_ascii_lowercase(),
-                );
+    async fn exchange(
+        &self,
+        id: u64,
+        entrance: &mut Option<usize>,
+    ) -> Result<HttpResponse, String> {
+        let (index, mut connection) = self.connect(id).await?;
+        *entrance = Some(index);
+        let request = (self.request)(id);
+        connection.write(request.as_bytes()).await?;
+        if matches!(self.connections, Connections::New(_)) {
+            return connection.read_until_closed().await;
+        }
+        let response = connection.read_response().await?;
+        if !response.head.contains("connection: close") {
+            match &self.connections {
+                Connections::New(_) => {}
+                Connections::Persistent(_, idle) => *lock(idle) = Some(connection),
+                Connections::Balanced(pool) => pool.give_back(index, connection),
             }
-            self.more().await?;
         }
+        Ok(response)
     }
 
-    /// Sends an upgrade request and returns the response head.
-    pub async fn upgrade(&mut self, request: &[u8]) -> Result<String, String> {
-        self.stream
-            .write_all(request)
-            .await
-            .map_err(|error| format!("sending: {error}"))?;
-        self.head().await
+    async fn send(&self, id: u64, planned: Instant) -> RequestResult {
+        let mut result = RequestResult::unanswered(id, planned);
+        let exchange = self.exchange(id, &mut result.entrance);
+        let outcome = tokio::time::timeout(self.timeout, exchange).await;
+        if let Ok(response) = outcome {
+            result.response = response;
+        }
+        result.done = Instant::now();
+        result
     }
 
-    async fn more(&mut self) -> Result<(), String> {
-        match self.stream.read_buf(&mut self.read).await {
-            Ok(0) if self.read.is_empty() => {
-                Err("the connection was closed before an answer".to_owned())
+    fn take_from_quota(&self) -> bool {
+        let less = |left: u64| left.checked_sub(1);
+        (self
+            .quota
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less))
+        .is_ok()
+    }
+}
+
+#[derive(Default)]
+struct Progress {
+    results: Mutex<Vec<RequestResult>>,
+    next_id: AtomicU64,
+    is_over: AtomicBool,
+}
+
+/// Load on a thread of its own. Dropping it abandons the requests in flight.
+pub struct Load {
+    progress: Arc<Progress>,
+    thread: std::thread::JoinHandle<()>,
+    _abort: oneshot::Sender<()>,
+}
+
+impl Load {
+    /// Each client pauses after each of its requests. IDs count up from 0, across the clients.
+    pub fn closed_loop(clients: impl IntoIterator<Item = Client>, pause: Duration) -> Self {
+        let run = move |client: Client, progress: Arc<Progress>| async move {
+            while !progress.is_over.load(Ordering::Relaxed) && client.take_from_quota() {
+                let id = progress.next_id.fetch_add(1, Ordering::Relaxed);
+                let result = client.send(id, Instant::now()).await;
+                lock(&progress.results).push(result);
+                // A timer would take a millisecond. Yielding lets the other clients run even if
+                // this one never has to wait.
+                if pause.is_zero() {
+                    tokio::task::yield_now().await;
+                } else {
+                    tokio::time::sleep(pause).await;
+                }
             }
-            Ok(0) => Err("the connection was closed within an answer".to_owned()),
-            Ok(_) => Ok(()),
-            Err(error) => Err(format!("reading: {error}")),
-        }
-    }
-
-    async fn read_response(&mut self) -> Result<HttpResponse, String> {
-        let head = self.head().await?;
-        let length = head
-            .split("content-length: ")
-            .nth(1)
-            .and_then(|rest| rest.split("\r\n").next());
-        let length: usize = length
-            .and_then(|text| text.parse().ok())
-            .ok_or_else(|| format!("no length: {head}"))?;
-        while self.read.len() < length {
-            self.more().await?;
-        }
-        let rest = self.read.split_off(length);
-        let body = String::from_utf8_lossy(&std::mem::replace(&mut self.read, rest)).into_owned();
-        let status = head
-            .split(' ')
-            .nth(1)
-            .and_then(|code| code.parse().ok())
-            .unwrap_or(0);
-        Ok(HttpResponse {
-            status,
-            body,
-            closes: head.contains("connection: close"),
+        };
+        let progress = Arc::<Progress>::default();
+        let clients = clients.into_iter();
+        let loops = Vec::from_iter(clients.map(|client| run(client, Arc::clone(&progress))));
+        Self::start(progress, async move {
+            JoinSet::from_iter(loops).join_all().await;
         })
     }
 
-    /// Whether the connection is reusable, i.e. not known to be closed by the peer.
-    fn is_open(&self) -> bool {
-        let mut byte = [0; 1];
-        matches!(self.stream.try_read(&mut byte), Err(error) if error.kind() == std::io::ErrorKind::WouldBlock)
+    /// Sends a request every `interval`. IDs count up from `first`. A request is among the results,
+    /// as a failure, from the moment that it is sent.
+    pub fn open_loop(client: Client, interval: Duration, first: u64) -> Self {
+        let (client, progress) = (Arc::new(client), Arc::<Progress>::default());
+        Self::start(Arc::clone(&progress), async move {
+            let (started_at, mut requests) = (Instant::now(), JoinSet::new());
+            for number in 0_u32.. {
+                let (id, planned) = (first + u64::from(number), started_at + interval * number);
+                tokio::time::sleep_until(planned.into()).await;
+                if progress.is_over.load(Ordering::Relaxed) {
+                    break;
+                }
+                lock(&progress.results).push(RequestResult::unanswered(id, planned));
+                let (client, progress) = (Arc::clone(&client), Arc::clone(&progress));
+                requests.spawn(async move {
+                    let result = client.send(id, planned).await;
+                    lock(&progress.results)[number as usize] = result;
+                });
+            }
+            requests.join_all().await;
+        })
     }
 
-    /// The raw stream after an upgrade.
-    pub fn into_stream(self) -> TcpStream {
-        self.stream
+    fn start(progress: Arc<Progress>, driver: impl Future<Output = ()> + Send + 'static) -> Self {
+        let (abort, aborted) = oneshot::channel::<()>();
+        let thread = std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("a runtime");
+            runtime.block_on(async {
+                tokio::select! { () = driver => {}, _ = aborted => {} }
+            });
+        });
+        Self {
+            progress,
+            thread,
+            _abort: abort,
+        }
+    }
+
+    /// The results so far. The load stalls until the guard is dropped.
+    pub fn results(&self) -> MutexGuard<'_, Vec<RequestResult>> {
+        lock(&self.progress.results)
+    }
+
+    /// Stops sending, and awaits the outstanding responses.
+    pub fn end(self) -> Vec<RequestResult> {
+        self.progress.is_over.store(true, Ordering::Relaxed);
+        self.join()
+    }
+
+    fn join(self) -> Vec<RequestResult> {
+        self.thread.join().expect("the load runs");
+        std::mem::take(&mut *lock(&self.progress.results))
     }
 }
 
-/// A minimal GET request.
-pub fn get(host: &str, path: &str) -> Vec<u8> {
-    format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").into_bytes()
-}
+// ---- configurations ----
 
-// ---- closed-loop load ----
+/// A minimal GET request for a persistent connection.
+pub fn get(host: &str, path: &str) -> String {
+    format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n")
+}
 
 /// Result of a closed-loop run.
 #[derive(Debug, Default)]
@@ -153,276 +300,142 @@ pub struct ClosedLoopResult {
 }
 
 /// Sends `total` requests, split evenly across `ingresses` with `connections` to each. A request
-/// succeeds if it gets a 200 that `is_expected` accepts.
-pub async fn closed(
+/// succeeds if it gets a 200 whose body `is_expected` accepts.
+pub fn closed(
     ingresses: &[SocketAddr],
     connections: usize,
     total: u64,
-    request: &[u8],
-    is_expected: fn(&HttpResponse) -> bool,
+    request: &str,
+    is_expected: fn(&str) -> bool,
 ) -> ClosedLoopResult {
-    let started_at = Instant::now();
-    let mut tasks = Vec::new();
+    let (mut clients, count) = (Vec::new(), ingresses.len() as u64);
     for (index, &ingress) in ingresses.iter().enumerate() {
-        let quota = total / ingresses.len() as u64
-            + u64::from((index as u64) < total % ingresses.len() as u64);
-        let left = Arc::new(AtomicU64::new(quota));
-        for _ in 0..connections {
-            let (left, request) = (Arc::clone(&left), request.to_vec());
-            tasks.push(telemetry::spawn(
-                "load",
-                run(ingress, left, request, is_expected),
-            ));
+        let quota = total / count + u64::from((index as u64) < total % count);
+        let quota = Arc::new(AtomicU64::new(quota));
+        for request in vec![request.to_owned(); connections] {
+            clients.push(Client {
+                connections: Connections::Persistent(ingress, Mutex::default()),
+                request: Box::new(move |_| request.clone()),
+                timeout: REQUEST_TIMEOUT,
+                quota: Arc::clone(&quota),
+            });
         }
     }
-    let mut merged = ClosedLoopResult::default();
-    for task in tasks {
-        let Ok(part) = task.await else { continue };
-        merged.asked += part.asked;
-        merged.failed += part.failed;
-        merged.reasons.extend(part.reasons);
-        merged.latencies_us.extend(part.latencies_us);
-    }
-    merged.reasons.truncate(FAILURE_REASONS_MAX);
-    merged.took = started_at.elapsed();
-    merged
-}
-
-async fn run(
-    ingress: SocketAddr,
-    left: Arc<AtomicU64>,
-    request: Vec<u8>,
-    is_expected: fn(&HttpResponse) -> bool,
-) -> ClosedLoopResult {
-    let mut part = ClosedLoopResult::default();
-    let mut connection = None;
-    while left
-        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
-            left.checked_sub(1)
-        })
-        .is_ok()
-    {
-        part.asked += 1;
-        let started_at = Instant::now();
-        let attempt = async {
-            let mut open = match connection.take() {
-                Some(open) => open,
-                None => Connection::open(ingress)
-                    .await
-                    .map_err(|error| format!("connecting: {error}"))?,
-            };
-            let response = open.exchange(&request).await?;
-            if !response.closes {
-                connection = Some(open);
-            }
-            if response.status == 200 && is_expected(&response) {
-                Ok(())
-            } else {
-                Err(shown(&response))
-            }
-        };
-        match attempt.await {
-            Ok(()) => part
-                .latencies_us
-                .push(started_at.elapsed().as_secs_f64() * 1e6),
-            Err(reason) => {
-                part.failed += 1;
-                if part.reasons.len() < FAILURE_REASONS_MAX {
-                    part.reasons.push(reason);
-                }
-            }
-        }
-    }
-    part
-}
-
-fn shown(response: &HttpResponse) -> String {
-    format!("{} {}", response.status, response.body.trim())
-}
-
-// ---- open-loop load ----
-
-/// Load balancer pool. Addresses that refuse a connection are ejected.
-pub struct IngressPool(Mutex<Vec<IngressTarget>>);
-
-struct IngressTarget {
-    address: SocketAddr,
-    in_rotation: bool,
-    idle: Vec<Connection>,
-}
-
-impl IngressPool {
-    pub fn new(addresses: &[SocketAddr]) -> Arc<Self> {
-        let ingress = |&address| IngressTarget {
-            address,
-            in_rotation: true,
-            idle: Vec::new(),
-        };
-        Arc::new(Self(Mutex::new(addresses.iter().map(ingress).collect())))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<IngressTarget>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Puts all addresses back into rotation.
-    pub fn restore(&self) {
-        self.lock()
-            .iter_mut()
-            .for_each(|ingress| ingress.in_rotation = true);
-    }
-
-    /// Returns a connection for this request, round robin. Addresses that refuse connections are
-    /// skipped, which is safe because nothing was sent to them.
-    async fn connect(&self, number: u64) -> Result<(usize, Connection), String> {
-        loop {
-            let (index, address, mut idle) = {
-                let mut all = self.lock();
-                let used: Vec<usize> = (0..all.len())
-                    .filter(|index| all[*index].in_rotation)
-                    .collect();
-                if used.is_empty() {
-                    return Err("no entrance takes connections".to_owned());
-                }
-                let index = used[number as usize % used.len()];
-                (index, all[index].address, all[index].idle.pop())
-            };
-            if let Some(idle) = idle.take() {
-                if idle.is_open() {
-                    return Ok((index, idle));
-                }
-                continue;
-            }
-            match Connection::open(address).await {
-                Ok(connection) => return Ok((index, connection)),
-                Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
-                    let mut all = self.lock();
-                    all[index].in_rotation = false;
-                    all[index].idle.clear();
-                }
-                Err(error) => return Err(format!("connecting: {error}")),
-            }
-        }
-    }
-
-    fn give_back(&self, index: usize, connection: Connection) {
-        let mut all = self.lock();
-        if all[index].in_rotation {
-            all[index].idle.push(connection);
-        }
-    }
-}
-
-#[derive(Debug)]
-pub struct RequestResult {
-    pub id: u64,
-    /// Index of the node that accepted the request, if any.
-    pub entrance: Option<usize>,
-    /// Scheduled send time.
-    pub planned: Instant,
-    pub done: Instant,
-    /// The response body, or the failure reason.
-    pub result: Result<String, String>,
-}
-
-impl RequestResult {
-    pub fn latency_ms(&self) -> f64 {
-        (self.done - self.planned).as_secs_f64() * 1e3
-    }
-}
-
-/// Function that builds the raw HTTP request for a request ID.
-pub type RequestBuilderFn = fn(u64) -> Vec<u8>;
-
-/// Open-loop load on a dedicated thread. Runs until [`Self::end`], which awaits outstanding
-/// responses.
-pub struct OpenLoop {
-    end: Arc<AtomicBool>,
-    thread: std::thread::JoinHandle<Vec<RequestResult>>,
-}
-
-impl OpenLoop {
-    /// Sends `rate` requests per second. Ids count up from `first`.
-    pub fn start(
-        ingresses: &Arc<IngressPool>,
-        rate: u32,
-        first: u64,
-        request: RequestBuilderFn,
-    ) -> Self {
-        let end = Arc::new(AtomicBool::new(false));
-        let (ingresses, ended) = (Arc::clone(ingresses), Arc::clone(&end));
-        let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .expect("a runtime");
-            runtime.block_on(run_open_loop(ingresses, rate, first, request, ended))
-        });
-        Self { end, thread }
-    }
-
-    pub fn end(self) -> Vec<RequestResult> {
-        self.end.store(true, Ordering::Relaxed);
-        self.thread.join().expect("the load runs")
-    }
-}
-
-async fn run_open_loop(
-    ingresses: Arc<IngressPool>,
-    rate: u32,
-    first: u64,
-    request: RequestBuilderFn,
-    ended: Arc<AtomicBool>,
-) -> Vec<RequestResult> {
     let started_at = Instant::now();
-    let mut tasks = Vec::new();
-    for number in 0.. {
-        let planned = started_at + Duration::from_secs(1) * number / rate;
-        tokio::time::sleep_until(planned.into()).await;
-        if ended.load(Ordering::Relaxed) {
-            break;
+    let results = Load::closed_loop(clients, Duration::ZERO).join();
+    let mut summary = ClosedLoopResult {
+        asked: results.len() as u64,
+        took: started_at.elapsed(),
+        ..ClosedLoopResult::default()
+    };
+    for result in &results {
+        match result.result() {
+            Ok(body) if is_expected(body) => summary.latencies_us.push(result.latency_ms() * 1e3),
+            Ok(body) => summary.reasons.push(format!("200 {}", body.trim())),
+            Err(reason) => summary.reasons.push(reason),
         }
-        let ingresses = Arc::clone(&ingresses);
-        let id = first + u64::from(number);
-        tasks.push(telemetry::spawn("shot", async move {
-            let (ingress, result) = one(&ingresses, id, &request(id)).await;
-            RequestResult {
-                id,
-                entrance: ingress,
-                planned,
-                done: Instant::now(),
-                result,
-            }
-        }));
     }
-    let mut results = Vec::with_capacity(tasks.len());
-    for task in tasks {
-        results.push(task.await.expect("no panic"));
-    }
-    results
+    summary.failed = summary.reasons.len() as u64;
+    summary.reasons.truncate(FAILURE_REASONS_MAX);
+    summary
 }
 
-async fn one(
-    ingresses: &IngressPool,
-    id: u64,
-    request: &[u8],
-) -> (Option<usize>, Result<String, String>) {
-    let (index, mut connection) = match ingresses.connect(id).await {
-        Ok(found) => found,
-        Err(reason) => return (None, Err(reason)),
-    };
-    let result = match connection.exchange(request).await {
-        Ok(response) => {
-            if !response.closes {
-                ingresses.give_back(index, connection);
-            }
-            if response.status == 200 {
-                Ok(response.body)
-            } else {
-                Err(shown(&response))
-            }
+/// Sends requests to `api` while `during` runs, with one client per address. Returns the status
+/// and body of each, or 0 and the reason if there was no response.
+pub fn under_load(
+    ingresses: &[SocketAddr],
+    path: &str,
+    during: impl FnOnce(),
+) -> Vec<(u16, String)> {
+    under_load_at("api.localhost", ingresses, path, during)
+}
+
+/// Like [`under_load`], for the route of `host`.
+pub fn under_load_at(
+    host: &str,
+    ingresses: &[SocketAddr],
+    path: &str,
+    during: impl FnOnce(),
+) -> Vec<(u16, String)> {
+    let clients = ingresses.iter().map(|&ingress| {
+        let request = http_request(&format!("GET {path}"), host, "");
+        Client::new(&[ingress], move |_| request.clone())
+    });
+    let load = Load::closed_loop(clients, Duration::ZERO);
+    let await_responses = || {
+        let (start, before) = (Instant::now(), load.results().len());
+        while load.results().len() < before + MIN_RESPONSES {
+            assert!(
+                start.elapsed() < TEST_TIMEOUT,
+                "{MIN_RESPONSES} answers do not come within {TEST_TIMEOUT:?}"
+            );
+            std::thread::sleep(Duration::from_millis(5));
         }
-        Err(reason) => Err(reason),
     };
-    (Some(index), result)
+    await_responses();
+    during();
+    await_responses();
+    let status_and_body = |result: RequestResult| match result.response {
+        Ok(response) => (response.status, response.body),
+        Err(reason) => (0, reason),
+    };
+    load.end().into_iter().map(status_and_body).collect()
+}
+
+/// Asserts that every request was answered with 200.
+pub fn all_served(cluster: &Cluster, responses: &[(u16, String)]) {
+    let failed: Vec<_> = responses
+        .iter()
+        .filter(|(status, _)| *status != 200)
+        .collect();
+    assert!(
+        failed.is_empty(),
+        "{} of {} failed: {failed:?}\n{}",
+        failed.len(),
+        responses.len(),
+        cluster.logs()
+    );
+}
+
+/// The behavior of the simulated clients.
+#[derive(Debug, Clone, Copy)]
+pub struct Traffic {
+    pub interval: Duration,
+    /// Time after which a client disconnects.
+    pub timeout: Duration,
+}
+
+impl Default for Traffic {
+    fn default() -> Self {
+        Self {
+            interval: Duration::from_secs(1),
+            timeout: PROBE_DEADLINE,
+        }
+    }
+}
+
+/// A black-box client of `testapp`'s `/probe`. Sends requests until it is dropped.
+pub struct Prober(Load);
+
+impl Prober {
+    /// Starts probing `host` through the ingresses in round-robin order.
+    pub fn start(ingresses: &[SocketAddr], host: &str, traffic: Traffic) -> Self {
+        let request = http_request("GET /probe", host, "");
+        let mut client = Client::new(ingresses, move |_| request.clone());
+        client.timeout = traffic.timeout;
+        Self(Load::open_loop(client, traffic.interval, 0))
+    }
+
+    /// The send time and success of each probe whose deadline has passed, oldest first.
+    pub fn results(&self) -> Vec<(Instant, bool)> {
+        let is_success = |result: &RequestResult| {
+            result.result().is_ok_and(|body| body.ends_with("probe ok"))
+                && result.done - result.planned < PROBE_DEADLINE
+        };
+        let results = self.0.results();
+        (results.iter())
+            .filter(|result| result.planned.elapsed() >= PROBE_DEADLINE)
+            .map(|result| (result.planned, is_success(result)))
+            .collect()
+    }
 }

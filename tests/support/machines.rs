@@ -47,6 +47,11 @@ impl DockerHosts {
         machines
     }
 
+    /// The host path of a volume's files.
+    pub fn volume_dir(&self, host: usize, volume: &str) -> PathBuf {
+        self.engines[host].volumes().join(volume).join("_data")
+    }
+
     /// Starts a node on each machine.
     pub fn cluster(&self) -> Cluster {
         self.cluster_of(self.engines.len())
@@ -60,9 +65,14 @@ impl DockerHosts {
     /// Like [`Self::cluster_of`], with additional daemon flags.
     pub fn cluster_with(&self, count: usize, flags: &[&str]) -> Cluster {
         let sites = Vec::from_iter((0..count).map(|index| self.hosts.site(index)));
-        let socket = format!("unix://{}/{{index}}/docker.sock", self.dir.display());
+        let socket = self.socket_template();
         let flags = [&["--docker-host", &socket], flags].concat();
         Cluster::start_on(&self.test, sites, "docker", &flags)
+    }
+
+    /// The `--docker-host` of a [`Cluster`] on these machines.
+    pub fn socket_template(&self) -> String {
+        format!("unix://{}/{{index}}/docker.sock", self.dir.display())
     }
 }
 

@@ -1,7 +1,9 @@
 //! Runs `maelctl` as a user does.
 
 use std::io::Write as _;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
+
+use serde_json::Value;
 
 use super::daemon::Daemon;
 
@@ -30,6 +32,13 @@ pub fn maelctl(node: &Daemon, args: &[&str]) -> CommandOutput {
 
 pub fn maelctl_at(node: &str, args: &[&str]) -> CommandOutput {
     outcome(&command(node, args).output().expect("it runs"))
+}
+
+/// Starts `maelctl` in the background, with its output piped.
+pub fn spawn(node: &Daemon, args: &[&str]) -> Child {
+    let mut command = command(&address(node), args);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.spawn().expect("maelctl starts")
 }
 
 pub fn maelctl_with_input(node: &Daemon, args: &[&str], input: &str) -> CommandOutput {
@@ -69,4 +78,37 @@ pub fn expect(code: i32, node: &Daemon, line: &str) -> String {
     let (found, text) = code_and_text(node, &Vec::from_iter(line.split_whitespace()));
     assert_eq!(found, code, "{line}: {text}");
     text
+}
+
+/// Waits until one run has a result that starts with each of `expected`, in the form
+/// `CHECK SUBJECT STATE DETAIL`. Other results are ignored, because this machine's disk may be full.
+pub fn until_diagnosed(node: &Daemon, expected: &[&str]) {
+    node.until(&format!("doctor reports {expected:?}"), || {
+        let (code, output, errors) = maelctl(node, &["doctor", "-o", "json"]);
+        let diagnosis: Value = serde_json::from_str(&output).expect(&errors);
+        let checks = diagnosis["checks"].as_array().expect("checks");
+        let exit_code = |check: &Value| match check["state"].as_str() {
+            Some("failed") => Some(10),
+            Some("unknown") => Some(11),
+            _ => None,
+        };
+        assert_eq!(
+            code,
+            checks.iter().filter_map(exit_code).min().unwrap_or(0),
+            "{output}"
+        );
+        let lines = Vec::from_iter(checks.iter().map(|check| {
+            assert_eq!(
+                check["remedy"].is_string(),
+                exit_code(check).is_some(),
+                "{check}"
+            );
+            ["check", "subject", "state", "detail"]
+                .map(|field| check[field].as_str().expect(field))
+                .join(" ")
+        }));
+        expected
+            .iter()
+            .all(|start| lines.iter().any(|line| line.starts_with(start)))
+    });
 }

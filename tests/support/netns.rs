@@ -49,82 +49,26 @@ impl Hosts {
             hosts: Vec::new(),
             switch: format!("{group}-switch"),
         };
-        ip(&["netns", "add", &made.switch])?;
-        ip(&["-n", &made.switch, "link", "set", "lo", "up"])?;
-        ip(&[
-            "-n",
-            &made.switch,
-            "link",
-            "add",
-            "bridge",
-            "up",
-            "type",
-            "bridge",
-        ])?;
-        ip(&[
-            "-n",
-            &made.switch,
-            "address",
-            "add",
-            &format!("{SWITCH}/24"),
-            "dev",
-            "bridge",
-        ])?;
-        for index in 0..count {
+        let switch = made.switch.clone();
+        ip(&format!("netns add {switch}"))?;
+        ip(&format!("-n {switch} link set lo up"))?;
+        ip(&format!("-n {switch} link add bridge up type bridge"))?;
+        ip(&format!("-n {switch} address add {SWITCH}/24 dev bridge"))?;
+        for index in 0..usize::from(count) {
             let (host, port) = (format!("{group}-{index}"), format!("port{index}"));
-            ip(&["netns", "add", &host])?;
+            ip(&format!("netns add {host}"))?;
             made.hosts.push(host.clone());
-            let pair = [
-                "link",
-                "add",
-                "eth0",
-                "type",
-                "veth",
-                "peer",
-                "name",
-                &port,
-                "netns",
-                &made.switch,
-            ];
-            ip(&[["-n", &host].as_slice(), &pair].concat())?;
-            ip(&[
-                "-n",
-                &made.switch,
-                "link",
-                "set",
-                &port,
-                "master",
-                "bridge",
-                "up",
-            ])?;
-            ip(&[
-                "-n",
-                &host,
-                "address",
-                "add",
-                &format!("{}/24", address(index.into())),
-                "dev",
-                "eth0",
-            ])?;
-            ip(&["-n", &host, "link", "set", "eth0", "up"])?;
-            ip(&["-n", &host, "link", "set", "lo", "up"])?;
+            let peer = format!("peer name {port} netns {switch}");
+            ip(&format!("-n {host} link add eth0 type veth {peer}"))?;
+            ip(&format!("-n {switch} link set {port} master bridge up"))?;
+            let address = address(index);
+            ip(&format!("-n {host} address add {address}/24 dev eth0"))?;
+            ip(&format!("-n {host} link set eth0 up"))?;
+            ip(&format!("-n {host} link set lo up"))?;
             // Try a packet loss rule now, so that missing kernel support fails the setup rather
             // than the middle of a test.
-            made.filter(
-                index.into(),
-                &[
-                    "-A",
-                    "INPUT",
-                    "-i",
-                    "eth0",
-                    "-m",
-                    "statistic",
-                    "--mode",
-                    "random",
-                ],
-                &["0.5"],
-            )?;
-            made.filter(index.into(), &["-F", "INPUT"], &[])?;
+            made.filter(index, &loss_rule("0.5"))?;
+            made.filter(index, "-F INPUT")?;
         }
         Ok(made)
     }
@@ -169,9 +113,8 @@ impl Hosts {
 
     /// Drops all traffic from host `from` to host `at`.
     pub fn cut(&self, at: usize, from: usize) {
-        let from = address(from).to_string();
-        self.filter(at, &["-A", "INPUT", "-s", &from, "-j", "DROP"], &[])
-            .expect("a rule");
+        let rule = format!("-A INPUT -s {} -j DROP", address(from));
+        self.filter(at, &rule).expect("a rule");
     }
 
     /// Partitions the two groups.
@@ -187,37 +130,21 @@ impl Hosts {
     /// Drops this fraction of each host's incoming packets.
     pub fn lose(&self, probability: &str) {
         for index in 0..self.hosts.len() {
-            let rule = [
-                "-A",
-                "INPUT",
-                "-i",
-                "eth0",
-                "-m",
-                "statistic",
-                "--mode",
-                "random",
-            ];
-            self.filter(index, &rule, &[probability]).expect("a rule");
+            self.filter(index, &loss_rule(probability)).expect("a rule");
         }
     }
 
     /// Removes all rules.
     pub fn heal(&self) {
         for index in 0..self.hosts.len() {
-            self.filter(index, &["-F", "INPUT"], &[])
-                .expect("rules removed");
+            self.filter(index, "-F INPUT").expect("rules removed");
         }
     }
 
-    /// Adds an iptables rule on a host. With a probability, the rule drops that fraction of the
-    /// packets that it matches.
-    fn filter(&self, index: usize, rule: &[&str], probability: &[&str]) -> Result<(), String> {
-        let mut arguments = vec!["netns", "exec", &self.hosts[index], "iptables", "-w"];
-        arguments.extend(rule);
-        for probability in probability {
-            arguments.extend(["--probability", probability, "-j", "DROP"]);
-        }
-        ip(&arguments)
+    /// Runs `iptables` on a host.
+    fn filter(&self, index: usize, rule: &str) -> Result<(), String> {
+        let host = &self.hosts[index];
+        ip(&format!("netns exec {host} iptables -w {rule}"))
     }
 }
 
@@ -225,7 +152,7 @@ impl Drop for Hosts {
     fn drop(&mut self) {
         // Deleting a namespace without processes also deletes its interfaces.
         for name in self.hosts.iter().chain([&self.switch]) {
-            let _ = ip(&["netns", "delete", name]);
+            let _ = ip(&format!("netns delete {name}"));
         }
     }
 }
@@ -235,19 +162,22 @@ fn address(index: usize) -> IpAddr {
     Ipv4Addr::new(198, 18, 0, u8::try_from(index + 1).expect("few hosts")).into()
 }
 
-fn ip(arguments: &[&str]) -> Result<(), String> {
+/// The iptables rule that drops this fraction of the incoming packets.
+fn loss_rule(probability: &str) -> String {
+    format!("-A INPUT -i eth0 -m statistic --mode random --probability {probability} -j DROP")
+}
+
+/// Runs `ip` with space-separated arguments.
+fn ip(line: &str) -> Result<(), String> {
     let output = Command::new("ip")
-        .args(arguments)
+        .args(line.split(' '))
         .output()
         .map_err(|error| format!("ip: {error}"))?;
     if output.status.success() {
         return Ok(());
     }
-    Err(format!(
-        "ip {}: {}",
-        arguments.join(" "),
-        String::from_utf8_lossy(&output.stderr).trim()
-    ))
+    let errors = String::from_utf8_lossy(&output.stderr);
+    Err(format!("ip {line}: {}", errors.trim()))
 }
 
 /// Removes network namespaces left behind by killed test runs.
@@ -263,7 +193,7 @@ fn remove_leftovers() {
             .and_then(|rest| rest.split('-').nth(1))
             .and_then(|pid| pid.parse().ok());
         if pid.is_some_and(|pid: u32| !std::path::Path::new(&format!("/proc/{pid}")).exists()) {
-            let _ = ip(&["netns", "delete", &name]);
+            let _ = ip(&format!("netns delete {name}"));
         }
     }
 }

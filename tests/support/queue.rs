@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use aws_sdk_sqs::Client;
@@ -20,6 +20,7 @@ use aws_sdk_sqs::config::Credentials;
 use aws_sdk_sqs::types::QueueAttributeName;
 use maelstrom::source::sqs::client::{Clients, Location};
 
+use super::cluster::daemon::KillOnDrop;
 use super::cluster::sample::tools_dir;
 
 /// The region of all queues. Both servers keep queues of different regions apart.
@@ -87,7 +88,7 @@ impl Kind {
 
 /// A running server. It keeps its queues in memory.
 pub struct Server {
-    child: Child,
+    child: KillOnDrop,
     pub kind: Kind,
     pub address: SocketAddr,
 }
@@ -127,7 +128,7 @@ impl Server {
             );
         };
         Self {
-            child,
+            child: KillOnDrop(child),
             kind,
             address: (host, port).into(),
         }
@@ -138,14 +139,7 @@ impl Server {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.id()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.child.0.id()
     }
 }
 

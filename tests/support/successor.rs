@@ -12,6 +12,14 @@ use super::daemon::{Daemon, kill};
 pub struct SuccessorProcess(u32);
 
 impl SuccessorProcess {
+    /// Upgrades a daemon, and waits until its successor accepts connections.
+    pub fn upgrade(daemon: &Daemon) -> Self {
+        daemon.signal("USR2");
+        let successor = Self::of(daemon);
+        daemon.until("it answers", || daemon.is_responsive());
+        successor
+    }
+
     /// Waits until the daemon has logged the start of a successor, and returns the most recent
     /// successor.
     pub fn of(daemon: &Daemon) -> Self {

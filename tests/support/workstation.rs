@@ -2,7 +2,7 @@
 
 #![allow(dead_code, unreachable_pub, reason = "shared by tests only")]
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
@@ -75,4 +75,30 @@ pub fn assert_has(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "{part:?} is missing in:\n{text}");
     }
+}
+
+/// Creates a client machine with the sample projects and their images.
+pub fn laptop() -> Workstation {
+    let laptop = Workstation::new();
+    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/projects/.");
+    let run = |script: &str| {
+        let (code, text) = outcome(
+            Command::new("sh")
+                .args(["-ec", script])
+                .arg(&samples)
+                .current_dir(laptop.path("")),
+        );
+        assert_eq!(code, 0, "{script}: {text}");
+    };
+    run("cp -r \"$0\" .");
+    // Serialize image builds across tests, so that later builds hit the build cache and the tags
+    // keep pointing to the same images. Attestations would give each build a new ID.
+    let _lock = super::sample::lock(&samples);
+    // The legacy builder's cache lookup for `FROM scratch` reads every image without a parent, and
+    // fails if another test removes one meanwhile, so a failed build is retried.
+    run("cd image; cp \"$(command -v busybox)\" busybox; cc -O2 -static -w -o tcp tcp.c; cp tcp proxy
+         export BUILDX_NO_DEFAULT_ATTESTATIONS=1
+         build() { docker build -q --target $1 -t sample-$1:1 .; }
+         for target in db cache web; do build $target || build $target || build $target; done");
+    laptop
 }

@@ -75,23 +75,12 @@ pub fn wait(time: Duration) {
 
 /// Waits until `done`. Returns false on timeout or interruption.
 pub fn until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
-    let mut is_done = false;
-    let is_over = || {
-        is_done = done();
-        is_done || is_interrupted()
-    };
-    until_uninterruptible(timeout, is_over);
-    is_done
-}
-
-/// Like [`until`], but ignores interruption. Used for cleanup.
-pub fn until_uninterruptible(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
     let end = Instant::now() + timeout;
     loop {
         if done() {
             return true;
         }
-        if Instant::now() > end {
+        if is_interrupted() || Instant::now() > end {
             return false;
         }
         std::thread::sleep(POLL_INTERVAL);

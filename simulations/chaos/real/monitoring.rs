@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::WARM_UP;
 use super::clock::wait;
 use super::history::{Alert, Probe};
-use super::prober::{Prober, Traffic};
+use super::load::{Prober, Traffic};
 use super::testbed::Testbed;
 use super::webhook::{self, RecordedRequests};
 use super::workload::{self, VICTIMS};
@@ -44,7 +44,7 @@ pub fn run(
     let probers = VICTIMS.map(|(name, _)| {
         (
             name,
-            Prober::start(testbed.network.http(), name, Traffic::default()),
+            Prober::start(&testbed.network.http(), name, Traffic::default()),
         )
     });
     let (mut healthy, mut next_outage) = (VICTIMS.into_iter(), Instant::now() + WARM_UP);
@@ -69,10 +69,11 @@ pub fn run(
         );
     }
     for (name, prober) in probers {
-        let probes = prober.results().into_iter().map(|result| Probe {
-            at_ms: testbed.clock.at(result.sent),
+        let results = prober.results().into_iter();
+        let probes = results.map(|(sent, is_success)| Probe {
+            at_ms: testbed.clock.at(sent),
             component: name.to_owned(),
-            is_success: result.is_success,
+            is_success,
         });
         testbed.history().probes.extend(probes);
     }

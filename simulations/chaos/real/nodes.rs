@@ -1,19 +1,19 @@
-//! Daemon process control: start, API calls, stop and kill. A node may be shared between threads,
-//! even while it is not running.
+//! A node of the run: a [`Daemon`] that threads share even while it is not running, and whose
+//! failures are results to record.
 
+use std::fs::File;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
 
 use super::clock;
-use super::cluster::daemon::{self, NetworkLocation, request, try_exchange};
+use super::cluster::daemon::{self, Daemon, NetworkLocation, request, try_exchange};
 
 /// Startup timeout, which covers adopting instances on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +43,8 @@ pub struct Node {
 
 /// Launch configuration and the running process.
 pub struct DaemonProcess {
-    child: Option<Child>,
+    /// Always ended by [`Daemon::kill_9`], because dropping it would remove the data directory.
+    daemon: Option<Daemon>,
     pub binary: PathBuf,
     /// Environment variables for the next start only.
     pub env: Vec<(String, String)>,
@@ -63,7 +64,7 @@ impl Node {
     ) -> Self {
         let name = format!("n{index}");
         let state = DaemonProcess {
-            child: None,
+            daemon: None,
             binary: binary.to_owned(),
             env: Vec::new(),
             join: Vec::new(),
@@ -90,42 +91,33 @@ impl Node {
 
     /// Starts the node and waits until it responds.
     pub fn start(&self) -> anyhow::Result<()> {
-        {
-            let mut state = self.state();
-            std::fs::create_dir_all(&self.dir)?;
-            let mut command = daemon::command(
-                &state.binary,
-                &self.dir,
-                &self.log,
-                self.runtime,
-                self.site.clone(),
-            );
+        // The log is outside the data directory, which faults fill and erase.
+        let log = File::options().append(true).create(true).open(&self.log)?;
+        let (state, dir, site) = (self.state(), self.dir.clone(), self.site.clone());
+        let launched = Daemon::try_launch(&[&state.binary], dir, self.runtime, site, |command| {
             command
                 .args(["--name", &self.name])
                 .args(&self.flags)
                 .args(&state.join)
                 .args(state.token.iter().flat_map(|token| ["--token", token]))
-                .envs(state.env.iter().cloned());
-            // Use a separate process group, so that Ctrl-C does not reach the child.
-            let child = command.process_group(0).spawn();
-            state.child = Some(child.context("maelstromd does not start")?);
+                .envs(state.env.iter().cloned())
+                .stderr(log)
+                // Use a separate process group, so that Ctrl-C does not reach the child.
+                .process_group(0);
+        });
+        drop(state);
+        let mut daemon = launched.context("maelstromd does not start")?;
+        let is_up = daemon.is_ready_within(START_TIMEOUT, || {
+            clock::is_interrupted() || self.get_json("/v1/version").is_some()
+        });
+        self.state().daemon = Some(daemon);
+        let name = &self.name;
+        if let Some(exit) = self.has_ended() {
+            bail!("{name} ended when it was started: {exit}");
         }
-        let mut exit = None;
-        let is_up_or_exited = || {
-            exit = self.has_ended();
-            exit.is_some() || self.get_json("/v1/version").is_some()
-        };
-        let is_up = clock::until(START_TIMEOUT, is_up_or_exited);
-        ensure!(
-            exit.is_none(),
-            "{} ended when it was started: {}",
-            self.name,
-            exit.unwrap_or_default()
-        );
         ensure!(
             is_up,
-            "{} does not answer within {START_TIMEOUT:?} of its start",
-            self.name
+            "{name} does not answer within {START_TIMEOUT:?} of its start"
         );
         Ok(())
     }
@@ -142,31 +134,14 @@ impl Node {
 
     /// Runs a `maelstromd` subcommand on this node's host and returns its output.
     fn run(&self, command: &str, input: &str) -> anyhow::Result<String> {
-        let netns = self
-            .site
-            .netns
-            .iter()
-            .flat_map(|name| ["nsenter".to_owned(), format!("--net=/run/netns/{name}")]);
-        let output = Command::new("sh")
-            .args(["-c", r#"echo "$0" | "$@""#, input])
-            .args(netns)
-            .arg(self.state().binary.clone())
-            .args([command, "--data-dir"])
-            .arg(&self.dir)
-            .output()?;
-        ensure!(
-            output.status.success(),
-            "maelstromd {command}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        let (binary, netns) = (self.state().binary.clone(), self.site.netns.as_deref());
+        daemon::subcommand(&binary, netns, command, &self.dir, input).map_err(Into::into)
     }
 
     /// Describes the daemon's unexpected exit, if any. Each exit is reported only once.
     pub fn has_ended(&self) -> Option<String> {
-        let mut state = self.state();
-        let status = state.child.as_mut()?.try_wait().ok()??;
-        state.child = None;
+        let status = self.state().daemon.as_mut()?.exit_status()?;
+        self.kill();
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         Some(format!(
             "{status}; last it logged: {}",
@@ -176,50 +151,28 @@ impl Node {
 
     /// Whether the process was terminated or never started.
     pub fn is_gone(&self) -> bool {
-        self.state().child.is_none()
+        self.state().daemon.is_none()
     }
 
     pub fn signal(&self, name: &str) {
-        if let Some(child) = &self.state().child {
-            send(child.id(), name);
+        if let Some(daemon) = &self.state().daemon {
+            send(daemon.pid(), name);
         }
     }
 
     /// Kills the process as a crash would, without stopping instances.
     pub fn kill(&self) {
-        if let Some(mut child) = self.state().child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.state().daemon.take().map(Daemon::kill_9);
     }
 
     /// Stops the node gracefully. An error describes what went wrong.
     pub fn stop(&self) -> Result<(), String> {
-        let Some(mut child) = self.state().child.take() else {
+        let Some(mut daemon) = self.state().daemon.take() else {
             return Ok(());
         };
-        send(child.id(), "TERM");
-        let mut exit = None;
-        let has_exited = || {
-            exit = child.try_wait().ok().flatten();
-            exit.is_some()
-        };
-        clock::until_uninterruptible(STOP_TIMEOUT, has_exited);
-        match exit {
-            Some(status) if status.success() => Ok(()),
-            Some(status) => Err(format!(
-                "{} was asked to stop and ended with {status}",
-                self.name
-            )),
-            None => {
-                let _ = child.kill();
-                let _ = child.wait();
-                Err(format!(
-                    "{} was asked to stop and had not ended after {STOP_TIMEOUT:?}",
-                    self.name
-                ))
-            }
-        }
+        let stopped = daemon.try_stop(STOP_TIMEOUT);
+        daemon.kill_9();
+        stopped.map_err(|end| format!("{} was asked to stop and {end}", self.name))
     }
 
     /// Sends an API request. Returns the status and body, or the transport error.
@@ -268,7 +221,5 @@ impl Drop for Node {
 }
 
 pub fn send(pid: u32, signal: &str) {
-    let _ = Command::new("kill")
-        .args([&format!("-{signal}"), &pid.to_string()])
-        .status();
+    let _ = daemon::kill(pid, signal);
 }

@@ -3,10 +3,11 @@
 //! Like a load balancer, the client skips nodes that refuse connections.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::clock::Clock;
 use super::history::{ClientOutcome, Request};
-use super::load::{IngressPool, OpenLoop, RequestResult};
+use super::load::{Client, IngressPool, Load, RequestResult};
 use super::testbed::Testbed;
 use super::workload::{BOX, CALLER, FUNCTION, WEB};
 
@@ -31,7 +32,7 @@ pub struct LoadGenerator {
     /// One ingress connection pool per load generator. Pools are not shared, because connections
     /// close when the thread that opened them exits.
     entrances: Vec<Arc<IngressPool>>,
-    parts: Vec<OpenLoop>,
+    parts: Vec<Load>,
     nodes: usize,
 }
 
@@ -48,9 +49,10 @@ impl LoadGenerator {
         ]
         .into_iter()
         .filter(|(rate, _)| *rate > 0);
-        let begin = |(rate, first)| {
+        let begin = |(rate, first): (u32, u64)| {
             let entrances = IngressPool::new(&testbed.network.http());
-            let part = OpenLoop::start(&entrances, rate, first, request);
+            let client = Client::balanced(&entrances, request);
+            let part = Load::open_loop(client, Duration::from_secs(1) / rate, first);
             (entrances, part)
         };
         let (entrances, parts) = parts.map(begin).unzip();
@@ -68,14 +70,14 @@ impl LoadGenerator {
     }
 
     pub fn end(self, clock: &Clock) -> Vec<Request> {
-        let results = self.parts.into_iter().flat_map(OpenLoop::end);
+        let results = self.parts.into_iter().flat_map(Load::end);
         results
             .map(|result| record(result, clock, self.nodes))
             .collect()
     }
 }
 
-fn request(id: u64) -> Vec<u8> {
+fn request(id: u64) -> String {
     let (method, host) = (method(id), component(id));
     let length = if method == "POST" {
         "Content-Length: 0\r\n"
@@ -83,7 +85,6 @@ fn request(id: u64) -> Vec<u8> {
         ""
     };
     format!("{method} /note?id={id}&ms={HANDLING_MS} HTTP/1.1\r\nHost: {host}\r\n{length}\r\n")
-        .into_bytes()
 }
 
 fn method(id: u64) -> &'static str {
@@ -104,15 +105,10 @@ fn component(id: u64) -> &'static str {
 }
 
 fn record(result: RequestResult, clock: &Clock, nodes: usize) -> Request {
-    let response = match result.result {
-        Ok(version) => ClientOutcome::Status(200, version),
-        Err(reason) => match reason
-            .split_once(' ')
-            .and_then(|(status, _)| status.parse().ok())
-        {
-            Some(status) => ClientOutcome::Status(status, String::new()),
-            None => ClientOutcome::Broken(reason),
-        },
+    let response = match result.response {
+        Ok(response) if response.status == 200 => ClientOutcome::Status(200, response.body),
+        Ok(response) => ClientOutcome::Status(response.status, String::new()),
+        Err(reason) => ClientOutcome::Broken(reason),
     };
     Request {
         id: result.id,

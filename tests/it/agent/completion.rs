@@ -3,10 +3,9 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::releases::compose::laptop;
 use crate::support::daemon::{Daemon, consistently};
 use crate::support::machines::DockerHosts;
-use crate::support::workstation::assert_has;
+use crate::support::workstation::{assert_has, laptop};
 
 fn completed(node: &Daemon, service: &str) -> u64 {
     let view = node.get_json(&format!("/v1/components/p-{service}"));
@@ -105,8 +104,8 @@ services:
             let ready = node
                 .instances()
                 .into_iter()
-                .find(|one| one["state"] == "ready");
-            let handle = ready.and_then(|one| Some(one["handle"].as_str()?.to_owned()));
+                .find(|instance| instance["state"] == "ready");
+            let handle = ready.and_then(|instance| Some(instance["handle"].as_str()?.to_owned()));
             let new = handle.filter(|handle| !seen.contains(handle));
             seen.extend(new.clone());
             new.is_some()

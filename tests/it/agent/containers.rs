@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::image::{self, TestImage};
+use crate::support::load::{all_served, under_load};
 
 /// Name of the component in the load test. Its containers are looked up by this name, because other
 /// tests run containers of the same image.
@@ -21,18 +21,18 @@ fn deploy(cluster: &Cluster, image: &TestImage, mark: &str) {
         "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0", "MARK": mark}, "concurrency": 100,
         "min": 2, "max": 2, "memory": "16MiB", "stop": {"grace": "1s"},
     });
-    cluster.nodes[0].put("components", COMPONENT, &document.to_string());
+    cluster.nodes[0].put("components", COMPONENT, &document);
 }
 
 /// The containers of this test in the given state, or in any state.
 fn in_state(image: &TestImage, state: Option<&str>) -> BTreeSet<String> {
     let all = image::containers(&format!("maelstrom.component={COMPONENT}"));
-    let is = |one: &&Value| {
-        one["Image"] == *image.name && state.is_none_or(|state| one["State"] == *state)
+    let is = |container: &&Value| {
+        container["Image"] == *image.name && state.is_none_or(|state| container["State"] == *state)
     };
     all.iter()
         .filter(is)
-        .filter_map(|one| one["Id"].as_str().map(str::to_owned))
+        .filter_map(|container| container["Id"].as_str().map(str::to_owned))
         .collect()
 }
 
@@ -55,12 +55,9 @@ fn places(cluster: &Cluster) -> Vec<String> {
 
 /// Waits until exactly two containers are running and ready, and returns their nodes.
 fn two_of_two(cluster: &Cluster, image: &TestImage, what: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    cluster.until(what, || {
-        found = places(cluster);
-        found.len() == 2 && running(image).len() == 2
-    });
-    found
+    cluster.until_found(what, || {
+        Some(places(cluster)).filter(|found| found.len() == 2 && running(image).len() == 2)
+    })
 }
 
 /// Removes the test's containers, even if the test fails.
@@ -89,9 +86,7 @@ fn an_oom_killed_child_process_is_an_event_a_log_line_and_a_problem() {
         "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "max": 1,
         "memory": {"reserve": "16MiB", "limit": "32MiB"}, "stop": {"grace": "1s"},
     });
-    node.put("components", "forks", &document.to_string());
-    let source = json!({"component": "forks", "http": {"host": "forks.localhost"}});
-    node.put("sources", "forks", &source.to_string());
+    node.deploy("forks", &document);
     cluster.routed_everywhere("forks");
     let (_, status) = node.ask("forks.localhost", "/alloc-child");
     assert!(status.contains("SIGKILL"), "{status}");
@@ -117,24 +112,20 @@ fn a_component_stays_on_the_node_that_has_its_volume() {
         "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "min": 1, "memory": "16MiB",
         "volumes": [format!("{volume}:/data")], "stop": {"grace": "1s"},
     });
-    cluster.nodes[0].put("components", "db", &document.to_string());
+    cluster.nodes[0].put("components", "db", &document);
     let bound = |node: &Daemon| node.get_json("/v1/components/db")["home"]["id"].clone();
     // The binding must reach the first node before the put below.
-    cluster.until("all know that it is bound", || {
-        cluster.nodes.iter().all(|node| bound(node).is_string())
-    });
+    cluster.until_all("all know that it is bound", |node| bound(node).is_string());
     let home = bound(&cluster.nodes[1]);
-    let mut found = Vec::new();
-    cluster.until("the first node knows where it runs", || {
-        found = places(&cluster);
-        !found.is_empty()
+    let found = cluster.until_found("the first node knows where it runs", || {
+        Some(places(&cluster)).filter(|found| !found.is_empty())
     });
     let id_of =
         |node: &Daemon, name: &str| node.get_json(&format!("/v1/nodes/{name}"))["id"].clone();
     assert_eq!(home, id_of(&cluster.nodes[0], &found[0]));
     let mut changed = document;
     changed["env"]["A"] = json!("1");
-    cluster.nodes[0].put("components", "db", &changed.to_string());
+    cluster.nodes[0].put("components", "db", &changed);
     cluster.until("a put keeps that", || {
         cluster.nodes[1].get_json("/v1/components/db")["definition"]["env"]["A"] == "1"
     });
@@ -196,16 +187,21 @@ fn the_data_of_an_image_stay_with_its_component_until_their_volume_is_removed() 
             "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0", "MARK": mark}, "min": 1,
             "memory": "16MiB", "stop": {"grace": "1s"},
         });
-        node.put("components", KEEPER, &document.to_string());
+        node.put("components", KEEPER, &document);
     };
     // Lists the running containers, each with its volume.
     let running = || {
         let all = image::containers(&format!("maelstrom.component={KEEPER}"));
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let ours = all
-            .iter()
-            .filter(|one| one["Image"] == *image.name && one["State"] == "running");
-        let found = ours.map(|one| (text(&one["Id"]), text(&one["Mounts"][0]["Name"])));
+        let ours = all.iter().filter(|container| {
+            container["Image"] == *image.name && container["State"] == "running"
+        });
+        let found = ours.map(|container| {
+            (
+                text(&container["Id"]),
+                text(&container["Mounts"][0]["Name"]),
+            )
+        });
         found.collect::<Vec<_>>()
     };
     put("1");
@@ -230,7 +226,7 @@ fn the_data_of_an_image_stay_with_its_component_until_their_volume_is_removed() 
     let listed = || {
         let all = node.get_json("/v1/volumes")["items"].clone();
         let all = all.as_array().cloned().unwrap_or_default();
-        all.into_iter().find(|one| one["name"] == **volume)
+        all.into_iter().find(|listed| listed["name"] == **volume)
     };
     assert_eq!(listed().expect("it is kept")["components"], json!([KEEPER]));
     cluster.until("it is removed", || node.api("DELETE", &path, "").0 == 200);
@@ -243,10 +239,10 @@ fn check(test: &str, count: usize) {
     let _sweep = ContainerCleanup(&image);
     deploy(&cluster, &image, "1");
     let source = json!({"component": COMPONENT, "http": {"host": "api.localhost"}});
-    cluster.nodes[0].put("sources", "api", &source.to_string());
+    cluster.nodes[0].put("sources", "api", &source);
     cluster.routed_everywhere("api");
     two_of_two(&cluster, &image, "two containers run");
-    let ingresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses = cluster.ingresses();
     let responses = under_load(&ingresses, "/", || {
         deploy(&cluster, &image, "2");
         cluster.until("both are new", || {
@@ -315,7 +311,7 @@ fn an_image_whose_health_check_never_succeeds_is_reported_with_the_result_of_the
     let document = json!({
         "image": unwell.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "start_timeout": "1s",
     });
-    daemon.put("components", "unwell", &document.to_string());
+    daemon.put("components", "unwell", &document);
     let source = r#"{"component":"unwell","http":{"host":"unwell.localhost"}}"#;
     daemon.put("sources", "unwell", source);
     let (status, body) = daemon.ask("unwell.localhost", "/");
@@ -330,12 +326,7 @@ fn containers_have_a_pid_limit() {
     let image = TestImage::get();
     let node = Daemon::start("docker");
     let document = json!({"image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "memory": "16MiB", "stop": {"grace": "1s"}});
-    node.put("components", "bounded", &document.to_string());
-    node.put(
-        "sources",
-        "bounded",
-        &json!({"component": "bounded", "http": {"host": "bounded.localhost"}}).to_string(),
-    );
+    node.deploy("bounded", &document);
     assert_eq!(node.ask("bounded.localhost", "/alloc?mb=8").0, 200);
     let container = node.instances()[0]["handle"]
         .as_str()
@@ -359,9 +350,8 @@ fn containers_have_ping_sockets_and_raw_sockets_only_on_request() {
             "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "cap_add": cap_add,
             "stop": {"grace": "1s"},
         });
-        node.put("components", name, &document.to_string());
-        let source = json!({"component": name, "http": {"host": name}});
-        node.put("sources", name, &source.to_string());
+        node.put("components", name, &document);
+        node.route(name, name);
         let read = |path: &str| node.ask(name, &format!("/read?path={path}")).1;
 
         let status = read("/proc/self/status");

@@ -24,7 +24,7 @@ fn two_nodes(test: &str, idle: &Value) -> Cluster {
         "command": [env!("CARGO_BIN_EXE_maelstromd"), "hello"], "env": {"MARK": "kept"},
         "constraints": ["node=n1"], "idle": idle,
     });
-    cluster.nodes[1].put("components", "web", &web.to_string());
+    cluster.nodes[1].put("components", "web", &web);
     cluster.everywhere("/v1/components/web", 200);
     cluster
 }
@@ -205,7 +205,7 @@ fn sessions_in_containers_leave_nothing_behind_also_if_the_daemon_is_killed() {
         "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "stop": {"grace": "1s"},
         "volumes": [format!("{}:/data", daemon.dir.display())], "host_access": true,
     });
-    daemon.put("components", &name, &service.to_string());
+    daemon.put("components", &name, &service);
     let containers = || image::containers(&format!("maelstrom.component={name}")).len();
     let script = "echo $BIND; cat >/data/note; echo wrong >&2; exit 3";
     let args = ["exec", "-i", &name, "--", "/bin/sh", "-c", script];
@@ -319,7 +319,7 @@ fn containers_allow_another_user_and_copying_without_a_shell() {
     let service = json!({
         "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "stop": {"grace": "1s"}, "user": "1000",
     });
-    node.put("components", &name, &service.to_string());
+    node.put("components", &name, &service);
     let run = |code, line: &str| laptop.expect(code, node, &line.replace("NAME", &name));
     assert_has(
         &run(0, "exec NAME /bin/sh -c cat</proc/self/status"),

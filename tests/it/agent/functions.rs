@@ -1,5 +1,5 @@
 //! End-to-end tests of AWS Lambda functions. The Runtime API that a function sees is tested in
-//! `supervisor/function.rs`.
+//! `runtime/supervisor/function.rs`.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -8,10 +8,13 @@ use aws_lambda_events::alb::AlbTargetGroupRequest;
 use aws_lambda_events::apigw::{ApiGatewayProxyRequest, ApiGatewayV2httpRequest};
 use serde_json::{Value, json};
 
-use crate::runtime::supervisor::function::sample;
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Daemon, consistently, free_port};
+use crate::support::components::merged;
+use crate::support::daemon::{
+    Daemon, consistently, free_port, http_post, http_request, raw_response,
+};
 use crate::support::image::TestImage;
+use crate::support::sample::testfunction;
 use crate::support::successor::SuccessorProcess;
 use crate::support::workstation::Workstation;
 
@@ -25,27 +28,14 @@ fn start(runtime: &str) -> (Daemon, SocketAddr) {
 
 /// Puts the sample function `name` with the HTTP host `name.localhost`.
 fn put(daemon: &Daemon, name: &str, more: &Value) {
-    let mut document = json!({"kind": "function", "command": [sample()], "max": 1});
-    for (field, value) in more.as_object().into_iter().flatten() {
-        document[field] = value.clone();
-    }
-    daemon.put("components", name, &document.to_string());
-    let source = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
-    daemon.put("sources", name, &source.to_string());
+    let function = json!({"kind": "function", "command": [testfunction()], "max": 1});
+    daemon.deploy(name, &merged(function, more));
 }
 
 /// Invokes a function by name. Returns the response head and body.
 fn call(api: SocketAddr, name: &str, headers: &str, event: &str) -> (String, String) {
     let path = format!("/2015-03-31/functions/{name}/invocations");
-    let request = format!(
-        "POST {path} HTTP/1.1\r\nHost: lambda.example\r\nConnection: close\r\n{headers}\
-         Content-Length: {}\r\n\r\n{event}",
-        event.len()
-    );
-    let mut stream = TcpStream::connect(api).expect("accepted");
-    std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
-    let mut response = String::new();
-    std::io::Read::read_to_string(&mut stream, &mut response).expect("an answer");
+    let response = raw_response(api, &http_post(&path, "lambda.example", headers, event));
     let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     (head.to_lowercase(), body.to_owned())
 }
@@ -77,12 +67,10 @@ fn a_client_behind_a_trusted_proxy_cannot_choose_its_source_ip() {
     let (daemon, _) = start("process");
     put(&daemon, "echo", &json!({}));
     let public = json!({"component": "echo", "http": {"host": "echo.test"}});
-    daemon.put("sources", "public", &public.to_string());
+    daemon.put("sources", "public", &public);
     let request = "GET /event HTTP/1.1\r\nHost: echo.test\r\nConnection: close\r\n\
                    X-Forwarded-For: 6.6.6.6, 192.0.2.7\r\nMaelstrom-Client-Ip: 6.6.6.6\r\n\r\n";
-    let mut stream = TcpStream::connect(daemon.http).expect("accepted");
-    std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
-    let response = std::io::read_to_string(stream).expect("a response");
+    let response = raw_response(daemon.http, request);
     assert!(response.contains(r#""sourceIp":"192.0.2.7""#), "{response}");
 }
 
@@ -96,10 +84,7 @@ fn rest_api_event_preserves_header_name_case() {
             "POST /event HTTP/1.1\r\nHost: rest.localhost\r\n{name}: one\r\nContent-Length: 10\r\n\
              Connection: close\r\n\r\nA: b\r\nC: d"
         );
-        let mut stream = TcpStream::connect(daemon.http).expect("accepted");
-        std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
-        let mut response = String::new();
-        std::io::Read::read_to_string(&mut stream, &mut response).expect("an answer");
+        let response = raw_response(daemon.http, &request);
         assert!(
             response.contains(&format!(r#""{name}":"one""#)),
             "{response}"
@@ -113,11 +98,8 @@ fn rest_api_event_preserves_header_name_case() {
 
 /// Sends a request without a body to `name.localhost`, and returns the whole response.
 fn send(daemon: &Daemon, name: &str, line: &str, headers: &str) -> String {
-    let request =
-        format!("{line} HTTP/1.1\r\nHost: {name}.localhost\r\n{headers}Connection: close\r\n\r\n");
-    let mut stream = TcpStream::connect(daemon.http).expect("accepted");
-    std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
-    std::io::read_to_string(stream).expect("a response")
+    let host = format!("{name}.localhost");
+    raw_response(daemon.http, &http_request(line, &host, headers))
 }
 
 #[test]
@@ -132,7 +114,7 @@ fn events_have_the_route_on_every_node_and_clients_cannot_forge_it() {
         cluster.nodes[0].put(
             "sources",
             &source,
-            &json!({"component": name, "http": http}).to_string(),
+            &json!({"component": name, "http": http}),
         );
         cluster.routed_everywhere(&source);
     }
@@ -220,7 +202,7 @@ fn invocations_survive_a_daemon_upgrade() {
             daemon
                 .instances()
                 .first()
-                .is_some_and(|one| one["in_flight"] == 1)
+                .is_some_and(|instance| instance["in_flight"] == 1)
         });
         daemon.signal("USR2");
         daemon.until("the successor serves", || {
@@ -349,7 +331,7 @@ fn function_serves_until_the_service_that_replaces_it_is_ready() {
     put(&daemon, "orders", &json!({}));
     assert_eq!(daemon.ask("orders.localhost", "/state").0, 200);
     let service = json!({"command": ["sleep", "60"]});
-    daemon.put("components", "orders", &service.to_string());
+    daemon.put("components", "orders", &service);
     assert_eq!(daemon.ask("orders.localhost", "/state").0, 200);
 }
 
@@ -371,7 +353,7 @@ fn a_job_runs_before_a_change_and_if_it_fails_nothing_changes() {
     let job = |code: u8| {
         let script = format!("echo x >> {}; exit {code}", ran.display());
         let document = json!({"kind": "job", "command": ["sh", "-c", script]});
-        daemon.put("components", "migrate", &document.to_string());
+        daemon.put("components", "migrate", &document);
     };
     let put = |version: &str, max: u32| {
         let document = json!({
@@ -409,7 +391,7 @@ fn a_job_runs_before_a_change_and_if_it_fails_nothing_changes() {
 
     let script = format!("echo x >> {}; sleep 1", ran.display());
     let slow = json!({"kind": "job", "command": ["sh", "-c", script]});
-    daemon.put("components", "migrate", &slow.to_string());
+    daemon.put("components", "migrate", &slow);
     std::thread::scope(|scope| {
         let late = scope.spawn(|| put("2", 2));
         daemon.until("the job runs", || runs() == 3);
@@ -438,9 +420,9 @@ fn a_function_in_a_container_is_called_like_any_other() {
     let (daemon, api) = start("docker");
     let document = json!({
         "kind": "function", "image": image.name, "pull": "never", "entrypoint": ["/function"],
-        "volumes": [format!("{}:/function:ro", sample())], "handler": "app.handler", "max": 1,
+        "volumes": [format!("{}:/function:ro", testfunction().display())], "handler": "app.handler", "max": 1,
     });
-    daemon.put("components", "orders", &document.to_string());
+    daemon.put("components", "orders", &document);
     let (head, body) = call(api, "orders", "", r#"{"do": "state"}"#);
     assert!(
         head.starts_with("http/1.1 200") && body.contains(" 1"),
@@ -549,7 +531,7 @@ fn failed_event_goes_to_the_dead_letter_component() {
     let kept = daemon.dir.join("kept");
     let script = format!("cat > {0}.new && mv {0}.new {0}", kept.display());
     let keeper = json!({"kind": "job", "command": ["sh", "-c", script]});
-    daemon.put("components", "keeper", &keeper.to_string());
+    daemon.put("components", "keeper", &keeper);
     put(&daemon, "orders", &json!({"dead_letter": "keeper"}));
     let invoke = "/v1/invoke/orders?async=true&retries=0";
     let (_, queued) = daemon.api("POST", invoke, r#"{"do": "error"}"#);
@@ -572,7 +554,7 @@ fn failed_event_goes_to_the_dead_letter_component() {
     std::fs::remove_file(&kept).expect("the record");
     let cron = json!({"schedule": "0 2 1 1 *", "body": r#"{"do": "error"}"#});
     let source = json!({"component": "orders", "cron": cron});
-    daemon.put("sources", "yearly", &source.to_string());
+    daemon.put("sources", "yearly", &source);
     assert_eq!(daemon.api("POST", "/v1/sources/yearly/run", "").0, 200);
     daemon.until("the run is kept", || kept.exists());
     assert_eq!(record()["approximateInvokeCount"], 3);

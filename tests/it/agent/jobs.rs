@@ -1,32 +1,20 @@
 //! End-to-end tests of jobs: one command per event, with its input, output and exit code.
 
-use std::path::Path;
+use serde_json::json;
 
-use serde_json::{Value, json};
-
+use crate::support::cron::runs;
 use crate::support::daemon::{Daemon, exchange};
 use crate::support::image::TestImage;
+use crate::support::line_count;
 use crate::support::maelctl::{CommandOutput, maelctl};
 
 fn put(daemon: &Daemon, name: &str, script: &str) {
     let document = json!({"kind": "job", "command": ["sh", "-c", script, "sh"]});
-    daemon.put("components", name, &document.to_string());
+    daemon.put("components", name, &document);
 }
 
 fn run(daemon: &Daemon, args: &[&str]) -> CommandOutput {
     maelctl(daemon, &[&["run"], args].concat())
-}
-
-fn lines(file: &Path) -> usize {
-    std::fs::read_to_string(file)
-        .unwrap_or_default()
-        .lines()
-        .count()
-}
-
-fn runs(daemon: &Daemon, schedule: &str) -> Vec<Value> {
-    let runs = daemon.get_json(&format!("/v1/sources/{schedule}/runs"));
-    runs["items"].as_array().cloned().unwrap_or_default()
 }
 
 #[test]
@@ -58,8 +46,7 @@ fn an_http_client_gets_the_output_of_a_job_or_a_500_without_it() {
     let daemon = Daemon::start("process");
     for (name, script) in [("good", "echo done"), ("bad", "echo secret; exit 1")] {
         put(&daemon, name, script);
-        let source = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
-        daemon.put("sources", name, &source.to_string());
+        daemon.route(name, &format!("{name}.localhost"));
     }
     assert_eq!(
         daemon.ask("good.localhost", "/"),
@@ -86,7 +73,7 @@ fn a_schedule_runs_a_job_once_and_its_history_has_the_exit_code() {
         &format!("echo x >> {}; echo no space; exit 4", ran.display()),
     );
     let source = json!({"component": "backup", "cron": {"schedule": "0 2 * * *"}});
-    daemon.put("sources", "nightly", &source.to_string());
+    daemon.put("sources", "nightly", &source);
     let (status, response) = daemon.api("POST", "/v1/sources/nightly/run", "");
     assert_eq!(status, 200, "{response}");
     daemon.until("the run has ended", || {
@@ -97,7 +84,7 @@ fn a_schedule_runs_a_job_once_and_its_history_has_the_exit_code() {
     let run = runs(&daemon, "nightly").remove(0);
     assert_eq!(run["problem"], "the job exited with code 4", "{run}");
     assert_eq!(run["output"], "no space\n", "{run}");
-    assert_eq!(lines(&ran), 1);
+    assert_eq!(line_count(&ran), 1);
 }
 
 #[test]
@@ -132,23 +119,19 @@ fn a_job_outlives_a_killed_daemon_and_is_not_given_a_second_event() {
         ended.display()
     );
     put(&daemon, "import", &script);
-    let source = json!({"component": "import", "http": {"host": "import.localhost"}});
-    daemon.put("sources", "import", &source.to_string());
+    daemon.route("import", "import.localhost");
     std::thread::scope(|scope| {
         scope.spawn(|| {
             // The daemon is killed while this request is in flight.
-            let request = "GET / HTTP/1.1\r\nHost: import.localhost\r\nConnection: close\r\n\r\n";
-            let mut stream = std::net::TcpStream::connect(daemon.http).expect("accepted");
-            std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
-            let _ = std::io::Read::read_to_end(&mut stream, &mut Vec::new());
+            daemon.get("import.localhost");
         });
-        daemon.until("the job runs", || lines(&started_at) == 1);
+        daemon.until("the job runs", || line_count(&started_at) == 1);
         daemon.signal("KILL");
     });
     let daemon = Daemon::start_in(daemon.kill_9(), "process", &[]);
     assert_eq!(daemon.instances().len(), 1, "it was adopted");
     daemon.until("it has ended", || daemon.instances().is_empty());
-    assert_eq!((lines(&started_at), lines(&ended)), (1, 1));
+    assert_eq!((line_count(&started_at), line_count(&ended)), (1, 1));
     let (_, log) = daemon.api("GET", "/v1/logs/import?tail=100", "");
     assert!(log.contains("exited with code 0"), "{log}");
 }
@@ -164,18 +147,18 @@ fn job_is_terminated_on_timeout_or_component_removal() {
     );
     let mut document =
         json!({"kind": "job", "command": ["sh", "-c", script], "request_timeout": "1s"});
-    daemon.put("components", "long", &document.to_string());
+    daemon.put("components", "long", &document);
     assert_eq!(run(&daemon, &["long"]).0, 7);
-    assert_eq!(lines(&ended), 1);
+    assert_eq!(line_count(&ended), 1);
     document["request_timeout"] = json!("1h");
-    daemon.put("components", "long", &document.to_string());
+    daemon.put("components", "long", &document);
     std::thread::scope(|scope| {
         scope.spawn(|| run(&daemon, &["long"]));
-        daemon.until("the job runs", || lines(&started_at) == 2);
+        daemon.until("the job runs", || line_count(&started_at) == 2);
         let (status, response) = daemon.api("DELETE", "/v1/components/long", "");
         assert_eq!(status, 200, "{response}");
     });
-    daemon.until("it was asked to end", || lines(&ended) == 2);
+    daemon.until("it was asked to end", || line_count(&ended) == 2);
 }
 
 #[test]
@@ -189,10 +172,10 @@ fn replaced_scheduled_job_exits_before_the_next_starts() {
     put(&daemon, "long", &script);
     let cron = json!({"schedule": "0 2 * * *", "timeout": "5s", "retries": 1});
     let source = json!({"component": "long", "cron": cron});
-    daemon.put("sources", "nightly", &source.to_string());
+    daemon.put("sources", "nightly", &source);
     let (status, response) = daemon.api("POST", "/v1/sources/nightly/run", "");
     assert_eq!(status, 200, "{response}");
-    daemon.until("both attempts have ended", || lines(&file) == 4);
+    daemon.until("both attempts have ended", || line_count(&file) == 4);
     let printed = std::fs::read_to_string(&file).expect("its file");
     assert_eq!(printed, "begin\nend\nbegin\nend\n");
 }
@@ -202,9 +185,7 @@ fn service_that_exits_immediately_is_tried_once_and_error_suggests_a_job() {
     let daemon = Daemon::start("process");
     let ran = daemon.dir.join("ran");
     let document = json!({"command": ["sh", "-c", format!("echo x >> {}", ran.display())]});
-    daemon.put("components", "script", &document.to_string());
-    let source = json!({"component": "script", "http": {"host": "script.localhost"}});
-    daemon.put("sources", "script", &source.to_string());
+    daemon.deploy("script", &document);
     for _ in 0..3 {
         let (status, response) = daemon.ask("script.localhost", "/");
         assert!(
@@ -212,17 +193,17 @@ fn service_that_exits_immediately_is_tried_once_and_error_suggests_a_job() {
             "{status} {response}"
         );
     }
-    assert_eq!(lines(&ran), 1);
+    assert_eq!(line_count(&ran), 1);
 }
 
 #[test]
 fn runs_wait_visibly_for_an_instance_and_are_skipped_at_the_start_deadline() {
     let daemon = Daemon::start("process");
     let job = json!({"kind": "job", "command": ["sleep", "600"], "instances": {"max": 1}});
-    daemon.put("components", "hung", &job.to_string());
+    daemon.put("components", "hung", &job);
     let cron = json!({"schedule": "* * * * * *", "start_deadline": "10s"});
     let source = json!({"component": "hung", "cron": cron});
-    daemon.put("sources", "tick", &source.to_string());
+    daemon.put("sources", "tick", &source);
     daemon.until("one runs, and the others wait or are skipped", || {
         let runs = runs(&daemon, "tick");
         let count = |status: &str| runs.iter().filter(|run| run["status"] == status).count();
@@ -243,12 +224,12 @@ fn retry_waits_for_the_timed_out_job_to_exit() {
         log.display()
     );
     let document = json!({"kind": "job", "command": ["sh", "-c", script], "request_timeout": "1s"});
-    daemon.put("components", "slow", &document.to_string());
+    daemon.put("components", "slow", &document);
     let cron = json!({"schedule": "0 2 * * *", "retries": 1, "overlap": "forbid"});
     let source = json!({"component": "slow", "cron": cron});
-    daemon.put("sources", "nightly", &source.to_string());
+    daemon.put("sources", "nightly", &source);
     assert_eq!(daemon.api("POST", "/v1/sources/nightly/run", "").0, 200);
-    daemon.until("both attempts have ended", || lines(&log) == 4);
+    daemon.until("both attempts have ended", || line_count(&log) == 4);
     let log = std::fs::read_to_string(log).expect("the log");
     assert_eq!(log, "begin\nend\nbegin\nend\n");
     daemon.until("the reason is in the history", || {
@@ -268,7 +249,7 @@ fn a_job_from_an_image_gets_a_container_of_its_own_for_each_event() {
         "kind": "job", "image": image.name, "pull": "never",
         "entrypoint": ["/bin/sh", "-c"], "command": [script],
     });
-    daemon.put("components", "work", &document.to_string());
+    daemon.put("components", "work", &document);
     for _ in 0..2 {
         let (code, output, error) = run(&daemon, &["work", "--data", "hello"]);
         assert_eq!((code, output.as_str()), (5, "hello"), "{error}");

@@ -8,6 +8,7 @@ use crate::support::cluster::dir;
 use crate::support::daemon::{Daemon, consistently};
 use crate::support::image::{self, TestImage};
 use crate::support::maelctl::expect;
+use crate::support::parking::{parked, until_parked};
 
 fn deploy(node: &Daemon, image: &TestImage, name: &str, mut document: Value) {
     document["image"] = json!(image.name);
@@ -17,33 +18,13 @@ fn deploy(node: &Daemon, image: &TestImage, name: &str, mut document: Value) {
         document["idle"] = json!({"stop": "1s"});
         document["stop"] = json!({"grace": "1s"});
     }
-    node.put("components", name, &document.to_string());
-    let route = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
-    node.put("sources", name, &route.to_string());
+    node.deploy(name, &document);
 }
 
 fn request(node: &Daemon, name: &str) -> String {
     let (status, body) = node.ask(&format!("{name}.localhost"), "/env");
     assert_eq!(status, 200, "{body}\n{}", node.log());
     body
-}
-
-/// The IDs of all containers that the node has parked for a component.
-fn parked(node: &Daemon, name: &str) -> Vec<String> {
-    let log = node.log();
-    let lines = log
-        .lines()
-        .filter(|line| line.contains("parked a container"));
-    let ids = lines.filter_map(|line| line.split_once("instance=")?.1.split(' ').next());
-    ids.filter(|id| id.starts_with(name))
-        .map(str::to_owned)
-        .collect()
-}
-
-/// Waits for a component's parked container with this index, and returns its instance ID.
-pub(crate) fn until_parked(node: &Daemon, name: &str, index: usize) -> String {
-    node.until("a container is parked", || parked(node, name).len() > index);
-    parked(node, name).swap_remove(index)
 }
 
 fn state(id: &str) -> Option<Value> {
@@ -187,7 +168,7 @@ fn a_container_that_misses_a_run_serves_the_next() {
     node.until("a container is being parked", || {
         let all = image::containers("maelstrom.parked=true");
         all.iter()
-            .any(|one| one["Labels"]["maelstrom.component"] == name)
+            .any(|container| container["Labels"]["maelstrom.component"] == name)
     });
     let during = request(&node, &name);
     let id = until_parked(&node, &name, 0);

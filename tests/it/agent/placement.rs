@@ -2,42 +2,20 @@
 //! allocated twice, and labels are respected.
 
 use std::io::Write as _;
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Daemon, try_exchange};
+use crate::support::components::{send_request, testapp_with};
+use crate::support::daemon::Daemon;
 use crate::support::maelctl::maelctl;
-use crate::support::sample::testapp;
-
-fn deploy(cluster: &Cluster, name: &str, more: Value) {
-    let mut document = json!({"command": [testapp()]});
-    if let (Some(document), Some(more)) = (document.as_object_mut(), more.as_object()) {
-        document.extend(more.clone());
-    }
-    cluster.nodes[0].put("components", name, &document.to_string());
-    let source = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
-    cluster.nodes[0].put("sources", name, &source.to_string());
-    cluster.routed_everywhere(name);
-}
-
-/// Sends one request. The status is 0 if the connection broke.
-fn send_request(address: SocketAddr, component: &str, path: &str) -> (u16, String) {
-    let request =
-        format!("GET {path} HTTP/1.1\r\nHost: {component}.localhost\r\nConnection: close\r\n\r\n");
-    let response = TcpStream::connect(address).and_then(|stream| try_exchange(stream, &request));
-    response.unwrap_or_default()
-}
 
 /// Returns the number of a component's instances that run on `node`.
 fn own(node: &Daemon, component: &str) -> usize {
-    let name = node.get_json("/v1/version")["node"].clone();
-    node.instances()
-        .iter()
-        .filter(|item| item["node"] == name && item["component"] == component)
-        .count()
+    let own = node.own_instances().into_iter();
+    own.filter(|item| item["component"] == component).count()
 }
 
 fn spread(cluster: &Cluster, component: &str) -> Vec<usize> {
@@ -53,15 +31,10 @@ fn spread(cluster: &Cluster, component: &str) -> Vec<usize> {
 /// The memory in bytes that is reserved for the instances of a node.
 fn reserved(node: &Daemon) -> u64 {
     let nodes = node.get_json("/v1/nodes");
-    let views = nodes["items"]
-        .as_array()
-        .or_else(|| nodes.as_array())
-        .cloned()
-        .unwrap_or_default();
+    let mut views = nodes["items"].as_array().into_iter().flatten();
     let own = views
-        .into_iter()
         .find(|view| view["own"] == true)
-        .unwrap_or_default();
+        .unwrap_or(&Value::Null);
     own["memory"]["reserved"]
         .as_u64()
         .unwrap_or_else(|| panic!("no memory in {nodes}"))
@@ -72,10 +45,9 @@ const MIB: u64 = 1 << 20;
 #[test]
 fn requests_to_one_node_are_served_by_instances_on_all_nodes() {
     let cluster = Cluster::start("demand", 3);
-    deploy(
-        &cluster,
+    cluster.deploy(
         "api",
-        json!({"concurrency": 1, "instances": {"max": 6}, "idle": "1s"}),
+        &testapp_with(&json!({"concurrency": 1, "instances": {"max": 6}, "idle": "1s"})),
     );
     let ingress = cluster.nodes[0].http;
     let asked: Vec<_> = (0..6)
@@ -91,10 +63,9 @@ fn requests_to_one_node_are_served_by_instances_on_all_nodes() {
 #[test]
 fn a_request_that_waits_at_a_busy_node_is_served_by_the_first_node_with_a_free_instance() {
     let cluster = Cluster::start("divert", 3);
-    deploy(
-        &cluster,
+    cluster.deploy(
         "api",
-        json!({"concurrency": 1, "instances": {"min": 3, "max": 3}}),
+        &testapp_with(&json!({"concurrency": 1, "instances": {"min": 3, "max": 3}})),
     );
     cluster.until("each node has one", || spread(&cluster, "api") == [1, 1, 1]);
     let ingress = cluster.nodes[0].http;
@@ -106,11 +77,7 @@ fn a_request_that_waits_at_a_busy_node_is_served_by_the_first_node_with_a_free_i
         .into_iter()
         .for_each(|asked| assert_eq!(asked.join().expect("asked"), 200));
     let served = |node: &Daemon| -> u64 {
-        let name = node.get_json("/v1/version")["node"].clone();
-        let own = node
-            .instances()
-            .into_iter()
-            .filter(|item| item["node"] == name);
+        let own = node.own_instances().into_iter();
         own.map(|item| item["served"].as_u64().unwrap_or(0)).sum()
     };
     let mut counts: Vec<u64> = Vec::new();
@@ -126,10 +93,9 @@ fn a_request_that_waits_at_a_busy_node_is_served_by_the_first_node_with_a_free_i
 fn memory_is_never_overcommitted_and_the_lru_instance_is_evicted() {
     let cluster = Cluster::start_with("memory", 2, &["--memory", "250MiB"]);
     for name in ["one", "two", "three", "four", "five"] {
-        deploy(
-            &cluster,
+        cluster.deploy(
             name,
-            json!({"memory": "100MiB", "instances": {"max": 1}}),
+            &testapp_with(&json!({"memory": "100MiB", "instances": {"max": 1}})),
         );
     }
     for name in ["one", "two", "three", "four"] {
@@ -138,11 +104,8 @@ fn memory_is_never_overcommitted_and_the_lru_instance_is_evicted() {
             200,
             "{name}"
         );
-        cluster.until("all count it", || {
-            cluster
-                .nodes
-                .iter()
-                .all(|node| node.get_json(&format!("/v1/components/{name}/plan"))["wanted"] == 1)
+        cluster.until_all("all count it", |node| {
+            node.get_json(&format!("/v1/components/{name}/plan"))["wanted"] == 1
         });
     }
     let there = |name: &str| spread(&cluster, name).iter().sum::<usize>();
@@ -197,7 +160,7 @@ fn request_waits_for_memory_and_timeout_states_the_reason() {
     ] {
         let document =
             json!({"memory": "100MiB", "instances": {"max": 1}, "request_timeout": timeout});
-        deploy(&cluster, name, document);
+        cluster.deploy(name, &testapp_with(&document));
     }
     let ingress = cluster.nodes[0].http;
     let busy: Vec<_> = ["one", "two"]
@@ -228,8 +191,8 @@ fn first_instance_starts_while_blocked_requests_hold_all_memory() {
     for nodes in [1, 3] {
         let cluster =
             Cluster::start_with(&format!("preempt{nodes}"), nodes, &["--memory", "256MiB"]);
-        deploy(&cluster, "callee", json!({}));
-        deploy(&cluster, "caller", json!({"concurrency": 1}));
+        cluster.deploy("callee", &testapp_with(&json!({})));
+        cluster.deploy("caller", &testapp_with(&json!({"concurrency": 1})));
         // Like callers of `callee`, these requests stay in flight until it has responded.
         let block = |node: &Daemon| {
             let mut stream = TcpStream::connect(node.http).expect("a connection");
@@ -241,7 +204,7 @@ fn first_instance_starts_while_blocked_requests_hold_all_memory() {
         let busy = || {
             let instances = cluster.nodes[0].instances().into_iter();
             instances
-                .filter(|one| one["component"] == "caller" && one["in_flight"] == 1)
+                .filter(|instance| instance["component"] == "caller" && instance["in_flight"] == 1)
                 .count()
         };
         cluster.until("the callers hold all memory", || busy() == nodes * 2);
@@ -251,17 +214,21 @@ fn first_instance_starts_while_blocked_requests_hold_all_memory() {
         }
         cluster.until("no caller was aborted", || busy() == nodes * 2);
         drop(blocked);
-        cluster.until("the overcommit ends", || {
-            cluster.nodes.iter().all(|node| reserved(node) <= 256 * MIB)
-        });
+        cluster.until_all("the overcommit ends", |node| reserved(node) <= 256 * MIB);
     }
 }
 
 #[test]
 fn a_component_runs_only_where_its_constraints_are_met() {
     let cluster = Cluster::start_with("labels", 3, &["--label", "place=n{index}"]);
-    deploy(&cluster, "there", json!({"constraints": ["place=n2"]}));
-    deploy(&cluster, "nowhere", json!({"constraints": ["place=n7"]}));
+    cluster.deploy(
+        "there",
+        &testapp_with(&json!({"constraints": ["place=n2"]})),
+    );
+    cluster.deploy(
+        "nowhere",
+        &testapp_with(&json!({"constraints": ["place=n7"]})),
+    );
     for node in &cluster.nodes {
         assert_eq!(send_request(node.http, "there", "/").0, 200);
     }
@@ -284,7 +251,7 @@ fn a_component_runs_only_where_its_constraints_are_met() {
 fn the_first_request_to_a_restarted_node_reaches_a_component_that_only_another_node_can_run() {
     let mut cluster = Cluster::start_with("first", 3, &["--label", "place=n{index}"]);
     for (name, node_index) in [("there", "place=n0"), ("beyond", "place=n1")] {
-        deploy(&cluster, name, json!({"constraints": [node_index]}));
+        cluster.deploy(name, &testapp_with(&json!({"constraints": [node_index]})));
         assert_eq!(send_request(cluster.nodes[0].http, name, "/").0, 200);
     }
     for name in ["there", "beyond"].into_iter().cycle().take(6) {
@@ -318,18 +285,16 @@ fn explain_shows_the_desired_count_its_reason_and_the_result_for_each_node() {
         &["--label", "place=n{index}", "--memory", "200MiB"],
     );
     let more = json!({"instances": {"min": 2, "per_node": 1}, "memory": "150MiB", "constraints": ["place!=n1"]});
-    deploy(&cluster, "api", more);
-    cluster.until("all know that two are planned and ready", || {
-        cluster.nodes.iter().all(|node| {
-            let plan = node.get_json("/v1/components/api/plan");
-            let ready = plan["nodes"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter(|node| node["ready"] == 1)
-                .count();
-            plan["wanted"] == 2 && ready == 2
-        })
+    cluster.deploy("api", &testapp_with(&more));
+    cluster.until_all("all know that two are planned and ready", |node| {
+        let plan = node.get_json("/v1/components/api/plan");
+        let ready = plan["nodes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|node| node["ready"] == 1)
+            .count();
+        plan["wanted"] == 2 && ready == 2
     });
     let plan = cluster.nodes[1].get_json("/v1/components/api/plan");
     assert_eq!(plan["why"], "the configured minimum");

@@ -1,5 +1,5 @@
 //! Strict singletons on real nodes: updates, drains and a killed daemon. Partitions are in
-//! `netns.rs`.
+//! `cluster/netns.rs`.
 
 use serde_json::json;
 
@@ -13,7 +13,7 @@ fn ready(nodes: &[Daemon], witness: &HeartbeatLog) -> Option<(String, String)> {
     let all = nodes[0].instances();
     let one = all
         .iter()
-        .find(|one| one["id"] == *id && one["state"] == "ready")?;
+        .find(|instance| instance["id"] == *id && instance["state"] == "ready")?;
     Some((id, one["node"].as_str()?.to_owned()))
 }
 
@@ -23,12 +23,9 @@ fn until_ready(
     witness: &HeartbeatLog,
     before: Option<&str>,
 ) -> (String, String) {
-    let mut found = None;
-    cluster.until("an instance is ready", || {
-        found = ready(&cluster.nodes, witness).filter(|(id, _)| Some(&**id) != before);
-        found.is_some()
-    });
-    found.expect("it is ready")
+    cluster.until_found("an instance is ready", || {
+        ready(&cluster.nodes, witness).filter(|(id, _)| Some(&**id) != before)
+    })
 }
 
 #[test]
@@ -72,11 +69,8 @@ fn the_instance_of_a_daemon_that_was_killed_is_gone_before_the_next_one_starts()
     let index: usize = was.trim_start_matches('n').parse().expect("a number");
     // Wait until all nodes are voters. A joining node votes only after a majority has acknowledged
     // it, which may require the node that is about to be killed.
-    cluster.until("all nodes are voters", || {
-        cluster
-            .nodes
-            .iter()
-            .all(|node| node.log().contains("voter=true"))
+    cluster.until_all("all nodes are voters", |node| {
+        node.log().contains("voter=true")
     });
     let home = cluster.kill_9(index);
     let (second, _) = until_ready(&cluster, &witness, Some(&first));
@@ -94,8 +88,7 @@ fn a_request_for_a_singleton_is_refused_if_a_restarted_node_finds_no_majority() 
     let witness = HeartbeatLog::new("single-alone");
     let document = witness.component(&json!({"singleton": "strict", "min": 0}));
     cluster.nodes[0].put("components", "one", &document);
-    let source = json!({"component": "one", "http": {"host": "one.localhost"}});
-    cluster.nodes[0].put("sources", "one", &source.to_string());
+    cluster.nodes[0].route("one", "one.localhost");
     cluster.routed_everywhere("one");
     let first = cluster.kill_9(0);
     cluster.nodes.clear();

@@ -21,7 +21,7 @@ fn a_worker_always_runs_and_gets_no_events() {
     let daemon = Daemon::start("process");
     let file = daemon.dir.join("begins");
     let worker = json!({"kind": "worker", "command": ["sh", "-c", script(&file)]});
-    daemon.put("components", "mails", &worker.to_string());
+    daemon.put("components", "mails", &worker);
     daemon.until("it is ready", || daemon.states() == ["ready"]);
     let process = daemon.instances()[0]["handle"].clone();
     let process = process.as_str().expect("its id");
@@ -80,9 +80,7 @@ fn a_server_that_opens_no_port_is_no_worker() {
     let daemon = Daemon::start("process");
     let file = daemon.dir.join("begins");
     let server = json!({"command": ["sh", "-c", script(&file)], "start_timeout": "1s"});
-    daemon.put("components", "web", &server.to_string());
-    let source = json!({"component": "web", "http": {"host": "web.localhost"}});
-    daemon.put("sources", "web", &source.to_string());
+    daemon.deploy("web", &server);
     assert_eq!(daemon.get("web.localhost"), 503);
     let web = daemon.get_json("/v1/components/web");
     assert_eq!(web["definition"]["kind"], "service");
@@ -99,7 +97,7 @@ fn worker_processes_finish_in_flight_work() {
     );
     let script = format!("trap 'wait; exit' TERM; ({task}) & wait; sleep 100");
     let worker = json!({"kind": "worker", "command": ["sh", "-c", script]});
-    daemon.put("components", "mails", &worker.to_string());
+    daemon.put("components", "mails", &worker);
     daemon.until("a task has begun", || started_at.exists());
     assert_eq!(maelctl(&daemon, &["scale", "mails", "0"]).0, 0);
     daemon.until("none runs", || daemon.instances().is_empty());

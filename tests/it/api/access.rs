@@ -1,15 +1,15 @@
 //! Admin API authorization: tokens over TLS, roles, name scopes and audit attribution.
 
-use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
 use crate::support::cluster::dir;
-use crate::support::daemon::{Daemon, exchange, request};
+use crate::support::daemon::Daemon;
 use crate::support::maelctl::{address, command, expect, maelctl_at};
 use crate::support::sample::testapp;
+use crate::support::tokens::{call, token};
 use crate::support::workstation::{assert_has, outcome};
 
 /// Admin-only endpoints. Deliberately duplicated here so that a one-line change cannot lower a
@@ -20,32 +20,6 @@ const ONLY_ADMIN: &str = "PUT alerts/x, DELETE alerts/x, POST alerts/x/test, GET
     POST nodes/x/uncordon, POST queues/x/peek, POST queues/x/purge, POST queues/x/redrive, GET rotation, \
     POST rotation, GET tokens, POST tokens/x, DELETE tokens/x, DELETE volumes/x, POST volumes/x/move, \
     POST volumes/x/accept, POST doctor";
-
-pub(crate) fn token(node: &Daemon, name: &str, role: &str, only: &[&str]) -> String {
-    let spec = json!({"role": role, "only": only, "valid_ms": 3_600_000}).to_string();
-    let (_, view) = node.api("POST", &format!("/v1/tokens/{name}"), &spec);
-    let view: Value = serde_json::from_str(&view).expect("JSON");
-    view["token"].as_str().expect("a token").to_owned()
-}
-
-/// Builds a raw admin API request that carries a bearer token.
-pub(crate) fn with_token(token: &str, method: &str, path: &str, body: &str) -> String {
-    let header = format!("\r\nAuthorization: Bearer {token}\r\n");
-    request(method, &format!("/v1/{path}"), body).replacen("\r\n", &header, 1)
-}
-
-pub(crate) fn call(node: &Daemon, token: &str, line: &str, body: &Value) -> (u16, String) {
-    let (method, path) = line.split_once(' ').expect("two words");
-    let body = if body.is_null() {
-        String::new()
-    } else {
-        body.to_string()
-    };
-    exchange(
-        TcpStream::connect(node.api).expect("it accepts"),
-        &with_token(token, method, path, &body),
-    )
-}
 
 /// Runs `maelctl` as a remote client that has only the token.
 fn remote(token: &str, line: &str) -> Command {
@@ -77,7 +51,7 @@ fn each_endpoint_enforces_its_minimum_role() {
                 method.to_uppercase(),
                 path[4..].replace("{name}", "x")
             );
-            let least = match only_admin.iter().position(|one| *one == line) {
+            let least = match only_admin.iter().position(|endpoint| *endpoint == line) {
                 Some(at) => (only_admin.swap_remove(at), 2).1,
                 None if ["GET calls/x", "GET volumes/x/operations/{id}"].contains(&&*line) => 1,
                 None => usize::from(method != "get"),
@@ -232,7 +206,7 @@ fn deploy_token_cannot_escalate_to_the_node_or_leave_its_scope() {
 fn deploy_token_cannot_exec_into_an_earlier_revision() {
     let node = Daemon::start("process");
     let privileged = json!({"command": [testapp()], "min": 1, "max": 1});
-    node.put("components", "shop", &privileged.to_string());
+    node.put("components", "shop", &privileged);
     node.until("it is ready", || node.states() == ["ready"]);
     let old = node.instances()[0]["id"]
         .as_str()
@@ -240,7 +214,7 @@ fn deploy_token_cannot_exec_into_an_earlier_revision() {
         .to_owned();
     // The new revision cannot start, so the old instance keeps running.
     let plain = json!({"image": "shop:1", "pull": "never", "min": 1, "max": 1});
-    node.put("components", "shop", &plain.to_string());
+    node.put("components", "shop", &plain);
 
     let mut exec = command(&address(&node), &["exec", &old, "--", "id"]);
     exec.env("MAEL_TOKEN", token(&node, "ci", "deploy", &["shop"]));
@@ -371,7 +345,7 @@ fn registry_password_is_never_stored_in_plaintext_and_put_is_idempotent() {
     let node = Daemon::start("process");
     let document = json!({"image": "x:1", "pull": "never", "credentials": {"username": "u", "password": "Pa55word-XYZ"}});
     let versions = [(); 2].map(|()| {
-        node.put("components", "private", &document.to_string());
+        node.put("components", "private", &document);
         node.get_json("/v1/projects/private/releases")["items"]
             .as_array()
             .map(Vec::len)
@@ -406,7 +380,7 @@ fn node_labels_and_name_set_by_cli_persist_and_affect_placement() {
     );
     let document =
         json!({"kind": "worker", "command": ["sleep", "1000"], "constraints": ["zone=b"]});
-    node.put("components", "picky", &document.to_string());
+    node.put("components", "picky", &document);
     assert_has(
         &expect(0, &node, "node set old --label zone=b --unset-label disk"),
         &["node old has zone=b\n"],

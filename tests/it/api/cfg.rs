@@ -2,15 +2,15 @@
 //! a variable and as a file. A change fails no request, and no secret is stored or shown in plain
 //! text.
 
-use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Daemon, try_exchange};
+use crate::support::components::{merged, send_request};
+use crate::support::daemon::Daemon;
 use crate::support::image::TestImage;
+use crate::support::load::{all_served, under_load};
 use crate::support::maelctl::{expect, maelctl_with_input as maelctl};
 use crate::support::sample::testapp;
 
@@ -32,30 +32,13 @@ fn put(node: &Daemon, path: &str, value: &str) -> Value {
 }
 
 fn deploy(node: &Daemon, name: &str, more: Value) {
-    let mut document = json!({"command": [testapp()], "concurrency": 100, "instances": {"max": 1}});
-    if let (Some(document), Some(more)) = (document.as_object_mut(), more.as_object()) {
-        document.extend(more.clone());
-    }
-    node.put("components", name, &document.to_string());
-    node.put(
-        "sources",
-        name,
-        &json!({"component": name, "http": {"host": format!("{name}.localhost")}}).to_string(),
-    );
-}
-
-/// Sends one request. The status is 0 if the connection broke.
-fn send_request(address: SocketAddr, path: &str) -> (u16, String) {
-    let request =
-        format!("GET {path} HTTP/1.1\r\nHost: api.localhost\r\nConnection: close\r\n\r\n");
-    TcpStream::connect(address)
-        .and_then(|stream| try_exchange(stream, &request))
-        .unwrap_or_default()
+    let base = json!({"command": [testapp()], "concurrency": 100, "instances": {"max": 1}});
+    node.deploy(name, &merged(base, &more));
 }
 
 /// Reads an environment variable of the responding instance.
 fn variable(node: &Daemon, name: &str) -> String {
-    let (_, env) = send_request(node.http, "/env");
+    let (_, env) = send_request(node.http, "api", "/env");
     let value = env
         .lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
@@ -64,11 +47,8 @@ fn variable(node: &Daemon, name: &str) -> String {
 
 /// The index of the node with the only instance.
 fn hosting_node(cluster: &Cluster) -> usize {
-    let own = |node: &Daemon| {
-        let name = node.get_json("/v1/version")["node"].clone();
-        node.instances().iter().any(|item| item["node"] == name)
-    };
-    cluster.nodes.iter().position(own).expect("an instance")
+    let has_own = |node: &Daemon| !node.own_instances().is_empty();
+    cluster.nodes.iter().position(has_own).expect("an instance")
 }
 
 /// All files below a directory, recursively.
@@ -143,7 +123,12 @@ fn secret_replicates_and_rotates_without_failed_requests_or_leaks() {
     for name in ["TOKEN", "CERT", "LEVEL"] {
         cluster.everywhere(&format!("/v1/cfg/{name}"), 200);
     }
-    assert_eq!(send_request(first.http, "/").0, 200, "{}", cluster.logs());
+    assert_eq!(
+        send_request(first.http, "api", "/").0,
+        200,
+        "{}",
+        cluster.logs()
+    );
     let home = hosting_node(&cluster);
     let other = &cluster.nodes[(home + 1) % 3];
     assert_eq!(
@@ -153,6 +138,7 @@ fn secret_replicates_and_rotates_without_failed_requests_or_leaks() {
     let certificate = || {
         send_request(
             other.http,
+            "api",
             &format!("/read?path={}", variable(other, "CERT_FILE")),
         )
         .1
@@ -252,14 +238,9 @@ fn a_secret_of_a_container_is_in_none_of_our_files_even_at_trace_level() {
         "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "rollout": {"bake_time": "0s"},
         "cfg": ["TOKEN", "LEVEL", "CERT=/etc/tls/cert.pem", {"name": "CERT", "file": "cert.pem", "env": "CERT_FILE"}],
     });
-    node.put("components", "api", &document.to_string());
-    node.put(
-        "sources",
-        "api",
-        &json!({"component": "api", "http": {"host": "api.localhost"}}).to_string(),
-    );
+    node.deploy("api", &document);
     assert_eq!(
-        send_request(node.http, "/").0,
+        send_request(node.http, "api", "/").0,
         200,
         "{}",
         node.get_json("/v1/components/api")
@@ -270,14 +251,14 @@ fn a_secret_of_a_container_is_in_none_of_our_files_even_at_trace_level() {
     );
     for path in [variable(&node, "CERT_FILE"), "/etc/tls/cert.pem".to_owned()] {
         assert_eq!(
-            send_request(node.http, &format!("/read?path={path}")).1,
+            send_request(node.http, "api", &format!("/read?path={path}")).1,
             SECRETS[2],
             "{path}"
         );
     }
     put(&node, "CERT?secret=true", SECRETS[3]);
     node.until("the new one is in use", || {
-        send_request(node.http, "/read?path=/etc/tls/cert.pem").1 == SECRETS[3]
+        send_request(node.http, "api", "/read?path=/etc/tls/cert.pem").1 == SECRETS[3]
     });
     node.until("the old one is gone", || node.instances().len() == 1);
     for (what, text) in shown(&node) {

@@ -20,19 +20,11 @@ fn put_hello(daemon: &Daemon) {
         ],
     );
     assert_eq!(code, 0, "{error}");
-    let (code, _, error) = maelctl(
+    expect(
+        0,
         daemon,
-        &[
-            "es",
-            "put",
-            "web",
-            "--component",
-            "hello",
-            "--http-host",
-            "h.localhost",
-        ],
+        "es put web --component hello --http-host h.localhost",
     );
-    assert_eq!(code, 0, "{error}");
 }
 
 #[test]
@@ -217,7 +209,7 @@ fn set_changes_one_value_and_put_lists_the_values_that_it_removes() {
         daemon
             .instances()
             .iter()
-            .any(|one| one["id"] != first && one["state"] == "ready")
+            .any(|instance| instance["id"] != first && instance["state"] == "ready")
     );
     let command = format!("{} hello", env!("CARGO_BIN_EXE_maelstromd"));
     let (code, _, notes) = maelctl(&daemon, &["comp", "put", "hello", "--command", &command]);

@@ -4,24 +4,14 @@
 use std::io::{BufRead as _, BufReader};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use super::access::{call, token};
-use crate::support::daemon::{Daemon, exchange, request};
+use crate::support::daemon::{Daemon, KillOnDrop, exchange, request};
 use crate::support::maelctl::{address, command};
+use crate::support::tokens::{call, token};
 use crate::support::workstation::Workstation;
-
-/// A running `maelctl ui`.
-struct UiProcess(Child);
-
-impl Drop for UiProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// Splits a dashboard URL into its socket address, access key and view path.
 fn parts(url: &str) -> (SocketAddr, String, String) {
@@ -46,7 +36,7 @@ fn ui_proxies_only_dashboard_reads_and_requires_the_key() {
     std::fs::set_permissions(&browser, std::fs::Permissions::from_mode(0o755)).expect("its mode");
     let mut command = command(&address(&daemon), &["ui", "/c/shop?at=yesterday 14:05"]);
     command.env("BROWSER", &browser).stdout(Stdio::piped());
-    let mut ui = UiProcess(command.spawn().expect("it runs"));
+    let mut ui = KillOnDrop(command.spawn().expect("it runs"));
     let mut url = String::new();
     let mut output = BufReader::new(ui.0.stdout.take().expect("a pipe"));
     output.read_line(&mut url).expect("a line");

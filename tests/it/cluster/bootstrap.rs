@@ -9,8 +9,8 @@ use maelstrom::proxy::ingress::HEALTH;
 use maelstrom::registry::store::Store;
 use serde_json::json;
 
-use crate::sources::cron;
 use crate::support::cluster::{Cluster, dir};
+use crate::support::cron;
 use crate::support::daemon::{Daemon, Ports, binary};
 use crate::support::maelctl::code_and_text;
 use crate::support::workstation::outcome;
@@ -93,9 +93,7 @@ impl BootstrapFixture {
         cluster
             .nodes
             .extend((0..count).map(|index| self.spawn(index)));
-        cluster.until("all answer", || {
-            cluster.nodes.iter().all(Daemon::is_responsive)
-        });
+        cluster.until_all("all answer", Daemon::is_responsive);
         cluster.all_alive();
         cluster
     }
@@ -138,11 +136,8 @@ fn reinstalled_nodes_wait_for_an_unreachable_member_even_after_a_restart() {
     cluster.nodes.remove(1).stop();
     cluster.nodes.push(hosts.spawn(1));
     let remedy = format!("Start maelstromd on localhost:{} with", hosts.ports[2].peer);
-    cluster.until("both name the missing seed", || {
-        cluster
-            .nodes
-            .iter()
-            .all(|node| node.log().contains(&remedy))
+    cluster.until_all("both name the missing seed", |node| {
+        node.log().contains(&remedy)
     });
     for node in &cluster.nodes {
         let (status, text) = node.ask("any", HEALTH);
@@ -153,9 +148,7 @@ fn reinstalled_nodes_wait_for_an_unreachable_member_even_after_a_restart() {
 
     cluster.nodes.push(hosts.spawn(2));
     cluster.nodes[..2].iter().for_each(until_joined);
-    cluster.until("all answer", || {
-        cluster.nodes.iter().all(Daemon::is_responsive)
-    });
+    cluster.until_all("all answer", Daemon::is_responsive);
     cluster.everywhere("/v1/sources/old", 200);
 }
 

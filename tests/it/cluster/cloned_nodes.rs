@@ -43,13 +43,14 @@ fn clone_never_replaces_the_original_and_can_start_with_new_id_or_alone() {
     let mut cluster = Cluster::start("copies", 3);
     let program = testapp().to_string_lossy().into_owned();
     let service = json!({"command": [program], "min": 1, "max": 1, "constraints": ["node=n2"]});
-    cluster.nodes[0].put("components", "shop", &service.to_string());
+    cluster.nodes[0].put("components", "shop", &service);
     cluster.until("it has an instance", || {
         !cluster.nodes[2].instances().is_empty()
     });
     let instances = || {
         let all = cluster.nodes[2].instances().into_iter();
-        all.map(|one| one["id"].clone()).collect::<Vec<_>>()
+        all.map(|instance| instance["id"].clone())
+            .collect::<Vec<_>>()
     };
     let before = instances();
 

@@ -3,27 +3,20 @@
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, index_of};
+use crate::support::components::{hello_with, merged};
 use crate::support::daemon::Daemon;
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::sample::testapp;
 
 fn deploy(cluster: &Cluster, name: &str, more: Value) {
-    let mut document =
-        json!({"command": [env!("CARGO_BIN_EXE_maelstromd"), "hello"], "concurrency": 100});
-    if let (Some(document), Some(more)) = (document.as_object_mut(), more.as_object()) {
-        document.extend(more.clone());
-    }
-    cluster.nodes[0].put("components", name, &document.to_string());
-    let source = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
-    cluster.nodes[0].put("sources", name, &source.to_string());
-    cluster.routed_everywhere(name);
+    let base = hello_with(&json!({"concurrency": 100}));
+    cluster.deploy(name, &merged(base, &more));
 }
 
 /// The index of the node that runs a component, once the first node knows of an instance.
 fn hosting_node(cluster: &Cluster, component: &str) -> usize {
-    let mut node_index = None;
-    cluster.until(&format!("an instance of {component} is known"), || {
+    cluster.until_found(&format!("an instance of {component} is known"), || {
         // Send a request each time, because an idle instance may stop before it is seen.
         assert_eq!(
             cluster.nodes[0].get(&format!("{component}.localhost")),
@@ -35,10 +28,8 @@ fn hosting_node(cluster: &Cluster, component: &str) -> usize {
             .instances()
             .into_iter()
             .find(|item| item["component"] == component);
-        node_index = found.and_then(|item| item["node"].as_str()?.strip_prefix('n')?.parse().ok());
-        node_index.is_some()
-    });
-    node_index.expect("known")
+        found.map(|item| index_of(&item["node"]))
+    })
 }
 
 /// The mode of one node as every node reports it.
@@ -62,13 +53,11 @@ fn wait_for_mode(cluster: &Cluster, node_index: usize, mode: &str) {
         "active" => Value::Null,
         _ => json!(format!("is {mode}")),
     };
-    cluster.until(&format!("all plan with a node that is {mode}"), || {
-        cluster.nodes.iter().all(|node| {
-            let plan = node.get_json("/v1/components/api/plan");
-            let mut nodes = plan["nodes"].as_array().into_iter().flatten();
-            let node = nodes.find(|node| node["node"] == format!("n{node_index}"));
-            node.is_some_and(|node| node["refused"] == refused)
-        })
+    cluster.until_all(&format!("all plan with a node that is {mode}"), |node| {
+        let plan = node.get_json("/v1/components/api/plan");
+        let mut nodes = plan["nodes"].as_array().into_iter().flatten();
+        let node = nodes.find(|node| node["node"] == format!("n{node_index}"));
+        node.is_some_and(|node| node["refused"] == refused)
     });
 }
 
@@ -171,14 +160,12 @@ fn drain_says_why_it_is_refused_and_what_it_waits_for() {
     );
     // An in-flight request keeps its instance running, so `drain --wait` times out.
     let nap = json!({"command": [testapp()], "concurrency": 100, "min": 1});
-    node.put("components", "nap", &nap.to_string());
-    let source = json!({"component": "nap", "http": {"host": "nap.localhost"}});
-    node.put("sources", "nap", &source.to_string());
+    node.deploy("nap", &nap);
     node.until("it is ready", || {
         node.states().contains(&"ready".to_owned())
     });
     let data = json!({"command": [testapp()], "constraints": ["node=n0"]});
-    node.put("components", "data", &data.to_string());
+    node.put("components", "data", &data);
     std::thread::scope(|scope| {
         // This request outlasts the rest of the test, even under load.
         let open = scope.spawn(|| node.ask("nap.localhost", "/sleep?ms=10000").0);
@@ -218,8 +205,8 @@ fn bound_component_stays_until_drain_is_forced_and_stops_last() {
     deploy(&cluster, "app", json!({"instances": {"min": 2, "max": 2}}));
     let there = |name: &str| {
         let instances = cluster.nodes[1].instances();
-        let mut here = instances.iter().filter(|one| one["node"] == "n0");
-        here.any(|one| one["component"] == name)
+        let mut here = instances.iter().filter(|instance| instance["node"] == "n0");
+        here.any(|instance| instance["component"] == name)
     };
     cluster.until("both run", || {
         there("data") && hosting_node(&cluster, "app") < 2

@@ -35,13 +35,12 @@ fn wildcard_listener_is_reachable_externally_only_on_a_self_chosen_port() {
         if let Some(port) = port {
             document["port"] = port.into();
         }
-        node.put("components", name, &document.to_string());
-        let source = json!({"component": name, "http": {"host": name}});
-        node.put("sources", name, &source.to_string());
+        node.put("components", name, &document);
+        node.route(name, name);
         assert_eq!(node.get(name), 200);
         let mut all = node.instances().into_iter();
         let found = all
-            .find(|one| one["component"] == name)
+            .find(|instance| instance["component"] == name)
             .expect("an instance");
         let address = found["address"].as_str().expect("an address");
         let address: SocketAddr = address.parse().expect("an address");
@@ -166,12 +165,14 @@ fn in_a_partition_a_strict_singleton_runs_on_the_larger_side_only_and_a_best_eff
     let strict = serde_json::json!({"singleton": "strict", "env": {"IGNORE_TERM": "1"}});
     let best = serde_json::json!({"command": [testapp()], "min": 1, "singleton": "best-effort"});
     cluster.nodes[0].put("components", "strict", &witness.component(&strict));
-    cluster.nodes[0].put("components", "best", &best.to_string());
+    cluster.nodes[0].put("components", "best", &best);
     let ready = |index: usize, component: &str| {
         let all = cluster.nodes[index].instances();
         let name = format!("n{index}");
-        let is = |one: &&serde_json::Value| {
-            one["component"] == component && one["state"] == "ready" && one["node"] == *name
+        let is = |instance: &&serde_json::Value| {
+            instance["component"] == component
+                && instance["state"] == "ready"
+                && instance["node"] == *name
         };
         all.iter().filter(is).count()
     };

@@ -1,54 +1,42 @@
 //! Process churn: rolling restarts, pauses, mass joins, IPv6 and NAT.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv6Addr, SocketAddr, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::{Cluster, component, components, count, put, states};
-use crate::support::daemon::{Daemon, NetworkLocation, Ports, request, try_exchange};
+use crate::support::daemon::{Daemon, NetworkLocation, Ports, request};
+use crate::support::load::{Client, Load, RequestResult};
 
-/// Sends a put that may fail, and returns whether it was acknowledged.
-fn try_put(api: SocketAddr, name: &str) -> bool {
-    let request = request("PUT", &format!("/v1/components/{name}"), &component(name));
-    let response = TcpStream::connect(api).and_then(|stream| try_exchange(stream, &request));
-    response.is_ok_and(|(status, _)| (200..300).contains(&status))
+/// The names of the components whose put was acknowledged.
+fn acknowledged_puts(results: &[RequestResult]) -> BTreeSet<String> {
+    (results.iter())
+        .filter(|result| (200..300).contains(&result.status()))
+        .map(|result| format!("c{}", result.id))
+        .collect()
 }
 
 #[test]
 fn a_rolling_restart_loses_no_acknowledged_put() {
     let mut cluster = Cluster::start("rolling", 5);
     let apis: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.api).collect();
-    let done = AtomicBool::new(false);
-    let mut acknowledged = BTreeSet::new();
-    std::thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            let mut acknowledged = BTreeSet::new();
-            for round in 0.. {
-                let name = format!("c{round}");
-                if try_put(apis[round % apis.len()], &name) {
-                    acknowledged.insert(name);
-                }
-                // Continue until more than 50 puts are acknowledged, which takes longer on a slow
-                // machine.
-                if done.load(Ordering::Relaxed) && (acknowledged.len() > 50 || round > 1_000) {
-                    break;
-                }
-                std::thread::sleep(Duration::from_millis(5));
-            }
-            acknowledged
-        });
-        for index in 0..5 {
-            let node = cluster.nodes.remove(index);
-            let site = node.site.clone();
-            cluster.start_again(index, (node.stop(), site));
-            cluster.until("it is back for all", || {
-                cluster.nodes.iter().all(|node| count(node, "alive") == 5)
-            });
-        }
-        done.store(true, Ordering::Relaxed);
-        acknowledged = writer.join().expect("the writer");
+    let client = Client::new(&apis, |id| {
+        let name = format!("c{id}");
+        request("PUT", &format!("/v1/components/{name}"), &component(&name))
     });
+    let writer = Load::closed_loop([client], Duration::from_millis(5));
+    for index in 0..5 {
+        let node = cluster.nodes.remove(index);
+        let site = node.site.clone();
+        cluster.start_again(index, (node.stop(), site));
+        cluster.until_all("it is back for all", |node| count(node, "alive") == 5);
+    }
+    // Continue until more than 50 puts are acknowledged, which takes longer on a slow machine.
+    cluster.until("enough puts are sent", || {
+        let results = writer.results();
+        acknowledged_puts(&results).len() > 50 || results.len() > 1_000
+    });
+    let acknowledged = acknowledged_puts(&writer.end());
     assert!(
         acknowledged.len() > 50,
         "only {} puts were acknowledged",
@@ -106,9 +94,7 @@ fn a_cluster_on_ipv6_replicates_its_registry_and_detects_a_dead_node() {
     let expected = (0..3).map(|index| format!("from-{index}")).collect();
     cluster.components_everywhere(&expected);
     let last = cluster.kill_9(2);
-    cluster.until("the others know", || {
-        cluster.nodes.iter().all(|node| count(node, "down") == 1)
-    });
+    cluster.until_all("the others know", |node| count(node, "down") == 1);
     cluster.start_again(2, last);
     cluster.all_alive();
     cluster.components_everywhere(&expected);
@@ -123,9 +109,7 @@ fn nodes_behind_a_nat_are_known_and_reached_by_the_address_that_they_advertise()
         .map(|relay| relay.address.to_string())
         .collect();
     let known = |node: &Daemon| -> BTreeSet<String> {
-        let list = node.get_json("/v1/nodes");
-        let items = list["items"].as_array().cloned().unwrap_or_default();
-        items
+        node.list("/v1/nodes")
             .iter()
             .map(|item| item["peer"].as_str().unwrap_or_default().to_owned())
             .collect()

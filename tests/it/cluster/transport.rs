@@ -27,7 +27,7 @@ use maelstrom::transport::{
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc::Receiver;
 
-use crate::support::daemon::{Ports, kill};
+use crate::support::daemon::{KillOnDrop, Ports, kill};
 use crate::support::relay::Relay;
 
 /// Timeout for any wait, long enough for a busy machine. Only a failing test reaches it.
@@ -76,6 +76,28 @@ async fn until_logged(parts: &[&str]) {
             .any(|line| parts.iter().all(|part| line.contains(part)))
     })
     .await;
+}
+
+async fn until_refusal_logged(dialer: &Node, reason: &str) {
+    until_logged(&["refused a connection from", &dialer.at.to_string(), reason]).await;
+}
+
+/// Waits until both sides of a refused connection have logged the reason.
+async fn until_both_explain(dialer: &Node, peer: &Node, reason: &str) {
+    until_logged(&["cannot connect to", &peer.at.to_string(), reason]).await;
+    until_refusal_logged(dialer, reason).await;
+}
+
+/// Waits until a data stream to a peer opens.
+async fn until_reached(from: &Node, peer: NodeId, address: SocketAddr) {
+    for _ in 0..1_000 {
+        let opened = from.transport.open_data(peer, address, TEST_TIMEOUT).await;
+        if opened.is_ok() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("never reached");
 }
 
 async fn eventually(what: &str, holds: impl Fn() -> bool) {
@@ -377,18 +399,7 @@ async fn another_secret_is_refused_and_explained_on_both_sides() {
         ..plan(2)
     });
     assert_eq!(one.dial(&two).await, Err(DialError::OtherSecret));
-    until_logged(&[
-        "cannot connect to",
-        &two.at.to_string(),
-        "cluster key mismatch",
-    ])
-    .await;
-    until_logged(&[
-        "refused a connection from",
-        &one.at.to_string(),
-        "cluster key mismatch",
-    ])
-    .await;
+    until_both_explain(&one, &two, "cluster key mismatch").await;
 }
 
 #[tokio::test]
@@ -399,13 +410,7 @@ async fn another_cluster_is_refused_and_explained_on_both_sides() {
         ..plan(2)
     });
     assert_eq!(one.dial(&two).await, Err(DialError::OtherCluster));
-    until_logged(&["cannot connect to", &two.at.to_string(), "another cluster"]).await;
-    until_logged(&[
-        "refused a connection from",
-        &one.at.to_string(),
-        "another cluster",
-    ])
-    .await;
+    until_both_explain(&one, &two, "another cluster").await;
 }
 
 #[tokio::test]
@@ -418,18 +423,7 @@ async fn clocks_that_differ_by_months_are_named_as_the_cause_on_both_sides() {
             ..plan(2)
         });
         assert_eq!(one.dial(&two).await, Err(DialError::ClockSkew));
-        until_logged(&[
-            "cannot connect to",
-            &two.at.to_string(),
-            "synchronize the clocks",
-        ])
-        .await;
-        until_logged(&[
-            "refused a connection from",
-            &one.at.to_string(),
-            "synchronize the clocks",
-        ])
-        .await;
+        until_both_explain(&one, &two, "synchronize the clocks").await;
     }
 }
 
@@ -461,12 +455,7 @@ async fn a_node_whose_id_differs_from_its_certificate_is_refused() {
         one.dial(&forger).await,
         Err(DialError::Introduction(_))
     ));
-    until_logged(&[
-        "refused a connection from",
-        &forger.at.to_string(),
-        "claims to be node",
-    ])
-    .await;
+    until_refusal_logged(&forger, "claims to be node").await;
     assert!(one.incoming.try_recv().is_err(), "nothing was reported");
 }
 
@@ -525,12 +514,7 @@ async fn the_own_address_and_a_copied_data_directory_give_different_errors() {
         ..plan(1)
     });
     assert_eq!(copy.dial(&one).await, Err(DialError::DuplicateNodeId));
-    until_logged(&[
-        "refused a connection from",
-        &copy.at.to_string(),
-        "a copy of the data directory",
-    ])
-    .await;
+    until_refusal_logged(&copy, "a copy of the data directory").await;
 }
 
 #[tokio::test]
@@ -860,18 +844,7 @@ async fn opening_a_stream_to_an_unreachable_node_fails_at_once_until_it_is_reach
         listen: free,
         ..plan(2)
     });
-    for _ in 0..1_000 {
-        if one
-            .transport
-            .open_data(NodeId(2), free, TEST_TIMEOUT)
-            .await
-            .is_ok()
-        {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("never reached");
+    until_reached(&one, NodeId(2), free).await;
 }
 
 #[tokio::test]
@@ -937,18 +910,7 @@ async fn a_silent_node_gets_no_new_streams_until_it_responds_again() {
     }
     assert_eq!(error, Some(DialError::Backoff));
     faults.heal();
-    for _ in 0..1_000 {
-        if one
-            .transport
-            .open_data(two.id, relay.address, TEST_TIMEOUT)
-            .await
-            .is_ok()
-        {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("never reached again");
+    until_reached(&one, two.id, relay.address).await;
 }
 
 #[tokio::test]
@@ -1095,7 +1057,7 @@ async fn run_child(arguments: &str) {
 }
 
 struct PeerProcess {
-    process: std::process::Child,
+    process: KillOnDrop,
     at: SocketAddr,
 }
 
@@ -1121,25 +1083,18 @@ impl PeerProcess {
             .map_while(Result::ok)
             .find_map(|line| line.split_once("listens on ")?.1.parse().ok());
         Self {
-            process,
+            process: KillOnDrop(process),
             at: at.expect("an address"),
         }
     }
 
     fn signal(&self, name: &str) {
-        kill(self.process.id(), name).expect("signalled");
+        kill(self.process.0.id(), name).expect("signalled");
     }
 
     fn kill(&mut self) {
-        self.process.kill().expect("killed");
-        self.process.wait().expect("gone");
-    }
-}
-
-impl Drop for PeerProcess {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        self.process.0.kill().expect("killed");
+        self.process.0.wait().expect("gone");
     }
 }
 

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
+use crate::support::components::hello_with;
 use crate::support::daemon::{Daemon, Ports, TEST_TIMEOUT, exchange, free_port};
 use crate::support::maelctl::maelctl;
 
@@ -13,13 +14,8 @@ fn hello() -> Value {
     json!([env!("CARGO_BIN_EXE_maelstromd"), "hello"])
 }
 
-fn put(daemon: &Daemon, name: &str, mut document: Value) {
-    if document.get("command").is_none() {
-        document["command"] = hello();
-    }
-    daemon.put("components", name, &document.to_string());
-    let source = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
-    daemon.put("sources", name, &source.to_string());
+fn put(daemon: &Daemon, name: &str, more: Value) {
+    daemon.deploy(name, &hello_with(&more));
 }
 
 fn shell(script: &str) -> Value {
@@ -60,11 +56,7 @@ fn acknowledged_writes_survive_kill_9_and_the_instance_is_adopted() {
     let daemon = Daemon::start("process");
     put(&daemon, "api", json!({}));
     for n in 0..20 {
-        daemon.put(
-            "components",
-            &format!("c{n}"),
-            &json!({"command": hello()}).to_string(),
-        );
+        daemon.put("components", &format!("c{n}"), &json!({"command": hello()}));
     }
     let before = daemon.ask("api.localhost", "/");
     let handle = daemon.instances()[0]["handle"].clone();
@@ -219,9 +211,10 @@ fn a_program_that_ignores_the_given_port_is_found_on_its_own_port_or_reported() 
     let mut changed = shell(&stubborn);
     changed["env"] = json!({"RELEASE": "2"});
     let ready = || {
-        let is = |one: &Value| one["component"] == "stubborn" && one["state"] == "ready";
+        let is =
+            |instance: &Value| instance["component"] == "stubborn" && instance["state"] == "ready";
         let found = daemon.instances().into_iter().find(is);
-        found.map(|one| one["id"].clone())
+        found.map(|instance| instance["id"].clone())
     };
     let before = ready();
     put(&daemon, "stubborn", changed);
@@ -264,12 +257,11 @@ fn health_checks_use_the_public_host_name() {
     let document = json!({
         "command": ["python3", "-u", "-c", script], "health": "/up", "start_timeout": "20s", "min": 1,
     });
-    daemon.put("components", "shop", &document.to_string());
+    daemon.put("components", "shop", &document);
     daemon.until("it has refused a check, because it has no host yet", || {
         maelctl(&daemon, &["logs", "shop"]).1.contains("\" 400 ")
     });
-    let source = json!({"component": "shop", "http": {"host": "shop.example"}});
-    daemon.put("sources", "shop", &source.to_string());
+    daemon.route("shop", "shop.example");
     let (status, body) = daemon.ask("shop.example", "/");
     assert_eq!(status, 200, "{body}");
 }
@@ -502,8 +494,7 @@ fn a_changed_definition_is_rolled_out_without_a_failed_request() {
     daemon.put(
         "components",
         "api",
-        &json!({"command": hello(), "env": {"CHANGED": "1"}, "rollout": {"bake_time": "1s"}})
-            .to_string(),
+        &json!({"command": hello(), "env": {"CHANGED": "1"}, "rollout": {"bake_time": "1s"}}),
     );
     daemon.until("the new instance took over", || {
         assert_eq!(daemon.ask("api.localhost", "/").0, 200);

@@ -6,20 +6,15 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::Cluster;
+use crate::support::components::testapp_with;
 use crate::support::daemon::{Daemon, free_port};
+use crate::support::load::{all_served, under_load};
 use crate::support::sample;
 use crate::support::successor::SuccessorProcess;
 
 fn put(daemon: &Daemon) {
-    let component = json!({"command": [sample::testapp()], "concurrency": 100});
-    daemon.put("components", "api", &component.to_string());
-    daemon.put(
-        "sources",
-        "api",
-        &json!({"component": "api", "http": {"host": "api.localhost"}}).to_string(),
-    );
+    daemon.deploy("api", &testapp_with(&json!({"concurrency": 100})));
 }
 
 #[test]
@@ -36,9 +31,7 @@ fn a_replaced_daemon_refuses_no_connection_finishes_its_requests_and_leaves_inst
         });
         let mut successor = None;
         let responses = under_load(&[daemon.http; 4], "/", || {
-            daemon.signal("USR2");
-            successor = Some(SuccessorProcess::of(&daemon));
-            daemon.until("it answers", || daemon.is_responsive());
+            successor = Some(SuccessorProcess::upgrade(&daemon));
         });
         let after = daemon.instances();
         assert_eq!(
@@ -70,7 +63,7 @@ fn put_patient_job(daemon: &Daemon, name: &str) {
         said.display()
     );
     let job = json!({"kind": "job", "command": ["sh", "-c", script]});
-    daemon.put("components", name, &job.to_string());
+    daemon.put("components", name, &job);
 }
 
 fn said(dir: &Path, name: &str) -> PathBuf {
@@ -84,7 +77,7 @@ fn jobs_run_once_although_their_daemon_is_replaced_and_then_killed() {
     put_patient_job(&daemon, "backup");
     put_patient_job(&daemon, "import");
     let source = json!({"component": "backup", "cron": {"schedule": "0 0 1 1 *", "retries": 1}});
-    daemon.put("sources", "backup", &source.to_string());
+    daemon.put("sources", "backup", &source);
     let invoke = "/v1/invoke/import?async=true";
     assert_eq!(daemon.api("POST", invoke, "").0, 202);
     assert_eq!(daemon.api("POST", "/v1/sources/backup/run", "").0, 200);
@@ -93,9 +86,7 @@ fn jobs_run_once_although_their_daemon_is_replaced_and_then_killed() {
         ["backup", "import"].map(read) == [text, text]
     };
     daemon.until("the jobs run", || have_said("begin\n"));
-    daemon.signal("USR2");
-    let successor = SuccessorProcess::of(&daemon);
-    daemon.until("it answers", || daemon.is_responsive());
+    let successor = SuccessorProcess::upgrade(&daemon);
     successor.signal("KILL");
     daemon.until("it is gone", || !successor.lives());
     let mut before = daemon;
@@ -121,13 +112,11 @@ fn a_rolling_daemon_upgrade_serves_every_request_at_every_node() {
     let cluster = Cluster::start("upgrade", 3);
     put(&cluster.nodes[0]);
     cluster.routed_everywhere("api");
-    let ingresses: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses = cluster.ingresses();
     let mut successors = Vec::new();
     let responses = under_load(&ingresses, "/", || {
         for node in &cluster.nodes {
-            node.signal("USR2");
-            successors.push(SuccessorProcess::of(node));
-            node.until("it answers", || node.is_responsive());
+            successors.push(SuccessorProcess::upgrade(node));
             cluster.all_alive();
         }
     });
@@ -139,9 +128,7 @@ fn pinned(test: &str) -> Cluster {
     let cluster = Cluster::start(test, 2);
     let (owner, other) = (&cluster.nodes[0], &cluster.nodes[1]);
     let component = json!({"command": [sample::testapp()], "constraints": ["node=n0"]});
-    owner.put("components", "api", &component.to_string());
-    let route = json!({"component": "api", "http": {"host": "api.localhost"}});
-    owner.put("sources", "api", &route.to_string());
+    owner.deploy("api", &component);
     cluster.until("it is served", || other.get("api.localhost") == 200);
     cluster
 }
@@ -189,9 +176,7 @@ fn requests_at_other_nodes_wait_for_the_upgrade_of_the_only_eligible_node() {
     let (owner, other) = (&cluster.nodes[0], &cluster.nodes[1]);
     let mut successors = Vec::new();
     let responses = under_load(&[other.http; 2], "/", || {
-        owner.signal("USR2");
-        successors.push(SuccessorProcess::of(owner));
-        owner.until("it answers", || owner.is_responsive());
+        successors.push(SuccessorProcess::upgrade(owner));
         cluster.all_alive();
     });
     all_served(&cluster, &responses);
@@ -350,7 +335,10 @@ fn the_watchdog_is_pinged_after_an_upgrade_and_during_a_drain() {
     });
     let wait_for = |text: &str| {
         let mut all = std::iter::from_fn(|| notifications.recv_timeout(TEST_TIMEOUT).ok());
-        assert!(all.any(|one| one.starts_with(text.as_bytes())), "no {text}");
+        assert!(
+            all.any(|notification| notification.starts_with(text.as_bytes())),
+            "no {text}"
+        );
     };
     let dir = crate::support::cluster::dir("watchdog");
     let mut daemon = Daemon::start_changed(dir.clone(), "process", |command| {
@@ -383,7 +371,10 @@ fn the_watchdog_is_pinged_after_an_upgrade_and_during_a_drain() {
     let head = b"GET /sleep?ms=600000 HTTP/1.1\r\nHost: api.localhost\r\n\r\n";
     request.write_all(head).expect("sent");
     daemon.until("the request is in flight", || {
-        daemon.instances().iter().any(|one| one["in_flight"] == 1)
+        daemon
+            .instances()
+            .iter()
+            .any(|instance| instance["in_flight"] == 1)
     });
     successor.signal("TERM");
     wait_for("STOPPING=1");

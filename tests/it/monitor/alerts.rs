@@ -8,25 +8,18 @@ use serde_json::Value;
 use crate::support::cluster::{Cluster, dir, index_of};
 use crate::support::daemon::Daemon;
 use crate::support::full_disk::ClusterDisks;
-use crate::support::maelctl::code_and_text;
+use crate::support::maelctl::{code_and_text, expect};
 use crate::support::webhook::receiver;
 
 /// Runs `maelctl alert`, expects this exit code, and returns what it has printed.
 fn alert(node: &Daemon, line: &str, code: i32) -> String {
-    let args: Vec<&str> = ["alert"].into_iter().chain(line.split(' ')).collect();
-    let (found, text) = code_and_text(node, &args);
-    assert_eq!(found, code, "{line}: {text}");
+    let text = expect(code, node, &format!("alert {line}"));
     assert!(!text.contains("hush"), "{line} shows the URL: {text}");
     text
 }
 
 fn view(node: &Daemon, name: &str) -> Value {
-    let list = node.get_json("/v1/alerts");
-    let mut items = list["items"].as_array().into_iter().flatten();
-    items
-        .find(|one| one["name"] == name)
-        .cloned()
-        .unwrap_or_default()
+    node.find("/v1/alerts", name)
 }
 
 #[test]

@@ -1,43 +1,12 @@
-//! `maelctl doctor` against real faults. `https.rs` covers DNS and certificates.
+//! `maelctl doctor` against real faults. `pki/https.rs` covers DNS and certificates.
 
 use std::process::Command;
-
-use serde_json::Value;
 
 use crate::support::cluster::{self, Cluster};
 use crate::support::daemon::Daemon;
 use crate::support::disk::SmallDisk;
 use crate::support::machines::DockerHosts;
-use crate::support::maelctl::{expect, maelctl};
-
-/// Waits until one run has a result that starts with each of `expected`, in the form
-/// `CHECK SUBJECT STATE DETAIL`. Other results are ignored, because this machine's disk may be full.
-pub(crate) fn until_diagnosed(node: &Daemon, expected: &[&str]) {
-    node.until(&format!("doctor reports {expected:?}"), || {
-        let (code, output, errors) = maelctl(node, &["doctor", "-o", "json"]);
-        let diagnosis: Value = serde_json::from_str(&output).expect(&errors);
-        let checks = diagnosis["checks"].as_array().expect("checks");
-        let exit_code = |one: &Value| match one["state"].as_str() {
-            Some("failed") => Some(10),
-            Some("unknown") => Some(11),
-            _ => None,
-        };
-        assert_eq!(
-            code,
-            checks.iter().filter_map(exit_code).min().unwrap_or(0),
-            "{output}"
-        );
-        let lines = Vec::from_iter(checks.iter().map(|one| {
-            assert_eq!(one["remedy"].is_string(), exit_code(one).is_some(), "{one}");
-            ["check", "subject", "state", "detail"]
-                .map(|field| one[field].as_str().expect(field))
-                .join(" ")
-        }));
-        expected
-            .iter()
-            .all(|start| lines.iter().any(|line| line.starts_with(start)))
-    });
-}
+use crate::support::maelctl::{expect, until_diagnosed};
 
 #[test]
 fn doctor_finds_a_relayed_pair_and_a_stopped_node() {

@@ -2,17 +2,21 @@
 //! daemons, and `maelctl` as a user runs it.
 
 use std::io::{BufRead as _, BufReader};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::sync::mpsc;
 
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Daemon, TEST_TIMEOUT, kill};
+use crate::support::components::{hello_with, merged};
+use crate::support::daemon::{Daemon, KillOnDrop, TEST_TIMEOUT, kill};
 use crate::support::maelctl::{address, command, maelctl};
 
 /// A running `maelctl` and its output lines.
-struct OutputFollower(Child, mpsc::Receiver<String>);
+struct OutputFollower {
+    _child: KillOnDrop,
+    lines: mpsc::Receiver<String>,
+}
 
 impl OutputFollower {
     fn start(node: &Daemon, args: &[&str]) -> Self {
@@ -27,13 +31,14 @@ impl OutputFollower {
                 let _ = sender.send(line);
             }
         });
-        Self(child, lines)
+        let _child = KillOnDrop(child);
+        Self { _child, lines }
     }
 
     fn until(&self, what: &str) -> String {
         let mut seen = Vec::new();
         loop {
-            match self.1.recv_timeout(TEST_TIMEOUT) {
+            match self.lines.recv_timeout(TEST_TIMEOUT) {
                 Ok(line) if line.contains(what) => return line,
                 Ok(line) => seen.push(line),
                 Err(_) => panic!("no line with {what:?}: {seen:#?}"),
@@ -42,19 +47,8 @@ impl OutputFollower {
     }
 }
 
-impl Drop for OutputFollower {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 fn events(node: &Daemon, query: &str) -> Vec<Value> {
-    let (status, body) = node.api("GET", &format!("/v1/events?{query}"), "");
-    assert_eq!(status, 200, "{body}");
-    body.lines()
-        .map(|line| serde_json::from_str(line).expect("JSON"))
-        .collect()
+    node.json_lines(&format!("/v1/events?{query}"))
 }
 
 /// Whether there is an event of this kind, from this node, whose text contains `text`.
@@ -67,23 +61,16 @@ fn has(events: &[Value], kind: &str, node: &str, text: &str) -> bool {
 }
 
 fn deploy(cluster: &Cluster, name: &str, more: Value) {
-    let mut document =
-        json!({"command": [env!("CARGO_BIN_EXE_maelstromd"), "hello"], "concurrency": 100});
-    if let (Some(document), Some(more)) = (document.as_object_mut(), more.as_object()) {
-        document.extend(more.clone());
-    }
-    cluster.nodes[0].put("components", name, &document.to_string());
+    let base = hello_with(&json!({"concurrency": 100}));
+    cluster.nodes[0].put("components", name, &merged(base, &more));
     cluster.everywhere(&format!("/v1/components/{name}"), 200);
 }
 
 /// Waits until the first node shows `count` ready instances of a component, and returns them.
 fn until_ready(cluster: &Cluster, component: &str, count: usize) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
-    cluster.until(&format!("{count} of {component} are ready"), || {
-        found = instance_locations(cluster, component);
-        found.len() == count
-    });
-    found
+    cluster.until_found(&format!("{count} of {component} are ready"), || {
+        Some(instance_locations(cluster, component)).filter(|found| found.len() == count)
+    })
 }
 
 /// Node index and handle of each ready instance of a component, as reported by the first node.
@@ -152,25 +139,23 @@ fn every_node_shows_the_events_of_all_nodes_even_of_one_that_is_dead() {
     );
     let (dead_name, survivor_name) = (format!("n{dead}"), format!("n{survivor}"));
     let data = cluster.kill_9(dead);
-    cluster.until("the survivors tell of its death and of the move", || {
-        cluster.nodes.iter().all(|node| {
-            let events = events(node, "");
-            let down = events
+    cluster.until_all("the survivors tell of its death and of the move", |node| {
+        let events = events(node, "");
+        let down = events
+            .iter()
+            .filter(|event| event["kind"] == "down")
+            .count();
+        down == 1
+            && events
                 .iter()
-                .filter(|event| event["kind"] == "down")
-                .count();
-            down == 1
-                && events
-                    .iter()
-                    .any(|event| event["kind"] == "down" && event["subject"] == dead_name.as_str())
-                && has(
-                    &events,
-                    "moved",
-                    &survivor_name,
-                    &format!("rescheduled from unavailable node {dead_name}"),
-                )
-                && has(&events, "ready", &dead_name, "ready after")
-        })
+                .any(|event| event["kind"] == "down" && event["subject"] == dead_name.as_str())
+            && has(
+                &events,
+                "moved",
+                &survivor_name,
+                &format!("rescheduled from unavailable node {dead_name}"),
+            )
+            && has(&events, "ready", &dead_name, "ready after")
     });
     let (_, shown, _) = maelctl(&cluster.nodes[0], &["comp", "show", "api"]);
     assert!(
@@ -254,7 +239,7 @@ fn a_node_without_instances_shows_the_logs_of_all_nodes_and_names_those_that_are
     let mut cluster = Cluster::start("lines", 3);
     deploy(&cluster, "api", json!({"instances": {"min": 1, "max": 1}}));
     let source = json!({"component": "api", "http": {"host": "api.localhost"}});
-    cluster.nodes[0].put("sources", "web", &source.to_string());
+    cluster.nodes[0].put("sources", "web", &source);
     cluster.routed_everywhere("web");
     let (node_index, _) = until_ready(&cluster, "api", 1).remove(0);
     let asked = &cluster.nodes[(node_index + 1) % 3];

@@ -11,13 +11,6 @@ use crate::support::disk::SmallDisk;
 use crate::support::maelctl::{address, command, maelctl};
 use crate::support::sample::testapp;
 
-fn lines(node: &Daemon, path: &str) -> Vec<Value> {
-    let (status, body) = node.api("GET", path, "");
-    assert_eq!(status, 200, "{body}");
-    let line = |line| serde_json::from_str(line).expect("JSON");
-    body.lines().map(line).collect()
-}
-
 fn output(node: &Daemon, args: &[&str]) -> String {
     maelctl(node, args).1
 }
@@ -27,9 +20,7 @@ fn a_long_line_on_another_node_is_followed_and_found_whole() {
     let cluster = Cluster::start("long-line", 2);
     let node = &cluster.nodes[0];
     let document = json!({"command": [testapp()], "min": 1, "constraints": ["node=n1"]});
-    node.put("components", "api", &document.to_string());
-    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
-    node.put("sources", "api", &source.to_string());
+    node.deploy("api", &document);
     cluster.routed_everywhere("api");
 
     let dir = tempfile::tempdir().expect("a directory");
@@ -61,10 +52,7 @@ fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down(
     let hello = [env!("CARGO_BIN_EXE_maelstromd"), "hello"];
     for (name, format) in [("shop-web", "combined"), ("api", "json")] {
         let document = json!({"command": hello, "access_log": format});
-        cluster.nodes[0].put("components", name, &document.to_string());
-        let source = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
-        cluster.nodes[0].put("sources", name, &source.to_string());
-        cluster.routed_everywhere(name);
+        cluster.deploy(name, &document);
     }
     let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
     let mut page = (0, String::new());
@@ -78,10 +66,7 @@ fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down(
 
     let mut found = Vec::new();
     cluster.until("both lines are found", || {
-        found = lines(
-            second,
-            "/v1/logs?components=&since=&grep=GET+/(cart|orders)",
-        );
+        found = second.json_lines("/v1/logs?components=&since=&grep=GET+/(cart|orders)");
         let has = |name: &str| found.iter().any(|line| line["component"] == name);
         has("shop-web") && has("api")
     });
@@ -120,7 +105,7 @@ fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down(
     let path = "/v1/events?since=2020-01-01T00:00:00Z&component=api";
     let count = |node: &Daemon, path: &str, kind: &str| {
         let is_it = |event: &&Value| event["kind"] == kind && event["what"] != "source";
-        lines(node, path).iter().filter(is_it).count()
+        node.json_lines(path).iter().filter(is_it).count()
     };
     for node in &cluster.nodes {
         node.until("the start is stored", || count(node, path, "ready") > 0);
@@ -147,9 +132,9 @@ fn any_node_searches_logs_access_logs_and_events_even_after_all_nodes_were_down(
 fn logs_can_be_filtered_by_run() {
     let node = Daemon::start("process");
     let job = json!({"kind": "job", "command": ["sh", "-c", "echo I am $MAELSTROM_RUN_ID"]});
-    node.put("components", "backup", &job.to_string());
+    node.put("components", "backup", &job);
     let schedule = json!({"component": "backup", "cron": {"schedule": "0 0 29 2 *"}});
-    node.put("sources", "nightly", &schedule.to_string());
+    node.put("sources", "nightly", &schedule);
     let mut runs = Vec::new();
     for _ in 0..2 {
         let run = output(&node, &["es", "run", "nightly", "-o", "name"])
@@ -185,7 +170,7 @@ fn disk_pressure_evicts_old_logs_and_emits_an_event() {
         "echo first; head -c 3000000 /dev/urandom | base64 -w 4000; echo last; exec sleep 600";
     let worker =
         json!({"kind": "worker", "command": ["sh", "-c", script], "stop": {"grace": "1s"}});
-    node.put("components", "loud", &worker.to_string());
+    node.put("components", "loud", &worker);
     let search = || {
         maelctl(
             &node,

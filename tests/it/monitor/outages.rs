@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::background_clients::all_served;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, consistently, kill};
-use crate::support::prober::{Prober, Traffic};
+use crate::support::load::{Prober, Traffic, all_served};
 use crate::support::sample::testapp;
 use crate::support::successor::SuccessorProcess;
 use crate::support::webhook::{self, RecordedRequests};
@@ -172,9 +171,7 @@ fn releases_daemon_upgrades_and_scale_to_zero_send_no_alert() {
     release("2");
     let mut successors = Vec::new();
     for node in &cluster.nodes {
-        node.signal("USR2");
-        successors.push(SuccessorProcess::of(node));
-        node.until("the successor responds", || node.is_responsive());
+        successors.push(SuccessorProcess::upgrade(node));
         cluster.all_alive();
     }
     release("3");
@@ -209,7 +206,7 @@ impl Testbed {
         // A fixed memory size makes scheduling independent of the machine.
         let cluster = Cluster::start_with(test, 3, &["--log", "info", "--memory", "8GiB"]);
         let (url, notifications) = webhook::receiver(200);
-        cluster.nodes[0].put("alerts", "team", &json!({"url": url}).to_string());
+        cluster.nodes[0].put("alerts", "team", &json!({"url": url}));
         Self {
             cluster,
             workstation: Workstation::new(),
@@ -223,18 +220,14 @@ impl Testbed {
         if fields["command"].is_null() {
             fields["command"] = json!([testapp()]);
         }
-        let (node, route) = (
-            &self.cluster.nodes[0],
-            json!({"component": name, "http": {"host": name}}),
-        );
-        node.put("components", name, &fields.to_string());
-        node.put("sources", name, &route.to_string());
+        let node = &self.cluster.nodes[0];
+        node.put("components", name, &fields);
+        node.route(name, name);
         self.cluster.routed_everywhere(name);
     }
 
     fn probe(&self, host: &str, traffic: Traffic) -> Prober {
-        let ingresses = self.cluster.nodes.iter().map(|node| node.http);
-        Prober::start(ingresses.collect(), host, traffic)
+        Prober::start(&self.cluster.ingresses(), host, traffic)
     }
 
     fn inject(&self, row: &Row) {
@@ -346,7 +339,8 @@ impl Observation {
     }
 
     fn has_alert(&self, component: &str) -> bool {
-        let is_node_down = (self.problems.iter().flatten()).any(|one| takes_down(one, component));
+        let is_node_down =
+            (self.problems.iter().flatten()).any(|problem| takes_down(problem, component));
         self.alerts.iter().any(|alert| {
             let labels = &alert["labels"];
             let is_own = labels["component"] == component && labels["kind"] != "rollback";
@@ -374,7 +368,7 @@ fn takes_down(problem: &Value, component: &str) -> bool {
 fn failures(prober: &Prober) -> (usize, usize) {
     let results = prober.results();
     (
-        results.iter().filter(|result| !result.is_success).count(),
+        results.iter().filter(|(_, is_success)| !is_success).count(),
         results.len(),
     )
 }

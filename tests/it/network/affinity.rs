@@ -6,20 +6,15 @@ use std::net::{SocketAddr, TcpStream};
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
-use crate::support::cluster::daemon::exchange;
+use crate::support::daemon::{exchange, http_request, raw_response};
 use crate::support::sample::testapp;
 
 const COOKIE: &str = "maelstrom-instance-shop=";
 
 /// Returns a GET's response and the affinity cookie, if set.
 fn get(ingress: SocketAddr, cookie: &str) -> (String, Option<String>) {
-    let mut stream = TcpStream::connect(ingress).expect("accepted");
-    let request = format!(
-        "GET / HTTP/1.1\r\nHost: shop.test\r\nConnection: close\r\nCookie: {cookie}\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).expect("sent");
-    let mut response = String::new();
-    std::io::Read::read_to_string(&mut stream, &mut response).expect("an answer");
+    let headers = format!("Cookie: {cookie}\r\n");
+    let response = raw_response(ingress, &http_request("GET /", "shop.test", &headers));
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     let set = response.split(COOKIE).nth(1);
     let set = set.and_then(|rest| rest.split(';').next());
@@ -33,15 +28,14 @@ fn session_is_sticky_through_every_node_until_instance_is_gone() {
     let mut shop = json!({
         "command": [testapp()], "affinity": "cookie", "instances": {"min": 3, "max": 3, "per_node": 1},
     });
-    node.put("components", "shop", &shop.to_string());
-    let source = json!({"component": "shop", "http": {"host": "shop.test"}});
-    node.put("sources", "shop", &source.to_string());
+    node.put("components", "shop", &shop);
+    node.route("shop", "shop.test");
     cluster.routed_everywhere("shop");
     cluster.until("three instances are ready", || {
         let states = node.states();
         states.len() == 3 && states.iter().all(|state| state == "ready")
     });
-    let ingresses: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses = cluster.ingresses();
     let (_, first) = get(ingresses[0], "a=1");
     let first = first.expect("a cookie");
     let cookie = format!("a=1; {COOKIE}{first}; b=2");
@@ -52,7 +46,7 @@ fn session_is_sticky_through_every_node_until_instance_is_gone() {
         assert_eq!(set, None, "it has the cookie already");
     }
     shop["env"] = json!({"VERSION": "2"});
-    node.put("components", "shop", &shop.to_string());
+    node.put("components", "shop", &shop);
     cluster.until("the client gets an instance of the new version", || {
         let (response, set) = get(ingresses[1], &cookie);
         let is_new = !response.contains(&format!("shop-{first}"));
@@ -68,9 +62,8 @@ fn a_client_that_floods_an_instance_by_its_cookie_waits_behind_other_clients() {
     let shop = json!({
         "command": [testapp()], "affinity": "cookie", "concurrency": 1, "min": 1, "max": 1, "constraints": ["node=n0"],
     });
-    node.put("components", "shop", &shop.to_string());
-    let source = json!({"component": "shop", "http": {"host": "shop.test"}});
-    node.put("sources", "shop", &source.to_string());
+    node.put("components", "shop", &shop);
+    node.route("shop", "shop.test");
     cluster.routed_everywhere("shop");
     let cookie = get(node.http, "a=1").1.expect("a cookie");
     let request = |client: &str, path: &str| {
@@ -110,11 +103,10 @@ fn the_404_for_an_immutable_file_that_is_gone_reaches_the_client() {
     let node = &cluster.nodes[0];
     let put = |version: &str| {
         let shop = json!({"command": [testapp()], "env": {"VERSION": version}});
-        node.put("components", "shop", &shop.to_string());
+        node.put("components", "shop", &shop);
     };
     put("1");
-    let source = json!({"component": "shop", "http": {"host": "shop.test"}});
-    node.put("sources", "shop", &source.to_string());
+    node.route("shop", "shop.test");
     let status = |path| node.ask("shop.test", path).0;
     node.until("the file is there", || status("/file/1") == 200);
 

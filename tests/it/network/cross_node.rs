@@ -14,20 +14,15 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::Cluster;
+use crate::support::components::merged;
 use crate::support::daemon::TEST_TIMEOUT;
+use crate::support::load::{all_served, under_load};
 use crate::support::sample::testapp;
 
 fn deploy(cluster: &Cluster, more: Value) {
-    let mut document = json!({"command": [testapp()], "concurrency": 100});
-    if let (Some(document), Some(more)) = (document.as_object_mut(), more.as_object()) {
-        document.extend(more.clone());
-    }
-    cluster.nodes[0].put("components", "api", &document.to_string());
-    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
-    cluster.nodes[0].put("sources", "api", &source.to_string());
-    cluster.routed_everywhere("api");
+    let base = json!({"command": [testapp()], "concurrency": 100});
+    cluster.deploy("api", &merged(base, &more));
 }
 
 /// The nodes of all ready instances.
@@ -46,11 +41,9 @@ fn places(cluster: &Cluster) -> Vec<usize> {
 /// The HTTP address of a node without an instance. `wakes` runs before each check, because an idle
 /// instance may freeze at any time.
 fn elsewhere(cluster: &Cluster, wakes: impl Fn()) -> SocketAddr {
-    let mut places = Vec::new();
-    cluster.until("an instance is ready", || {
+    let places = cluster.until_found("an instance is ready", || {
         wakes();
-        places = self::places(cluster);
-        !places.is_empty()
+        Some(places(cluster)).filter(|places| !places.is_empty())
     });
     cluster
         .nodes
@@ -72,7 +65,7 @@ fn nodes_with_a_slow_network_lose_no_request_during_an_update_and_a_drain() {
         let places = places(&cluster);
         places.len() == 2 && places[0] != places[1]
     });
-    let ingresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses = cluster.ingresses();
     let responses = under_load(&ingresses, "/env", || {
         deploy(&cluster, json!({"min": 2, "max": 2, "env": {"MARK": "2"}}));
         cluster.until("both are new", || {
@@ -82,12 +75,9 @@ fn nodes_with_a_slow_network_lose_no_request_during_an_update_and_a_drain() {
                 && view["old"] == 0
                 && view["release"] == 2
         });
-        let mut node_index = None;
-        cluster.until("the first node knows where one runs", || {
-            node_index = places(&cluster).first().copied();
-            node_index.is_some()
+        let node_index = cluster.until_found("the first node knows where one runs", || {
+            places(&cluster).first().copied()
         });
-        let node_index = node_index.expect("known");
         let (status, body) = cluster.nodes[(node_index + 1) % 3].api(
             "POST",
             &format!("/v1/nodes/n{node_index}/drain"),
@@ -284,15 +274,10 @@ fn an_open_event_stream_keeps_its_instance_running_and_breaks_off_when_the_insta
     };
     // Poll for the instance ID, because the instance's status may reach this node with a delay.
     let id = || {
-        let mut id = Value::Null;
-        cluster.until("it is known", || {
-            id = cluster.nodes[0]
-                .instances()
-                .first()
-                .map_or(Value::Null, |instance| instance["id"].clone());
-            id.is_string()
-        });
-        id
+        cluster.until_found("it is known", || {
+            let id = cluster.nodes[0].instances().first()?["id"].clone();
+            id.is_string().then_some(id)
+        })
     };
     let mut reader = open(8000);
     let (mut text, before) = (String::new(), id());

@@ -59,10 +59,6 @@ fn admin_api_responds_while_clients_hold_more_connections_than_the_file_limit() 
     });
     let socket = UnixStream::connect(daemon.dir.join("maelstrom.sock")).expect("a connection");
     assert_eq!(exchange(socket, &request("GET", "/v1/version", "")).0, 200);
-    daemon.put(
-        "components",
-        "other",
-        &json!({"command": [testapp()]}).to_string(),
-    );
+    daemon.put("components", "other", &json!({"command": [testapp()]}));
     drop(held);
 }

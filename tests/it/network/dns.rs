@@ -243,7 +243,7 @@ fn other_names_resolve_without_the_daemon_or_the_responder() {
         "image": image.name, "pull": "never", "env": {"BIND": "0.0.0.0"}, "stop": {"grace": "1s"},
         "min": 1, "network": network.0, "peers": ["db"], "volumes": system_mounts(),
     });
-    cluster.nodes[0].put("components", "app", &document.to_string());
+    cluster.nodes[0].put("components", "app", &document);
     cluster.until("it runs", || cluster.nodes[0].states() == ["ready"]);
     let app = instances(&cluster.nodes[0], "app").remove(0);
 
@@ -275,12 +275,12 @@ fn dependencies_are_reachable_without_nat_rules() {
     let mut document = json!({
         "image": image.name, "pull": "never", "port": 5432, "env": {"BIND": "0.0.0.0"}, "stop": {"grace": "1s"},
     });
-    node.put("components", "db", &document.to_string());
+    node.put("components", "db", &document);
     document["port"] = json!(8080);
     document["env"]["FORWARD"] = json!("db:5432");
     document["uses"] = json!(["db"]);
     document["peers"] = json!(["db", "web"]);
-    node.put("components", "web", &document.to_string());
+    node.put("components", "web", &document);
     node.put(
         "sources",
         "web",

@@ -5,37 +5,28 @@
 
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command};
+use std::process::Command;
 
 use serde_json::json;
 
-use crate::support::daemon::{Daemon, consistently, exchange, free_port};
-use crate::support::maelctl::{code_and_text, maelctl_at};
+use crate::support::daemon::{Daemon, KillOnDrop, consistently, exchange, free_port};
+use crate::support::maelctl::{code_and_text, expect, maelctl_at};
 use crate::support::{assert_root, sample};
-
-fn maelctl(node: &Daemon, line: &str) -> String {
-    let (code, text) = code_and_text(node, &Vec::from_iter(line.split(' ')));
-    assert_eq!(code, 0, "{line}: {text}");
-    text
-}
 
 fn node_with_app() -> Daemon {
     let node = Daemon::start("process");
     node.put(
         "components",
         "app",
-        &json!({"command": [sample::testapp()]}).to_string(),
+        &json!({"command": [sample::testapp()]}),
     );
     node
 }
 
 /// Sends a request as a trusted local proxy would on behalf of `client`.
 fn send_request(node: &Daemon, client: &str, path: &str, login: &str) -> (u16, String) {
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: app.test\r\nX-Forwarded-For: {client}\r\nAuthorization: {login}\r\n\
-         Connection: close\r\n\r\n"
-    );
-    exchange(TcpStream::connect(node.http).expect("it accepts"), &request)
+    let headers = format!("X-Forwarded-For: {client}\r\nAuthorization: {login}\r\n");
+    node.send(&format!("GET {path}"), "app.test", &headers)
 }
 
 #[test]
@@ -48,11 +39,12 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
         code != 0 && text.contains("setting USERS does not exist"),
         "{text}"
     );
-    maelctl(&node, "cfg put USERS=ann:hush --secret");
-    maelctl(&node, "cfg put TOKENS=t0ken --secret");
-    maelctl(&node, &Vec::from_iter(put.split_whitespace()).join(" "));
-    maelctl(&node, "es put open -c app --http-host app.test");
-    maelctl(
+    expect(0, &node, "cfg put USERS=ann:hush --secret");
+    expect(0, &node, "cfg put TOKENS=t0ken --secret");
+    expect(0, &node, put);
+    expect(0, &node, "es put open -c app --http-host app.test");
+    expect(
+        0,
         &node,
         "es put cafe -c app --http-host app.test --http-path /Status/caf%C3%A9 --allow 10.0.0.1",
     );
@@ -77,23 +69,27 @@ fn access_policy_applies_to_every_spelling_of_a_path() {
             "{client} {path} {login}"
         );
     }
-    assert!(maelctl(&node, "es ls").contains("allowlist,basic-auth,bearer-auth"));
-    assert!(maelctl(&node, "cfg ls").contains("event source "));
+    assert!(expect(0, &node, "es ls").contains("allowlist,basic-auth,bearer-auth"));
+    assert!(expect(0, &node, "cfg ls").contains("event source "));
     assert_eq!(node.api("DELETE", "/v1/cfg/USERS", "").0, 409);
-    maelctl(&node, "cfg rm --yes USERS --force");
+    expect(0, &node, "cfg rm --yes USERS --force");
     assert_eq!(send_request(&node, "10.0.0.1", "/count", ann).0, 401);
 }
 
 #[test]
 fn rate_limited_client_gets_429_and_is_reported_while_others_are_served() {
     let node = node_with_app();
-    maelctl(&node, "es put app -c app --http-host app.test --rate 2/h");
+    expect(
+        0,
+        &node,
+        "es put app -c app --http-host app.test --rate 2/h",
+    );
     let clients = ["2001:db8::1", "2001:db8::2", "2001:db8::3", "192.0.2.7"];
     assert_eq!(
         clients.map(|client| send_request(&node, client, "/", "").0),
         [200, 200, 429, 200]
     );
-    let events = maelctl(&node, "events -o wide");
+    let events = expect(0, &node, "events -o wide");
     assert!(
         events.contains("client 2001:db8::/64 exceeded a route's rate limit"),
         "{events}"
@@ -103,22 +99,23 @@ fn rate_limited_client_gets_429_and_is_reported_while_others_are_served() {
 #[test]
 fn the_requests_of_a_source_on_hold_wait_until_it_is_resumed() {
     let node = node_with_app();
-    maelctl(&node, "es put app -c app --http-host app.test");
-    maelctl(&node, "es pause --hold app");
-    assert!(maelctl(&node, "es ls").contains("held"));
+    expect(0, &node, "es put app -c app --http-host app.test");
+    expect(0, &node, "es pause --hold app");
+    assert!(expect(0, &node, "es ls").contains("held"));
     let window = std::time::Duration::from_millis(500);
     std::thread::scope(|scope| {
         let request = scope.spawn(|| node.get("app.test"));
         consistently(window, "the request is held", || {
             node.instances().is_empty() && !request.is_finished()
         });
-        maelctl(&node, "es resume app");
+        expect(0, &node, "es resume app");
         assert_eq!(request.join().expect("a thread"), 200);
 
-        maelctl(&node, "es pause --hold app");
+        expect(0, &node, "es pause --hold app");
         let request = scope.spawn(|| node.get("app.test"));
         consistently(window, "the request is held", || !request.is_finished());
-        maelctl(
+        expect(
+            0,
             &node,
             "es put app -c app --http-host app.test --allow 10.0.0.0/8",
         );
@@ -134,7 +131,7 @@ fn the_requests_of_a_source_on_hold_wait_until_it_is_resumed() {
 fn a_client_gets_an_error_id_and_only_an_operator_the_reason() {
     let node = Daemon::start("process");
     node.put("components", "app", r#"{"command": ["/srv/secret/run"]}"#);
-    maelctl(&node, "es put app -c app --http-host app.test");
+    expect(0, &node, "es put app -c app --http-host app.test");
     let (status, body) = send_request(&node, "192.0.2.7", "/", "");
     assert!(
         status == 503 && !body.contains("secret") && !body.contains("maelctl"),
@@ -178,7 +175,7 @@ fn idle_connections_do_not_exhaust_the_admin_api() {
     let node = Daemon::start("process");
     let silent =
         Vec::from_iter((0..200).map(|_| TcpStream::connect(node.api).expect("a connection")));
-    maelctl(&node, "node ls");
+    expect(0, &node, "node ls");
     let socket = format!("unix:{}", node.dir.join("maelstrom.sock").display());
     assert_eq!(maelctl_at(&socket, &["node", "ls"]).0, 0);
     // The last idle connection must still be open, which proves that the commands did not simply
@@ -188,35 +185,13 @@ fn idle_connections_do_not_exhaust_the_admin_api() {
     assert!(last.peek(&mut [0]).is_err(), "it is still open");
 }
 
-/// A server running as user `nobody`. Killed on drop.
-struct PortSquatter(Child);
-
-impl PortSquatter {
-    fn at(port: u16) -> Self {
-        let mut command = Command::new("busybox");
-        command.args([
-            "httpd",
-            "-f",
-            "-h",
-            "/usr/share",
-            "-p",
-            &format!("127.0.0.1:{port}"),
-        ]);
-        Self(
-            command
-                .uid(65534)
-                .gid(65534)
-                .current_dir("/")
-                .spawn()
-                .expect("it starts"),
-        )
-    }
-}
-
-impl Drop for PortSquatter {
-    fn drop(&mut self) {
-        let _ = (self.0.kill(), self.0.wait());
-    }
+/// Starts a server as user `nobody`.
+fn squat(port: u16) -> KillOnDrop {
+    let address = format!("127.0.0.1:{port}");
+    let mut command = Command::new("busybox");
+    command.args(["httpd", "-f", "-h", "/usr/share", "-p", &address]);
+    command.uid(65534).gid(65534).current_dir("/");
+    KillOnDrop(command.spawn().expect("it starts"))
 }
 
 #[test]
@@ -224,7 +199,7 @@ impl Drop for PortSquatter {
 fn maelctl_sends_nothing_to_a_port_of_another_user() {
     assert_root();
     let (node, port) = (Daemon::start("process"), free_port());
-    let _stranger = PortSquatter::at(port);
+    let _stranger = squat(port);
     node.until("it listens", || {
         TcpStream::connect(("127.0.0.1", port)).is_ok()
     });
@@ -241,8 +216,8 @@ fn headers_that_override_the_checked_path_do_not_reach_the_instance() {
         let dir = crate::support::cluster::dir("overrides");
         let node = Daemon::start_in(dir, "process", &["--trusted-proxies", trusted_proxies]);
         let component = json!({"command": [sample::testapp()]});
-        node.put("components", "app", &component.to_string());
-        maelctl(&node, "es put app -c app --http-host app.test");
+        node.put("components", "app", &component);
+        expect(0, &node, "es put app -c app --http-host app.test");
         for name in [
             "SCRIPT_NAME",
             "Path_Info",
@@ -253,11 +228,8 @@ fn headers_that_override_the_checked_path_do_not_reach_the_instance() {
             "X~Original+URI",
             "X!Real!IP",
         ] {
-            let request = format!(
-                "GET / HTTP/1.1\r\nHost: app.test\r\n{name}: /forged\r\napi_key: kept\r\n\
-                 Connection: close\r\n\r\n"
-            );
-            let (_, seen) = exchange(TcpStream::connect(node.http).expect("it accepts"), &request);
+            let headers = format!("{name}: /forged\r\napi_key: kept\r\n");
+            let (_, seen) = node.send("GET /", "app.test", &headers);
             assert!(seen.contains("kept") && !seen.contains("forged"), "{seen}");
         }
     }

@@ -2,57 +2,45 @@
 //! another node takes over when its node dies.
 
 use std::collections::BTreeSet;
-use std::net::TcpStream;
 
 use serde_json::json;
 
-use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Daemon, try_exchange};
-
-fn deploy(cluster: &Cluster, name: &str, more: serde_json::Value) {
-    let mut document = json!({"command": [env!("CARGO_BIN_EXE_maelstromd"), "hello"]});
-    if let (Some(document), Some(more)) = (document.as_object_mut(), more.as_object()) {
-        document.extend(more.clone());
-    }
-    cluster.nodes[0].put("components", name, &document.to_string());
-    let source = json!({"component": name, "http": {"host": format!("{name}.localhost")}});
-    cluster.nodes[0].put("sources", name, &source.to_string());
-    cluster.routed_everywhere(name);
-}
+use crate::support::components::{hello_with, send_request};
+use crate::support::daemon::Daemon;
+use crate::support::load::{all_served, under_load};
 
 /// The number of instances on each node.
 fn instances(cluster: &Cluster) -> Vec<usize> {
-    let own = |node: &Daemon| {
-        let name = node.get_json("/v1/version")["node"].clone();
-        node.instances()
-            .iter()
-            .filter(|item| item["node"] == name)
-            .count()
-    };
+    let own = |node: &Daemon| node.own_instances().len();
     cluster.nodes.iter().map(own).collect()
 }
 
-/// Sends one request and returns its status, or 0 if the connection broke.
-fn send_request(address: std::net::SocketAddr, host: &str) -> u16 {
-    let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    let response = TcpStream::connect(address).and_then(|stream| try_exchange(stream, &request));
-    response.map_or(0, |(status, _)| status)
+/// Deploys `api` and wakes its only instance. Returns the index of its node.
+fn start_one_instance(cluster: &Cluster) -> usize {
+    cluster.deploy(
+        "api",
+        &hello_with(&json!({"concurrency": 100, "instances": {"max": 1}})),
+    );
+    assert_eq!(send_request(cluster.nodes[0].http, "api", "/").0, 200);
+    instances(cluster)
+        .iter()
+        .position(|count| *count == 1)
+        .expect("one instance")
 }
 
 #[test]
 fn concurrent_cold_requests_at_all_nodes_are_served_by_one_instance() {
     let cluster = Cluster::start("cold", 3);
-    deploy(
-        &cluster,
+    cluster.deploy(
         "api",
-        json!({"concurrency": 100, "instances": {"max": 1}}),
+        &hello_with(&json!({"concurrency": 100, "instances": {"max": 1}})),
     );
-    let ingresses: Vec<_> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses = cluster.ingresses();
     std::thread::scope(|scope| {
         let asked = |index: usize| {
             let ingress = ingresses[index % 3];
-            scope.spawn(move || send_request(ingress, "api.localhost"))
+            scope.spawn(move || send_request(ingress, "api", "/").0)
         };
         let asked: Vec<_> = (0..30).map(asked).collect();
         asked
@@ -85,21 +73,12 @@ fn concurrent_cold_requests_at_all_nodes_are_served_by_one_instance() {
 #[test]
 fn when_the_node_of_the_instance_dies_another_node_takes_over() {
     let mut cluster = Cluster::start("takeover", 3);
-    deploy(
-        &cluster,
-        "api",
-        json!({"concurrency": 100, "instances": {"max": 1}}),
-    );
-    assert_eq!(send_request(cluster.nodes[0].http, "api.localhost"), 200);
-    let home = instances(&cluster)
-        .iter()
-        .position(|count| *count == 1)
-        .expect("one instance");
+    let home = start_one_instance(&cluster);
     let gone = cluster.kill_9(home);
     for node in &cluster.nodes {
         // Safe requests are retried elsewhere as soon as the node is known to be gone.
         node.until("it is answered", || {
-            send_request(node.http, "api.localhost") == 200
+            send_request(node.http, "api", "/").0 == 200
         });
     }
     // Wait for any surplus instance to stop. Two nodes may start an instance simultaneously: the
@@ -110,30 +89,27 @@ fn when_the_node_of_the_instance_dies_another_node_takes_over() {
     cluster.start_again(home, gone);
     cluster.all_alive();
     for node in &cluster.nodes {
-        assert_eq!(send_request(node.http, "api.localhost"), 200);
+        assert_eq!(send_request(node.http, "api", "/").0, 200);
     }
 }
 
 #[test]
 fn a_node_that_cannot_reach_the_instance_starts_a_single_one_for_all_its_requests() {
     let cluster = Cluster::start_behind_relays("cut", 3);
-    deploy(&cluster, "api", json!({}));
-    assert_eq!(send_request(cluster.nodes[0].http, "api.localhost"), 200);
+    cluster.deploy("api", &hello_with(&json!({})));
+    assert_eq!(send_request(cluster.nodes[0].http, "api", "/").0, 200);
     let home = instances(&cluster)
         .iter()
         .position(|count| *count > 0)
         .expect("an instance");
     let ingress = (home + 1) % 3;
     // This request opens a connection between the two nodes.
-    assert_eq!(
-        send_request(cluster.nodes[ingress].http, "api.localhost"),
-        200
-    );
+    assert_eq!(send_request(cluster.nodes[ingress].http, "api", "/").0, 200);
     let port = |index: usize| cluster.nodes[index].ports.peer;
     cluster.weather.split(&[port(ingress)], &[port(home)]);
     for _ in 0..5 {
         assert_eq!(
-            send_request(cluster.nodes[ingress].http, "api.localhost"),
+            send_request(cluster.nodes[ingress].http, "api", "/").0,
             200,
             "{}",
             cluster.logs()
@@ -150,16 +126,7 @@ fn a_node_that_cannot_reach_the_instance_starts_a_single_one_for_all_its_request
 #[test]
 fn stopping_a_node_under_load_fails_no_request_at_the_other_nodes() {
     let mut cluster = Cluster::start("stopped", 3);
-    deploy(
-        &cluster,
-        "api",
-        json!({"concurrency": 100, "instances": {"max": 1}}),
-    );
-    assert_eq!(send_request(cluster.nodes[0].http, "api.localhost"), 200);
-    let home = instances(&cluster)
-        .iter()
-        .position(|count| *count == 1)
-        .expect("one instance");
+    let home = start_one_instance(&cluster);
     let ingresses: Vec<_> = cluster
         .nodes
         .iter()
@@ -182,10 +149,9 @@ fn stopping_a_node_under_load_fails_no_request_at_the_other_nodes() {
 #[test]
 fn the_cluster_keeps_the_minimum_of_instances_when_a_node_dies() {
     let mut cluster = Cluster::start("minimum", 3);
-    deploy(
-        &cluster,
+    cluster.deploy(
         "api",
-        json!({"instances": {"min": 2, "max": 2}, "idle": "1s"}),
+        &hello_with(&json!({"instances": {"min": 2, "max": 2}, "idle": "1s"})),
     );
     let kept = |cluster: &Cluster| {
         let mut counts = instances(cluster);

@@ -1,7 +1,7 @@
 //! Load shedding, load balancing and outlier ejection with default settings and one entry node.
 
 use std::collections::BTreeSet;
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::Duration;
@@ -9,6 +9,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
+use crate::support::daemon::{http_request, raw_response};
+use crate::support::load::{Client, HttpResponse, Load};
 use crate::support::sample::testapp;
 
 /// Starts `nodes` nodes with one instance each. Returns the entry address and its local instance.
@@ -16,63 +18,44 @@ fn start(name: &str, nodes: usize, max: usize) -> (Cluster, SocketAddr, String) 
     let cluster = Cluster::start(name, nodes);
     let entry = &cluster.nodes[0];
     let component = json!({"command": [testapp()], "instances": {"min": nodes, "max": max}});
-    entry.put("components", "api", &component.to_string());
-    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
-    entry.put("sources", "api", &source.to_string());
+    entry.deploy("api", &component);
     cluster.routed_everywhere("api");
     cluster.until("each node has an instance", || {
         let ready = entry
             .instances()
             .into_iter()
-            .filter(|one| one["state"] == "ready");
-        BTreeSet::from_iter(ready.map(|one| one["node"].to_string())).len() == nodes
+            .filter(|instance| instance["state"] == "ready");
+        BTreeSet::from_iter(ready.map(|instance| instance["node"].to_string())).len() == nodes
     });
     let address = entry.http;
     (cluster, address, get(address, "/work", "").body)
 }
 
-struct Response {
-    head: String,
-    body: String,
+fn request(path: &str, cookie: &str) -> String {
+    let (line, headers) = (format!("GET {path}"), format!("Cookie: {cookie}\r\n"));
+    http_request(&line, "api.localhost", &headers)
 }
 
-fn get(address: SocketAddr, path: &str, cookie: &str) -> Response {
-    let mut stream = TcpStream::connect(address).expect("a connection");
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: api.localhost\r\nCookie: {cookie}\r\nConnection: close\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).expect("a request");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).expect("a response");
-    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
-    Response {
-        head: head.to_ascii_lowercase(),
-        body: body.to_owned(),
-    }
+fn get(address: SocketAddr, path: &str, cookie: &str) -> HttpResponse {
+    let response = raw_response(address, &request(path, cookie));
+    HttpResponse::parse(response.as_bytes()).expect("a head")
 }
 
 fn sticky_cookie(instance: &str) -> String {
     instance.replace("api-", "maelstrom-instance-api=")
 }
 
-/// Offers twice the capacity of one instance until `is_done`, which sees the responses so far.
-fn overload(address: SocketAddr, is_done: impl Fn(&[Response]) -> bool) -> Vec<Response> {
-    let (mut pending, mut responses) = (Vec::new(), Vec::new());
-    for _ in 0..1_000 {
-        pending.push(thread::spawn(move || get(address, "/work?ms=100", "")));
-        thread::sleep(Duration::from_millis(50));
-        let finished = pending.extract_if(.., |one| one.is_finished());
-        responses.extend(finished.map(|one| one.join().expect("a response")));
-        if is_done(&responses) {
-            responses.extend(
-                pending
-                    .into_iter()
-                    .map(|one| one.join().expect("a response")),
-            );
-            return responses;
-        }
+/// Offers twice the capacity of one instance until a response `is_awaited`. Returns all responses.
+fn overload(address: SocketAddr, is_awaited: impl Fn(&HttpResponse) -> bool) -> Vec<HttpResponse> {
+    let client = Client::new(&[address], |_| request("/work?ms=100", ""));
+    let load = Load::open_loop(client, Duration::from_millis(50), 0);
+    while !(load.results().iter()).any(|result| result.response.as_ref().is_ok_and(&is_awaited)) {
+        let sent = load.results().len();
+        assert!(sent <= 1_000, "still waiting after {sent} requests");
+        thread::sleep(Duration::from_millis(10));
     }
-    panic!("still waiting after {} responses", responses.len());
+    let responses = load.end().into_iter().map(|result| result.response);
+    responses.collect::<Result<_, _>>().expect("a response")
 }
 
 #[test]
@@ -81,8 +64,10 @@ fn a_server_that_queues_internally_sheds_excess_load_after_the_queue_timeout() {
     let patch = r#"{"queue_timeout": "2s"}"#;
     let (status, text) = cluster.nodes[0].api("PATCH", "/v1/components/api", patch);
     assert_eq!(status, 200, "{text}");
-    let is_shed = |one: &Response| one.head.contains(" 503 ") && one.head.contains("retry-after:");
-    for response in overload(address, |all| all.iter().any(is_shed)) {
+    let is_shed = |response: &HttpResponse| {
+        response.head.contains(" 503 ") && response.head.contains("retry-after:")
+    };
+    for response in overload(address, is_shed) {
         assert!(
             is_shed(&response) || response.head.contains(" 200 "),
             "{}",
@@ -94,7 +79,7 @@ fn a_server_that_queues_internally_sheds_excess_load_after_the_queue_timeout() {
 #[test]
 fn a_server_that_queues_internally_is_scaled_out_instead_of_shedding() {
     let (_cluster, address, first) = start("scale-out", 1, 10);
-    for response in overload(address, |all| all.iter().any(|one| one.body != first)) {
+    for response in overload(address, |response| response.body != first) {
         assert!(response.head.contains(" 200 "), "{}", response.head);
     }
 }
@@ -117,10 +102,10 @@ fn a_failing_instance_is_ejected_reported_and_restored() {
     let (cluster, address, local) = start("outlier", 3, 3);
     let is_reported = || {
         let overview = cluster.nodes[1].get_json("/v1/overview");
-        let names_it = |one: &Value| {
-            one["kind"] == "outlier"
-                && one["until"].is_null()
-                && one["text"].to_string().contains(&local)
+        let names_it = |problem: &Value| {
+            problem["kind"] == "outlier"
+                && problem["until"].is_null()
+                && problem["text"].to_string().contains(&local)
         };
         overview["problems"]
             .as_object()

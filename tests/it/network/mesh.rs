@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 use crate::support::cluster::sample::testapp;
+use crate::support::components::merged;
 use crate::support::daemon::{Daemon, consistently, exchange, free_port, try_exchange};
 use crate::support::image::TestImage;
 use crate::support::maelctl::code_and_text;
@@ -21,10 +22,8 @@ use crate::support::workstation::Workstation;
 
 const GET: &str = "GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
 
-fn put(node: &Daemon, name: &str, mut document: Value, more: Value) {
-    let fields = document.as_object_mut().expect("an object");
-    fields.extend(more.as_object().cloned().expect("an object"));
-    node.put("components", name, &document.to_string());
+fn put(node: &Daemon, name: &str, document: Value, more: Value) {
+    node.put("components", name, &merged(document, &more));
 }
 
 fn program(node: &Daemon, name: &str, more: Value) {
@@ -42,16 +41,11 @@ fn echo(node: &Daemon, name: &str, more: Value) {
     );
 }
 
-fn route(node: &Daemon, component: &str) {
-    let source = json!({"component": component, "http": {"host": component}});
-    node.put("sources", component, &source.to_string());
-}
-
 /// Starts a caller that uses these components. Returns the address of each.
 fn caller<const N: usize>(node: &Daemon, uses: [&str; N], more: Value) -> [SocketAddr; N] {
     let document = json!({"command": [testapp()], "uses": &uses[..], "min": 1, "max": 1});
     put(node, "caller", document, more);
-    route(node, "caller");
+    node.route("caller", "caller");
     let (status, variables) = node.ask("caller", "/env");
     assert_eq!(status, 200, "{variables}\n{}", node.log());
     let variable = |name: String| {
@@ -277,7 +271,7 @@ fn pinned_services_respond_while_their_reloading_node_waits_for_requests() {
         json!({"command": [testapp()], "concurrency": 100}),
         on("n1"),
     );
-    route(node, "web");
+    node.route("web", "web");
     cluster.routed_everywhere("web");
     let [db] = caller(node, ["db"], on("n0"));
     ping(&connect(db)).expect("a response");
@@ -365,7 +359,7 @@ fn wildcard_listener_starts_beside_its_callers_and_is_reported() {
 fn a_caller_that_makes_its_sockets_block_delays_nobody_else() {
     let node = Daemon::start("process");
     program(&node, "web", json!({}));
-    route(&node, "web");
+    node.route("web", "web");
     // Impersonates the socket holder: passes the node a socket, then clears the shared `O_NONBLOCK`
     // flag.
     let script = r#"
@@ -395,7 +389,7 @@ time.sleep(1000)
     for name in ["one", "two", "three"] {
         let document =
             json!({"kind": "worker", "command": ["python3", "-c", script], "uses": ["web"]});
-        node.put("components", name, &document.to_string());
+        node.put("components", name, &document);
     }
     for name in ["one", "two", "three"] {
         node.until("it has blocked its socket", || {
@@ -411,7 +405,7 @@ fn a_caller_has_no_child_that_it_has_not_started() {
     let node = Daemon::start("process");
     let script = "import os\ntry: os.wait()\nexcept ChildProcessError: print('no child')";
     let document = json!({"kind": "worker", "command": ["python3", "-c", script], "uses": ["db"]});
-    node.put("components", "parent", &document.to_string());
+    node.put("components", "parent", &document);
     node.until("it ends", || logs(&node, "parent").contains("no child"));
 }
 
@@ -429,8 +423,8 @@ fn a_route_reaches_another_port_of_its_component() {
         "two",
         json!({"command": ["sh", "-c", script], "expose": [port]}),
     );
-    route(&node, "two");
-    node.put("sources", "other", &source.to_string());
+    node.route("two", "two");
+    node.put("sources", "other", &source);
 
     for (host, is_other) in [("other", true), ("two", false), ("other", true)] {
         let (_, variables) = node.ask(host, "/env");
@@ -456,7 +450,7 @@ while True:
     for (name, uses) in [("inner", json!([])), ("outer", json!(["inner"]))] {
         let command = ["python3", "-c", script];
         let document = json!({"kind": "function", "command": command, "uses": uses});
-        node.put("components", name, &document.to_string());
+        node.put("components", name, &document);
     }
     let (code, text) = code_and_text(&node, &["invoke", "outer"]);
     assert!(code == 0 && text.contains("outer called inner"), "{text}");
@@ -471,7 +465,7 @@ fn a_container_reaches_any_port_of_its_callees_by_name_and_no_other_container() 
         let mut document = json!({"image": image.name, "pull": "never", "env": env, "uses": uses});
         document["env"]["BIND"] = json!("0.0.0.0");
         put(&node, name, document, json!({"stop": {"grace": "1s"}}));
-        route(&node, name);
+        node.route(name, name);
     };
     // All containers listen on port 8080, and both callers use the name `db`.
     for project in ["one", "two"] {
@@ -487,7 +481,9 @@ fn a_container_reaches_any_port_of_its_callees_by_name_and_no_other_container() 
     }
 
     let instances = node.instances();
-    let db = instances.iter().find(|one| one["component"] == "one-db");
+    let db = instances
+        .iter()
+        .find(|instance| instance["component"] == "one-db");
     let address = db
         .and_then(|db| db["address"].as_str())
         .expect("an address");
@@ -496,7 +492,7 @@ fn a_container_reaches_any_port_of_its_callees_by_name_and_no_other_container() 
     let document = json!({
         "image": image.name, "pull": "never", "kind": "job", "command": ["connect", address],
     });
-    node.put("components", "thief", &document.to_string());
+    node.put("components", "thief", &document);
     let (_, text) = code_and_text(&node, &["run", "thief"]);
     assert!(text.contains("not connected"), "{text}");
 }
@@ -522,7 +518,7 @@ print("holds", held, flush=True)
 time.sleep(1000)
 "#;
     let greedy = json!({"kind": "worker", "command": ["python3", "-c", script], "uses": ["web"]});
-    node.put("components", "greedy", &greedy.to_string());
+    node.put("components", "greedy", &greedy);
     node.until("it reaches its limit", || {
         std::thread::sleep(Duration::from_millis(200));
         logs(&node, "greedy").contains("holds 8192")

@@ -31,7 +31,7 @@ fn is_reset(host: IpAddr, port: u16) -> bool {
 
 fn put_echo(node: &Daemon) {
     let echo = json!({"command": [testapp()], "env": {"ECHO": "1"}});
-    node.put("components", "echo", &echo.to_string());
+    node.put("components", "echo", &echo);
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn tcp_source_on_a_taken_port_is_a_problem_until_the_port_is_free() {
     let taken = TcpListener::bind((LOCALHOST, port)).expect("a free port");
     put_echo(&node);
     let source = json!({"component": "echo", "tcp": {"listen": port}});
-    node.put("sources", "echo", &source.to_string());
+    node.put("sources", "echo", &source);
     let is_reported = || node.get_json("/v1/overview")["problems"]["listener/echo"].is_object();
     node.until("it is reported", is_reported);
     drop(taken);

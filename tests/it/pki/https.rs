@@ -1,5 +1,5 @@
 //! HTTPS on real nodes: ACME certificates from the `pebble` test CA and user-supplied ones,
-//! verified with curl, OpenSSL and Chromium. Also runs the shared proxy cases over TLS.
+//! verified with curl, OpenSSL and Chromium.
 
 #![allow(clippy::print_stderr, reason = "a test says if it cannot run")]
 
@@ -7,43 +7,27 @@ use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::api::access::{call, token};
-use crate::monitor::doctor::until_diagnosed;
-use crate::proxy::harness::Topology;
 use crate::support::cluster::{Cluster, index_of};
-use crate::support::daemon::{Daemon, NetworkLocation, Ports, free_port};
+use crate::support::daemon::{Daemon, KillOnDrop, NetworkLocation, Ports, free_port};
 use crate::support::full_disk::ClusterDisks;
-use crate::support::maelctl::{address, code_and_text};
+use crate::support::maelctl::{address, expect, until_diagnosed};
 use crate::support::netns::Hosts;
 use crate::support::sample;
 use crate::support::successor::SuccessorProcess;
-
-#[expect(clippy::duplicate_mod, reason = "the same must hold over TLS")]
-#[path = "../proxy/cases/mod.rs"]
-mod cases;
-
-const TOPOLOGY: Topology = Topology::Tls;
+use crate::support::tokens::{call, token};
 
 /// Nodes at 127.0.0.10 and the following addresses, with the same ports, and a CA that is not started yet.
 struct AcmeTestbed {
+    processes: Vec<KillOnDrop>,
     cluster: Cluster,
-    processes: Vec<Child>,
     /// Node ports (HTTPS, redirect), then Pebble ports (ACME, management, DNS, DNS management).
     ports: [u16; 6],
     temp_dir: tempfile::TempDir,
     _network: Hosts,
-}
-
-impl Drop for AcmeTestbed {
-    fn drop(&mut self) {
-        for program in &mut self.processes {
-            let _ = (program.kill(), program.wait());
-        }
-    }
 }
 
 fn output(command: &mut Command) -> String {
@@ -52,12 +36,7 @@ fn output(command: &mut Command) -> String {
 }
 
 fn view(node: &Daemon, name: &str) -> Value {
-    let list = node.get_json("/v1/certificates");
-    let mut items = list["items"].as_array().into_iter().flatten();
-    items
-        .find(|one| one["name"] == name)
-        .cloned()
-        .unwrap_or_default()
+    node.find("/v1/certificates", name)
 }
 
 impl AcmeTestbed {
@@ -93,7 +72,7 @@ impl AcmeTestbed {
         };
         testbed.cluster = cluster.join(test, (0..nodes).map(site).collect());
         let component = json!({"command": [sample::testapp()], "concurrency": 100});
-        testbed.cluster.nodes[0].put("components", "shop", &component.to_string());
+        testbed.cluster.nodes[0].put("components", "shop", &component);
         testbed.cluster.everywhere("/v1/components/shop", 200);
         testbed
     }
@@ -154,7 +133,8 @@ impl AcmeTestbed {
         server
             .args(["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="])
             .stdout(Stdio::null());
-        self.processes.push(server.spawn().expect("it starts"));
+        self.processes
+            .push(KillOnDrop(server.spawn().expect("it starts")));
         self.cluster
             .until("DNS answers", || std::net::TcpStream::connect(&dns).is_ok());
         let mut pebble = Command::new("pebble");
@@ -165,7 +145,8 @@ impl AcmeTestbed {
             .env("PEBBLE_VA_NOSLEEP", "1")
             .env("PEBBLE_AUTHZREUSE", "0")
             .stdout(log);
-        self.processes.push(pebble.spawn().expect("it starts"));
+        self.processes
+            .push(KillOnDrop(pebble.spawn().expect("it starts")));
         let (root, url) = (
             self.file("root.pem"),
             format!("https://{management}/roots/0"),
@@ -273,9 +254,7 @@ impl AcmeTestbed {
     }
 
     fn maelctl(&self, line: &str, code: i32) -> String {
-        let (found, text) = code_and_text(&self.cluster.nodes[0], &Vec::from_iter(line.split(' ')));
-        assert_eq!(found, code, "{line}: {text}");
-        text
+        expect(code, &self.cluster.nodes[0], line)
     }
 
     fn route(&self, name: &str) {
@@ -529,7 +508,7 @@ fn acme_challenges_reach_only_routes_with_the_exact_host() {
         ("certbot", json!({"host": "certbot.own.test"})),
     ] {
         let source = json!({"component": "shop", "http": http});
-        node.put("sources", name, &source.to_string());
+        node.put("sources", name, &source);
     }
     // The test application has a 404 page of its own.
     let is_routed = |host| node.ask(host, "/.well-known/acme-challenge/token").1 == "status 404\n";
@@ -553,9 +532,9 @@ fn rotation_deactivates_the_acme_account_known_to_old_copies() {
     };
     let stolen = testbed.cluster.kill_9(2);
     testbed.maelctl("cluster rotate --grace 5s --yes", 0);
-    testbed.cluster.until("the cluster has a new account", || {
-        testbed.cluster.nodes.iter().all(is_replaced)
-    });
+    testbed
+        .cluster
+        .until_all("the cluster has a new account", is_replaced);
 
     // The copy knows nothing of the rotation, and replaces its account only if the CA rejects it.
     testbed.cluster.nodes.clear();
@@ -623,7 +602,9 @@ fn certificates_are_issued_behind_a_cdn_or_home_router_and_after_a_dns_change() 
         "-e",
         "nginx.log",
     ]);
-    testbed.processes.push(nginx.spawn().expect("it starts"));
+    testbed
+        .processes
+        .push(KillOnDrop(nginx.spawn().expect("it starts")));
     testbed.cluster.until("nginx listens", || {
         std::net::TcpStream::connect((proxy, http)).is_ok()
     });
@@ -649,12 +630,8 @@ fn certificates_are_issued_behind_a_cdn_or_home_router_and_after_a_dns_change() 
     testbed.until_error("moved.test", "resolves to 127.0.0.11");
     let url = format!("http://127.0.0.1:{}/clear-a", testbed.ports[5]);
     output(Command::new("curl").args(["-d", r#"{"host": "moved.test"}"#, &url]));
-    testbed
-        .processes
-        .last_mut()
-        .expect("nginx")
-        .kill()
-        .expect("killed");
+    let nginx = testbed.processes.last_mut().expect("nginx");
+    nginx.0.kill().expect("killed");
     testbed.until_served("moved.test", "root.pem");
 }
 

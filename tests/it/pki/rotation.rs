@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::{Cluster, count, dir};
 use crate::support::daemon::{Daemon, Ports, TEST_TIMEOUT, binary};
+use crate::support::load::{all_served, under_load};
 use crate::support::maelctl::{code_and_text, expect};
 use crate::support::sample;
 use crate::support::successor::SuccessorProcess;
@@ -78,7 +78,7 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
     let document = json!({
         "command": [sample::testapp()], "cfg": ["PASSWORD"], "min": 1, "max": 1, "constraints": ["node=n1"],
     });
-    first.put("components", "api", &document.to_string());
+    first.put("components", "api", &document);
     expect(0, first, "es put api -c api --http-host api.localhost");
     cluster.routed_everywhere("api");
     // Wait until the node has persisted its peer list, which takes up to a second, because it is
@@ -135,7 +135,7 @@ fn rotation_fails_no_request_and_a_late_node_rejoins_with_one_command() {
 
     let reader = json!({"kind": "job", "command": ["env"], "cfg": ["PASSWORD", "LATER"], "constraints": ["node=n3"]});
     cluster.everywhere("/v1/cfg/LATER", 200);
-    cluster.nodes[3].put("components", "reader", &reader.to_string());
+    cluster.nodes[3].put("components", "reader", &reader);
     assert_has(
         &expect(0, &cluster.nodes[3], "run reader"),
         &["PASSWORD=before", "LATER=after"],
@@ -264,7 +264,7 @@ fn rotation_locks_out_cloned_data_directories_and_old_tokens() {
     cluster.nodes.clear();
     let thief = Daemon::start_at(std::mem::take(&mut thief.dir), "process", site, &[]);
     let reader = json!({"kind": "job", "command": ["env"], "cfg": ["PASSWORD"]});
-    thief.put("components", "reader", &reader.to_string());
+    thief.put("components", "reader", &reader);
     assert_has(&expect(0, &thief, "run reader"), &["PASSWORD=before"]);
 }
 
@@ -322,6 +322,6 @@ fn a_rejoining_node_cannot_replace_the_cluster_key_with_its_own() {
     let first = &cluster.nodes[0];
     let reader =
         json!({"kind": "job", "command": ["env"], "cfg": ["PASSWORD"], "constraints": ["node=n0"]});
-    first.put("components", "reader", &reader.to_string());
+    first.put("components", "reader", &reader);
     assert_has(&expect(0, first, "run reader"), &["PASSWORD=isolated"]);
 }

@@ -463,6 +463,11 @@ impl ProxyHarness {
             .sum()
     }
 
+    /// Whether the proxy has reported no instance as suspect.
+    pub(crate) fn has_no_suspects(&self) -> bool {
+        self.admission.suspects.lock().expect("no panic").is_empty()
+    }
+
     /// Waits until every permit is returned, and fails if one never is. An [`Endpoint`] itself
     /// panics if a permit is returned twice.
     pub(crate) async fn all_released(&self) {

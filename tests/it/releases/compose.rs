@@ -1,42 +1,15 @@
 //! Applies the compose files in `tests/projects` unmodified, on nodes whose Docker engines lack the
 //! images. The host's engine acts as the client's.
 
-use std::path::Path;
 use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::machines::DockerHosts;
-use crate::support::workstation::{Workstation, assert_has, outcome};
+use crate::support::workstation::{Workstation, assert_has, laptop, outcome};
 
 mod direct;
 mod mounts;
-
-/// Creates a client machine with the sample projects and their images.
-pub(crate) fn laptop() -> Workstation {
-    let laptop = Workstation::new();
-    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/projects/.");
-    let run = |script: &str| {
-        let (code, text) = outcome(
-            Command::new("sh")
-                .args(["-ec", script])
-                .arg(&samples)
-                .current_dir(laptop.path("")),
-        );
-        assert_eq!(code, 0, "{script}: {text}");
-    };
-    run("cp -r \"$0\" .");
-    // Serialize image builds across tests, so that later builds hit the build cache and the tags
-    // keep pointing to the same images. Attestations would give each build a new ID.
-    let _lock = crate::support::sample::lock(&samples);
-    // The legacy builder's cache lookup for `FROM scratch` reads every image without a parent, and
-    // fails if another test removes one meanwhile, so a failed build is retried.
-    run("cd image; cp \"$(command -v busybox)\" busybox; cc -O2 -static -w -o tcp tcp.c; cp tcp proxy
-         export BUILDX_NO_DEFAULT_ATTESTATIONS=1
-         build() { docker build -q --target $1 -t sample-$1:1 .; }
-         for target in db cache web; do build $target || build $target || build $target; done");
-    laptop
-}
 
 /// A sample project under test.
 struct SampleProject<'a> {
@@ -392,7 +365,7 @@ volumes:
     node.until("the driver volume expects no snapshots", || {
         let volumes = node.get_json("/v1/volumes");
         let mut volumes = volumes["items"].as_array().into_iter().flatten();
-        volumes.any(|one| one["name"] == "opt_ram" && one["protection"]["error"].is_null())
+        volumes.any(|volume| volume["name"] == "opt_ram" && volume["protection"]["error"].is_null())
             && node.get_json("/v1/overview")["volumes"]["opt_ram"].is_null()
     });
     laptop.edit("compose.yaml", "size=3m", "size=4m");

@@ -2,26 +2,16 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Child;
 
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, kill};
-use crate::support::maelctl::{address, command};
+use crate::support::maelctl::spawn;
+use crate::support::read_log;
 use crate::support::sample::testapp;
 use crate::support::successor::SuccessorProcess;
-
-fn read_log(file: &Path) -> String {
-    std::fs::read_to_string(file).unwrap_or_default()
-}
-
-/// Starts `maelctl` in the background.
-fn begin(node: &Daemon, args: &[&str]) -> Child {
-    let mut command = command(&address(node), args);
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    command.spawn().expect("maelctl starts")
-}
 
 /// Waits for exit and returns the exit code and output.
 fn end(child: Child) -> (i32, String) {
@@ -43,7 +33,7 @@ fn put_job(node: &Daemon, dir: &Path) {
          until test -e {dir}/go; do sleep 0.05; done; echo end >> {dir}/said"
     );
     let job = json!({"kind": "job", "command": ["sh", "-c", script]});
-    node.put("components", "migrate", &job.to_string());
+    node.put("components", "migrate", &job);
 }
 
 #[test]
@@ -65,7 +55,7 @@ fn concurrent_deploys_serialize_their_jobs() {
             "--before",
             "migrate",
         ];
-        begin(node, &[&args[..], &["--env", &env]].concat())
+        spawn(node, &[&args[..], &["--env", &env]].concat())
     };
     let first = put(one, "1");
     cluster.until("the first job runs", || {
@@ -92,11 +82,11 @@ fn a_deploy_takes_effect_although_its_component_and_its_node_restart_while_its_j
     let daemon = Daemon::start("process");
     let (dir, app) = (daemon.dir.clone(), testapp().display().to_string());
     put_job(&daemon, &dir);
-    daemon.put("components", "shop", &json!({"command": [app]}).to_string());
+    daemon.put("components", "shop", &json!({"command": [app]}));
     let args = [
         "comp", "set", "shop", "--before", "migrate", "--env", "MARK=2",
     ];
-    let deploy = begin(&daemon, &args);
+    let deploy = spawn(&daemon, &args);
     daemon.until("the job runs", || read_log(&dir.join("said")) == "begin\n");
     let restart = json!({"labels": {"restarted": "now"}}).to_string();
     assert_eq!(daemon.api("PATCH", "/v1/components/shop", &restart).0, 200);
@@ -121,7 +111,7 @@ fn simultaneous_deploys_at_all_nodes_never_overlap_their_jobs() {
     let log = cluster.nodes[0].dir.join("said");
     let script = format!("echo begin >> {0}; sleep 1; echo end >> {0}", log.display());
     let job = json!({"kind": "job", "command": ["sh", "-c", script]});
-    cluster.nodes[0].put("components", "migrate", &job.to_string());
+    cluster.nodes[0].put("components", "migrate", &job);
     cluster.everywhere("/v1/components/migrate", 200);
     let deploys = cluster
         .nodes
@@ -132,7 +122,7 @@ fn simultaneous_deploys_at_all_nodes_never_overlap_their_jobs() {
                 "comp put {name} --command true --before migrate --env NODE={}",
                 node.http
             );
-            begin(node, &Vec::from_iter(line.split(' ')))
+            spawn(node, &Vec::from_iter(line.split(' ')))
         });
     for deploy in Vec::from_iter(deploys) {
         let (code, text) = end(deploy);
@@ -147,7 +137,7 @@ fn a_deploy_survives_a_crash_of_its_node_and_runs_its_job_once() {
     let (dir, site) = (daemon.dir.clone(), daemon.site.clone());
     put_job(&daemon, &dir);
     let args = ["comp", "put", "shop", "--command=true", "--before=migrate"];
-    let mut deploy = begin(&daemon, &args);
+    let mut deploy = spawn(&daemon, &args);
     daemon.until("the job runs", || read_log(&dir.join("said")) == "begin\n");
     deploy.kill().expect("killed");
     end(deploy);
@@ -179,7 +169,7 @@ fn ctrl_c_ends_the_job_of_a_run_and_of_a_deploy_and_waits_for_its_result() {
         (&deploy[..], 1, "the job exited with code 7"),
     ] {
         std::fs::write(dir.join("said"), "").expect("written");
-        let child = begin(&daemon, args);
+        let child = spawn(&daemon, args);
         daemon.until("the job runs", || read_log(&dir.join("said")) == "begin\n");
         interrupt(&child);
         let ended = end(child);
@@ -194,7 +184,7 @@ fn maelctl_run_has_the_exit_code_of_its_job_although_the_daemon_was_killed() {
     let daemon = Daemon::start("process");
     let dir = daemon.dir.clone();
     put_job(&daemon, &dir);
-    let run = begin(&daemon, &["run", "migrate"]);
+    let run = spawn(&daemon, &["run", "migrate"]);
     daemon.until("the job runs", || read_log(&dir.join("said")) == "begin\n");
     let site = daemon.site.clone();
     let daemon = Daemon::start_at(daemon.kill_9(), "process", site, &[]);

@@ -6,7 +6,7 @@ use crate::support::cluster::{Cluster, components};
 use crate::support::daemon::Daemon;
 use crate::support::machines::DockerHosts;
 use crate::support::sample;
-use crate::support::workstation::{Workstation, assert_has};
+use crate::support::workstation::{Workstation, assert_has, laptop};
 
 #[test]
 fn preview_runs_beside_production_and_expires_without_its_deploying_node() {
@@ -85,7 +85,7 @@ fn node_refuses_a_preview_that_shares_anything_with_production() {
     let production = json!({
         "image": image, "pull": "never", "volumes": ["shop--pr_taken:/a"], "publish": ["2222:22"],
     });
-    node.put("components", "shop", &production.to_string());
+    node.put("components", "shop", &production);
     node.put(
         "sources",
         "shop",
@@ -137,7 +137,7 @@ fn node_refuses_a_preview_that_shares_anything_with_production() {
 #[ignore = "requires root and dockerd"]
 fn removing_a_preview_deletes_only_its_own_volumes_and_snapshots() {
     let machines = DockerHosts::start("pvol", 1);
-    let (cluster, laptop) = (machines.cluster(), crate::releases::compose::laptop());
+    let (cluster, laptop) = (machines.cluster(), laptop());
     let node = &cluster.nodes[0];
     laptop.write("p/Dockerfile", "FROM sample-web:1\nVOLUME /declared");
     laptop.write(
@@ -163,7 +163,7 @@ services:
     let volumes = || {
         let all = std::fs::read_dir(machines.engines[0].volumes()).expect("a directory");
         all.flatten()
-            .filter(|one| one.file_name().to_string_lossy().contains("p--a"))
+            .filter(|entry| entry.file_name().to_string_lossy().contains("p--a"))
             .count()
     };
     assert_eq!(volumes(), 2);

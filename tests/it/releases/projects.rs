@@ -11,7 +11,7 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::Daemon;
 use crate::support::full_disk::ClusterDisks;
 use crate::support::workstation::{Workstation, assert_has, outcome};
-use crate::support::{maelctl, sample};
+use crate::support::{line_count, maelctl, sample};
 
 /// Creates a client workstation with a project whose migration job waits for the file `go` and logs
 /// each run to the file `runs`.
@@ -49,10 +49,7 @@ fn version(node: &Daemon, component: &str) -> serde_json::Value {
 }
 
 fn runs(laptop: &Workstation) -> usize {
-    std::fs::read_to_string(laptop.path("runs"))
-        .unwrap_or_default()
-        .lines()
-        .count()
+    line_count(&laptop.path("runs"))
 }
 
 #[test]
@@ -114,7 +111,7 @@ fn everyday_commands_take_a_project_and_follow_its_dependencies() {
     laptop.edit("compose.yaml", "[api]", "[zone]");
     laptop.expect(0, node, "deploy");
     let other = serde_json::json!({"command": [sample::testapp()]});
-    node.put("components", "shop-other", &other.to_string());
+    node.put("components", "shop-other", &other);
     laptop.expect(0, node, "start shop-other --wait");
     let run = |line: &str| maelctl::expect(0, node, line);
     for line in ["ps shop", "logs shop"] {
@@ -162,7 +159,7 @@ fn a_start_from_zero_wakes_dependencies_first_and_reruns_no_job() {
         let instances = node.instances();
         instances
             .iter()
-            .all(|one| one["component"] == "shop-migrate")
+            .all(|instance| instance["component"] == "shop-migrate")
     });
     laptop.write("order", "");
 
@@ -757,8 +754,10 @@ services:
     laptop.expect(0, first, "deploy");
     let agents = || {
         let all = first.instances().into_iter();
-        let all = all.filter(|one| one["component"] == "each-agent" && one["state"] == "ready");
-        let mut nodes = Vec::from_iter(all.map(|one| one["node"].to_string()));
+        let all = all.filter(|instance| {
+            instance["component"] == "each-agent" && instance["state"] == "ready"
+        });
+        let mut nodes = Vec::from_iter(all.map(|instance| instance["node"].to_string()));
         nodes.sort();
         nodes.join(" ").replace('"', "")
     };

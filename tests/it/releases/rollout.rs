@@ -2,14 +2,15 @@
 //! and `maelctl` reports the progress.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 
 use serde_json::{Value, json};
 
-use crate::support::background_clients::{all_served, under_load};
 use crate::support::cluster::{Cluster, index_of};
+use crate::support::components::merged;
 use crate::support::daemon::Daemon;
 use crate::support::full_disk::ClusterDisks;
+use crate::support::load::{all_served, under_load};
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::sample::testapp;
 
@@ -20,16 +21,9 @@ fn first_json(text: &str) -> Value {
     documents.next().and_then(Result::ok).unwrap_or_default()
 }
 
-fn document(more: Value) -> Value {
-    let mut document = json!({"command": [testapp()], "concurrency": 100, "min": 1, "max": 1});
-    if let (Some(document), Some(more)) = (document.as_object_mut(), more.as_object()) {
-        document.extend(more.clone());
-    }
-    document
-}
-
 fn put(node: &Daemon, more: Value) {
-    node.put("components", "api", &document(more).to_string());
+    let base = json!({"command": [testapp()], "concurrency": 100, "min": 1, "max": 1});
+    node.put("components", "api", &merged(base, &more));
 }
 
 fn rollout(node: &Daemon) -> Value {
@@ -45,35 +39,29 @@ fn state(node: &Daemon) -> String {
 
 /// The releases of the component, newest first.
 fn history(node: &Daemon) -> Vec<Value> {
-    let list = node.get_json("/v1/projects/api/releases");
-    list["items"].as_array().cloned().unwrap_or_default()
+    node.list("/v1/projects/api/releases")
 }
 
 fn start(test: &str) -> Cluster {
     let cluster = Cluster::start(test, 3);
     put(&cluster.nodes[0], json!({"env": {"MARK": "1"}}));
-    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
-    cluster.nodes[0].put("sources", "api", &source.to_string());
+    cluster.nodes[0].route("api", "api.localhost");
     cluster.routed_everywhere("api");
-    cluster.until("all know that it runs", || {
-        cluster.nodes.iter().all(|node| state(node) == "done")
-    });
+    cluster.until_all("all know that it runs", |node| state(node) == "done");
     cluster
 }
 
 #[test]
 fn a_failing_definition_is_rolled_back_while_the_previous_one_serves_every_request() {
     let cluster = start("taken-back");
-    let ingresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
+    let ingresses = cluster.ingresses();
     let rolled_back = |number: u64, reason: &str| {
-        cluster.until("all say that it was rolled back", || {
-            cluster.nodes.iter().all(|node| {
-                let view = rollout(node);
-                view["state"] == "rolled-back"
-                    && view["release"] == number
-                    && view["ready"] == 1
-                    && view["old"] == 0
-            })
+        cluster.until_all("all say that it was rolled back", |node| {
+            let view = rollout(node);
+            view["state"] == "rolled-back"
+                && view["release"] == number
+                && view["ready"] == 1
+                && view["old"] == 0
         });
         let history = history(&cluster.nodes[1]);
         assert_eq!(history[0]["number"], number, "{history:?}");
@@ -133,11 +121,8 @@ fn revisions_survive_a_crash_of_all_nodes_and_undo_restores_any_of_them() {
     let mut cluster = start("kept");
     // Wait for each revision to replicate, because the next change is made on a different node.
     let all_have = |cluster: &Cluster, count: usize| {
-        cluster.until(&format!("all have {count} revisions"), || {
-            cluster
-                .nodes
-                .iter()
-                .all(|node| history(node).len() == count)
+        cluster.until_all(&format!("all have {count} revisions"), |node| {
+            history(node).len() == count
         });
     };
     for mark in 2..=3 {
@@ -322,7 +307,7 @@ fn the_first_start_of_a_new_component_waits_until_its_node_knows_it() {
     for number in 0..15 {
         let name = format!("api{number}");
         let document = json!({"command": [testapp()]});
-        node.put("components", &name, &document.to_string());
+        node.put("components", &name, &document);
         let (status, response) = node.api("POST", &format!("/v1/components/{name}/start"), "");
         assert_eq!(status, 200, "{response}");
     }
@@ -333,8 +318,7 @@ fn the_first_start_of_a_new_component_waits_until_its_node_knows_it() {
 fn a_definition_that_fails_at_its_first_event_is_rolled_back_even_if_no_old_instance_was_left() {
     let daemon = Daemon::start("process");
     put(&daemon, json!({"min": 0, "env": {"MARK": "1"}}));
-    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
-    daemon.put("sources", "api", &source.to_string());
+    daemon.route("api", "api.localhost");
     assert_eq!(daemon.get("api.localhost"), 200);
     daemon.until("it has served for a while", || {
         rollout(&daemon)["healthy"] == true
@@ -381,8 +365,7 @@ fn a_routed_service_is_not_ready_while_it_answers_502_or_503() {
         }
     });
     put(&daemon, json!({"min": 0, "env": {"FORWARD": address}}));
-    let source = json!({"component": "api", "http": {"host": "api.localhost"}});
-    daemon.put("sources", "api", &source.to_string());
+    daemon.route("api", "api.localhost");
 
     assert_eq!(daemon.get("api.localhost"), 200);
 }

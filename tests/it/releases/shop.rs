@@ -4,20 +4,18 @@
 //!
 //! Uses Debian's packages, both as host processes and in containers that mount the host's `/usr`.
 
-use std::collections::BTreeSet;
-use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, count, dir};
-use crate::support::daemon::{free_port, try_exchange};
+use crate::support::components::host_programs;
+use crate::support::daemon::{free_port, http_post, try_send};
 use crate::support::engine::IMAGE;
+use crate::support::load::{Client, Load, RequestResult};
 use crate::support::machines::DockerHosts;
 use crate::support::netns::Hosts;
 use crate::support::successor::SuccessorProcess;
@@ -115,28 +113,15 @@ fn deploy(cluster: &Cluster, shop: &str, db_node: usize, directory: &Path, is_do
         });
         document[if is_docker { "entrypoint" } else { "command" }] = json!(["sh", "-c", script]);
         if is_docker {
-            let shared = [
-                "/usr",
-                "/bin",
-                "/lib",
-                "/lib64",
-                "/etc/passwd",
-                "/etc/group",
-            ];
-            let shared = shared.iter().map(Path::new).chain([directory]);
-            let shared = shared.filter(|path| path.exists()).map(Path::display);
-            let mut volumes: Vec<String> = shared.map(|at| format!("{at}:{at}:ro")).collect();
+            let mut volumes = host_programs();
+            volumes.push(format!("{0}:{0}:ro", directory.display()));
             volumes.extend((name == "db").then(|| format!("{shop}-data:/data")));
             // Use each node's local image without pulling, because the image has a different digest
             // on each Docker engine.
             document["pull"] = json!("never");
             (document["image"], document["volumes"]) = (json!(IMAGE), json!(volumes));
         }
-        cluster.nodes[0].put(
-            "components",
-            &format!("{shop}-{name}"),
-            &document.to_string(),
-        );
+        cluster.nodes[0].put("components", &format!("{shop}-{name}"), &document);
     };
     let on = |node: usize| json!([format!("node=n{}", node % 3)]);
     let uses = ["db", "cache"].map(|name| format!("{name}={shop}-{name}"));
@@ -172,11 +157,11 @@ fn deploy(cluster: &Cluster, shop: &str, db_node: usize, directory: &Path, is_do
     );
     let admin = format!("{shop}-admin");
     let source = json!({"component": admin, "http": {"host": admin}});
-    cluster.nodes[0].put("sources", &admin, &source.to_string());
+    cluster.nodes[0].put("sources", &admin, &source);
     let worker = json!({"kind": "worker", "uses": uses, "min": 2, "stop": {"grace": "1s"}});
     put("worker", "exec python3 -m shop", worker);
     let source = json!({"component": format!("{shop}-web"), "http": {"host": shop}});
-    cluster.nodes[0].put("sources", shop, &source.to_string());
+    cluster.nodes[0].put("sources", shop, &source);
     cluster.routed_everywhere(shop);
 }
 
@@ -190,65 +175,62 @@ fn transactions(cluster: &Cluster) -> [String; 2] {
     })
 }
 
-#[derive(Default)]
 struct CustomerLoad {
-    accepted: Mutex<BTreeSet<String>>,
-    failed: Mutex<Vec<String>>,
-    /// Incremented before and after each kill or outage, so odd while one is in progress.
-    kills: AtomicU32,
-    is_over: AtomicBool,
-}
-
-/// Stops the simulated customers' load threads on drop, even if the test fails.
-struct StopGuard<'a>(&'a CustomerLoad);
-
-impl Drop for StopGuard<'_> {
-    fn drop(&mut self) {
-        self.0.is_over.store(true, Ordering::SeqCst);
-    }
+    /// One customer for each shop and node, with the prefix of its order IDs.
+    customers: Vec<(String, Load)>,
+    /// The beginning and the end of each kill or outage.
+    kills: Vec<Instant>,
 }
 
 impl CustomerLoad {
-    /// Places orders through one node until stopped.
-    fn order(&self, shop: &str, ingress: SocketAddr) {
-        for number in (0..).take_while(|_| !self.is_over.load(Ordering::SeqCst)) {
-            thread::sleep(Duration::from_millis(200));
-            let (id, kills) = (
-                format!("{shop}-{ingress}-{number}"),
-                self.kills.load(Ordering::SeqCst),
-            );
-            // Skip a node that is down, as a load balancer would.
-            let Ok(stream) = TcpStream::connect(ingress) else {
-                continue;
-            };
-            let request = format!(
-                "POST /order HTTP/1.1\r\nHost: {shop}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{id}",
-                id.len()
-            );
-            match try_exchange(stream, &request) {
-                Ok((200, _)) => drop(self.accepted.lock().expect("no panic").insert(id)),
-                // Tolerate the failure of a request that was in flight while a daemon was being
-                // killed.
-                _ if kills % 2 == 1 || kills != self.kills.load(Ordering::SeqCst) => {}
-                response => {
-                    (self.failed.lock().expect("no panic")).push(format!("{id}: {response:?}"))
-                }
+    fn start(cluster: &Cluster) -> Self {
+        let mut customers = Vec::new();
+        for shop in SHOPS {
+            for ingress in cluster.ingresses() {
+                let order = move |id: u64| format!("{shop}-{ingress}-{id}");
+                let request = move |id| http_post("/order", shop, "", &order(id));
+                let client = Client::new(&[ingress], request);
+                let load = Load::closed_loop([client], Duration::from_millis(200));
+                customers.push((format!("{shop}-{ingress}"), load));
             }
         }
+        let kills = Vec::new();
+        Self { customers, kills }
+    }
+
+    /// Excuses a node that is down, which a load balancer would skip, and a request that was in
+    /// flight while a daemon was being killed.
+    fn has_failed(&self, result: &RequestResult) -> bool {
+        let kills = |until: Instant| self.kills.iter().filter(|at| **at <= until).count();
+        let before = kills(result.planned);
+        let is_excused =
+            result.entrance.is_none() || before % 2 == 1 || before != kills(result.done);
+        result.status() != 200 && !is_excused
     }
 
     /// Waits until every customer has been served again, so that no earlier call is still in
     /// flight.
     fn are_served(&self, cluster: &Cluster) {
-        let before = self.accepted.lock().expect("no panic").clone();
+        let since = Instant::now();
+        let is_new = |result: &RequestResult| result.status() == 200 && result.done > since;
         cluster.until("all customers are served", || {
-            let accepted = self.accepted.lock().expect("no panic");
-            let new = accepted.difference(&before);
-            let customers = new.filter_map(|id| Some(id.rsplit_once('-')?.0));
-            customers.collect::<BTreeSet<_>>().len() == SHOPS.len() * cluster.nodes.len()
+            (self.customers.iter()).all(|(_, load)| load.results().iter().any(is_new))
         });
-        let failed = self.failed.lock().expect("no panic").clone();
-        assert!(failed.is_empty(), "{failed:#?}\n{}", cluster.logs());
+        for (name, load) in &self.customers {
+            let results = load.results();
+            let failed = Vec::from_iter(results.iter().filter(|result| self.has_failed(result)));
+            assert!(failed.is_empty(), "{name}: {failed:#?}\n{}", cluster.logs());
+        }
+    }
+
+    /// Stops ordering, and returns the IDs of the accepted orders.
+    fn end(self) -> Vec<String> {
+        let mut accepted = Vec::new();
+        for (name, load) in self.customers {
+            let served = load.end().into_iter().filter(|order| order.status() == 200);
+            accepted.extend(served.map(|order| format!("{name}-{}", order.id)));
+        }
+        accepted
     }
 }
 
@@ -260,15 +242,15 @@ type KillInstances<'a> = &'a dyn Fn(usize, &[Value]);
 fn kill(
     cluster: &mut Cluster,
     index: usize,
-    customers: &CustomerLoad,
+    customers: &mut CustomerLoad,
     kill_instances: Option<KillInstances<'_>>,
 ) {
     let mut instances = cluster.nodes[index].instances();
-    instances.retain(|one| one["node"] == format!("n{index}"));
-    customers.kills.fetch_add(1, Ordering::SeqCst);
+    instances.retain(|instance| instance["node"] == format!("n{index}"));
+    customers.kills.push(Instant::now());
     let killed = cluster.kill_9(index);
     kill_instances.inspect(|kill| kill(index, &instances));
-    customers.kills.fetch_add(1, Ordering::SeqCst);
+    customers.kills.push(Instant::now());
     cluster.until("the others miss it", || {
         count(&cluster.nodes[0], "alive") == 2
     });
@@ -297,46 +279,36 @@ fn run_scenario(
         let (status, text) = cluster.nodes[2].ask(shop, "/orders");
         assert_eq!(status, 200, "{text}\n{}", cluster.logs());
     }
-    let (customers, mut successors) = (CustomerLoad::default(), Vec::new());
-    thread::scope(|scope| {
-        let (_open, customers) = (StopGuard(&customers), &customers);
-        for (shop, node) in SHOPS
-            .iter()
-            .flat_map(|shop| cluster.nodes.iter().map(move |node| (shop, node.http)))
-        {
-            scope.spawn(move || customers.order(shop, node));
-        }
+    let mut successors = Vec::new();
+    let mut customers = CustomerLoad::start(&cluster);
+    customers.are_served(&cluster);
+    for index in 0..3 {
+        kill(&mut cluster, index, &mut customers, None);
+        kill(&mut cluster, index, &mut customers, Some(kill_instances));
+    }
+    let open = transactions(&cluster);
+    for node in &cluster.nodes {
+        successors.push(SuccessorProcess::upgrade(node));
+        cluster.all_alive();
         customers.are_served(&cluster);
-        for index in 0..3 {
-            kill(&mut cluster, index, customers, None);
-            kill(&mut cluster, index, customers, Some(kill_instances));
-        }
-        let open = transactions(&cluster);
-        for node in &cluster.nodes {
-            node.signal("USR2");
-            successors.push(SuccessorProcess::of(node));
-            node.until("it answers", || node.is_responsive());
-            cluster.all_alive();
-            customers.are_served(&cluster);
-            assert_eq!(transactions(&cluster), open);
-        }
-        if let Some(network) = network {
-            customers.kills.fetch_add(1, Ordering::SeqCst);
-            network.split(&[1], &[0, 2]);
-            thread::scope(|outage| {
-                outage.spawn(|| {
-                    thread::sleep(Duration::from_secs(10));
-                    network.heal();
-                });
-                // The first shop has a query in flight throughout, and the second one is idle.
-                assert_eq!(transactions(&cluster), open);
+        assert_eq!(transactions(&cluster), open);
+    }
+    if let Some(network) = network {
+        customers.kills.push(Instant::now());
+        network.split(&[1], &[0, 2]);
+        thread::scope(|outage| {
+            outage.spawn(|| {
+                thread::sleep(Duration::from_secs(10));
+                network.heal();
             });
-            cluster.all_alive();
-            customers.are_served(&cluster);
+            // The first shop has a query in flight throughout, and the second one is idle.
             assert_eq!(transactions(&cluster), open);
-        }
-    });
-    let accepted = customers.accepted.into_inner().expect("no panic");
+        });
+        cluster.all_alive();
+        customers.are_served(&cluster);
+        assert_eq!(transactions(&cluster), open);
+    }
+    let accepted = customers.end();
     for shop in SHOPS {
         let (_, stored) = cluster.nodes[0].ask(shop, "/orders");
         for id in &accepted {
@@ -347,12 +319,9 @@ fn run_scenario(
                 "{id} in the database of {shop}"
             );
         }
-        let request = format!(
-            "POST /order HTTP/1.1\r\nHost: {shop}\r\nContent-Length: 4\r\nConnection: close\r\n\r\nlast"
-        );
+        let request = http_post("/order", shop, "", "last");
         cluster.until("the workers handle an order", || {
-            let _ = TcpStream::connect(cluster.nodes[0].http)
-                .map(|stream| try_exchange(stream, &request));
+            try_send(cluster.nodes[0].http, &request);
             cluster.nodes[0]
                 .ask(shop, "/orders")
                 .1
@@ -383,7 +352,9 @@ fn two_shops_of_programs_lose_no_order_and_no_call_while_nodes_die_and_are_upgra
         &directory,
         None,
         &|_, instances| {
-            let groups = instances.iter().filter_map(|one| one["handle"].as_str());
+            let groups = instances
+                .iter()
+                .filter_map(|instance| instance["handle"].as_str());
             let groups = groups.map(|pid| format!("-{pid}"));
             let _ = Command::new("kill")
                 .args(["-KILL", "--"])

@@ -8,7 +8,7 @@ use std::process::Command;
 use zip::write::{SimpleFileOptions, ZipWriter};
 
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Daemon, exchange};
+use crate::support::daemon::{Daemon, exchange, http_post};
 use crate::support::machines::DockerHosts;
 use crate::support::workstation::{Workstation, assert_has, outcome};
 use crate::support::{maelctl, sample};
@@ -32,11 +32,9 @@ fn write_zip(laptop: &Workstation, name: &str, entries: &[(&str, &str)]) {
 
 /// Waits until every node responds with `text`.
 fn await_page(cluster: &Cluster, project: &str, path: &str, text: &str) {
-    cluster.until(&format!("{project}{path} has {text:?}"), || {
-        cluster.nodes.iter().all(|node| {
-            let (status, body) = node.ask(&format!("{project}.localhost"), path);
-            status == 200 && body.contains(text)
-        })
+    cluster.until_all(&format!("{project}{path} has {text:?}"), |node| {
+        let (status, body) = node.ask(&format!("{project}.localhost"), path);
+        status == 200 && body.contains(text)
     });
 }
 
@@ -293,13 +291,11 @@ impl Setup {
     }
 
     fn post(&self, project: &str, path: &str, body: &str) -> u16 {
-        let request = format!(
-            "POST {path} HTTP/1.1\r\nHost: {project}.localhost\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
-            body.len()
-        );
+        let host = format!("{project}.localhost");
+        let request = http_post(path, &host, "", body);
         let mut status = 0;
         self.cluster.until("the route exists", || {
-            let stream = self.cluster.nodes[0].connect(&format!("{project}.localhost"));
+            let stream = self.cluster.nodes[0].connect(&host);
             status = exchange(stream, &request).0;
             status != 404
         });

@@ -5,19 +5,17 @@
 //! Runs Debian's Postgres under the process runtime.
 
 use std::collections::BTreeSet;
-use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, components, dir};
-use crate::support::daemon::{Daemon, Ports, binary, consistently, free_port, try_exchange};
-use crate::support::maelctl::code_and_text;
+use crate::support::daemon::{Daemon, Ports, binary, consistently, free_port, http_post};
+use crate::support::load::{Client, Load, RequestResult};
+use crate::support::maelctl::{code_and_text, expect};
 use crate::support::successor::SuccessorProcess;
 
 /// Source of the shop's web server, which stores each order in the database before responding.
@@ -66,7 +64,10 @@ impl Database {
     /// Runs `initdb`.
     fn create() -> Self {
         let versions = std::fs::read_dir("/usr/lib/postgresql").expect("Debian's Postgres");
-        let bin = versions.flatten().map(|one| one.path().join("bin")).max();
+        let bin = versions
+            .flatten()
+            .map(|entry| entry.path().join("bin"))
+            .max();
         let this = Self {
             home: dir("week-database"),
             bin: bin.expect("a version of Postgres"),
@@ -122,62 +123,23 @@ impl Drop for Database {
 /// Command prefix that switches to the `postgres` user, because Postgres refuses to run as root.
 const AS_POSTGRES: &str = "setpriv --reuid=postgres --regid=postgres --clear-groups";
 
-/// Load generator that places orders round-robin across the nodes.
-struct CustomerLoad<'a> {
-    entrances: &'a [SocketAddr],
-    /// The orders that the shop has accepted.
-    accepted: Mutex<BTreeSet<String>>,
-    is_over: AtomicBool,
+/// Places orders round-robin across the nodes.
+fn place_orders(cluster: &Cluster) -> Load {
+    let order = |id: u64| http_post(&format!("/order-{id}"), "shop.localhost", "", "");
+    let client = Client::new(&cluster.ingresses(), order);
+    Load::closed_loop([client], Duration::from_millis(50))
 }
 
-/// Stops the simulated customers' load thread on drop, even if the test fails.
-struct StopGuard<'a>(&'a AtomicBool);
-
-impl Drop for StopGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
+fn accepted_orders(results: &[RequestResult]) -> BTreeSet<String> {
+    let served = results.iter().filter(|result| result.status() == 200);
+    served.map(|order| format!("order-{}", order.id)).collect()
 }
 
-impl<'a> CustomerLoad<'a> {
-    fn new(ingresses: &'a [SocketAddr]) -> Self {
-        Self {
-            entrances: ingresses,
-            accepted: Mutex::default(),
-            is_over: AtomicBool::new(false),
-        }
-    }
-
-    /// Places orders until the returned guard is dropped.
-    fn open<'scope>(&'scope self, scope: &'scope thread::Scope<'scope, '_>) -> StopGuard<'scope> {
-        scope.spawn(|| self.order());
-        StopGuard(&self.is_over)
-    }
-
-    fn order(&self) {
-        for (number, ingress) in self.entrances.iter().cycle().enumerate() {
-            if self.is_over.load(Ordering::Relaxed) {
-                return;
-            }
-            let id = format!("order-{number}");
-            let request = format!(
-                "POST /{id} HTTP/1.1\r\nHost: shop.localhost\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-            );
-            let response =
-                TcpStream::connect(ingress).and_then(|stream| try_exchange(stream, &request));
-            if response.is_ok_and(|(status, _)| status == 200) {
-                self.accepted.lock().expect("no panic").insert(id);
-            }
-            thread::sleep(Duration::from_millis(50));
-        }
-    }
-
-    /// Waits until the shop has recovered from a possible disruption.
-    fn are_served(&self, cluster: &Cluster) {
-        let count = || self.accepted.lock().expect("no panic").len();
-        let before = count();
-        cluster.until("customers are served", || count() >= before + 5);
-    }
+/// Waits until the shop has recovered from a possible disruption.
+fn await_served(customers: &Load, cluster: &Cluster) {
+    let count = || accepted_orders(&customers.results()).len();
+    let before = count();
+    cluster.until("customers are served", || count() >= before + 5);
 }
 
 /// Runs `maelctl` and asserts that it succeeds.
@@ -192,7 +154,7 @@ fn deploy(cluster: &Cluster, database: &Database) {
     let sql = format!("{} -qAt", database.client("psql"));
     let put = |name: &str, mut document: Value| {
         document["env"] = json!({"SQL": sql, "DUMP": database.client("pg_dump")});
-        node.put("components", name, &document.to_string());
+        node.put("components", name, &document);
     };
     put(
         "db",
@@ -221,30 +183,12 @@ fn deploy(cluster: &Cluster, database: &Database) {
         "shop",
         json!({"command": ["python3", "-c", SHOP], "min": 2}),
     );
-    ctl(
+    expect(
+        0,
         node,
-        &[
-            "es",
-            "put",
-            "shop",
-            "--component",
-            "shop",
-            "--http-host",
-            "shop.localhost",
-        ],
+        "es put shop --component shop --http-host shop.localhost",
     );
-    ctl(
-        node,
-        &[
-            "es",
-            "put",
-            "nightly",
-            "--component",
-            "backup",
-            "--cron",
-            "@yearly",
-        ],
-    );
+    expect(0, node, "es put nightly --component backup --cron @yearly");
     cluster.routed_everywhere("shop");
 }
 
@@ -275,7 +219,7 @@ fn restore_test(cluster: &Cluster) {
         standalone
             .instances()
             .iter()
-            .all(|one| one["component"] != "worker")
+            .all(|instance| instance["component"] != "worker")
     });
     drop(standalone);
     let _ = std::fs::remove_file(file);
@@ -324,50 +268,45 @@ fn maintenance_loses_no_order_and_duplicates_no_work() {
     let database = Database::create();
     let mut cluster = Cluster::start_with("week", 3, &["--drain-timeout", "4s"]);
     deploy(&cluster, &database);
-    let ingresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.http).collect();
-    let customers = CustomerLoad::new(&ingresses);
     let mut successors = Vec::new();
-    thread::scope(|scope| {
-        let _shop_closes = customers.open(scope);
-        customers.are_served(&cluster);
-        let release = [
-            "comp",
-            "set",
-            "shop",
-            "--env",
-            "RELEASE=2",
-            "--before",
-            "migrate",
-            "--wait",
-        ];
-        ctl(&cluster.nodes[1], &release);
-        restore_test(&cluster);
-        clone_machine(&cluster.nodes[2]);
-        customers.are_served(&cluster);
-        rename_machine(&mut cluster);
-        customers.are_served(&cluster);
-        drain_machine(&cluster);
-        customers.are_served(&cluster);
-        ctl(&cluster.nodes[0], &["node", "uncordon", "database"]);
+    let customers = place_orders(&cluster);
+    await_served(&customers, &cluster);
+    let release = [
+        "comp",
+        "set",
+        "shop",
+        "--env",
+        "RELEASE=2",
+        "--before",
+        "migrate",
+        "--wait",
+    ];
+    ctl(&cluster.nodes[1], &release);
+    restore_test(&cluster);
+    clone_machine(&cluster.nodes[2]);
+    await_served(&customers, &cluster);
+    rename_machine(&mut cluster);
+    await_served(&customers, &cluster);
+    drain_machine(&cluster);
+    await_served(&customers, &cluster);
+    ctl(&cluster.nodes[0], &["node", "uncordon", "database"]);
 
-        ctl(&cluster.nodes[0], &["es", "run", "nightly"]);
-        let runs = |what: &str| {
-            let query = format!("select count(*) from runs where what = '{what}'");
-            database.ask(&query)[0].parse::<u32>().expect("a number")
-        };
-        cluster.until("the backup begins", || runs("the backup begins") > 0);
-        for node in &cluster.nodes {
-            node.signal("USR2");
-            successors.push(SuccessorProcess::of(node));
-            node.until("it answers", || node.is_responsive());
-            cluster.all_alive();
-        }
-        // Wait out the drain timeout.
-        thread::sleep(DRAIN_TIMEOUT);
-        database.ask("insert into runs values ('an upgrade')");
-        cluster.until("the backup ends", || runs("the backup ends") > 0);
-        customers.are_served(&cluster);
-    });
+    ctl(&cluster.nodes[0], &["es", "run", "nightly"]);
+    let runs = |what: &str| {
+        let query = format!("select count(*) from runs where what = '{what}'");
+        database.ask(&query)[0].parse::<u32>().expect("a number")
+    };
+    cluster.until("the backup begins", || runs("the backup begins") > 0);
+    for node in &cluster.nodes {
+        successors.push(SuccessorProcess::upgrade(node));
+        cluster.all_alive();
+    }
+    // Wait out the drain timeout.
+    thread::sleep(DRAIN_TIMEOUT);
+    database.ask("insert into runs values ('an upgrade')");
+    cluster.until("the backup ends", || runs("the backup ends") > 0);
+    await_served(&customers, &cluster);
+    let accepted = accepted_orders(&customers.end());
 
     let orders = database.ask("select id from orders order by id");
     cluster.until("all orders are handled", || {
@@ -380,7 +319,6 @@ fn maintenance_loses_no_order_and_duplicates_no_work() {
     );
     let different: BTreeSet<String> = orders.iter().cloned().collect();
     assert_eq!(different.len(), orders.len(), "no order is there twice");
-    let accepted = customers.accepted.into_inner().expect("no panic");
     let lost: Vec<_> = accepted.difference(&different).collect();
     assert!(lost.is_empty(), "{lost:?} of {} are lost", accepted.len());
     let runs = database.ask("select what from runs order by what");

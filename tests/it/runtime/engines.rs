@@ -55,8 +55,7 @@ impl<'a> User<'a> {
 }
 
 fn route(node: &Daemon, component: &str) {
-    let source = json!({"component": component, "http": {"host": format!("{component}.test")}});
-    node.put("sources", component, &source.to_string());
+    node.route(component, &format!("{component}.test"));
 }
 
 #[track_caller]

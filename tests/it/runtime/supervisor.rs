@@ -1,6 +1,6 @@
 //! Tests `maelstrom-supervisor` with real commands, with the test acting as the node.
 
-pub(crate) mod function;
+mod function;
 mod job;
 
 use std::collections::BTreeMap;

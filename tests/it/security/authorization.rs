@@ -4,13 +4,13 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::api::access::call;
 use crate::support::cluster::count;
 use crate::support::daemon::Daemon;
 use crate::support::image::TestImage;
 use crate::support::machines::DockerHosts;
 use crate::support::maelctl::{self, expect};
-use crate::support::workstation::{Workstation, assert_has, outcome};
+use crate::support::tokens::call;
+use crate::support::workstation::{Workstation, assert_has, laptop, outcome};
 
 /// The exit code of an authorization failure.
 const DENIED: i32 = 4;
@@ -250,7 +250,7 @@ volumes:
 #[ignore = "requires root and dockerd"]
 fn project_token_deploys_and_rolls_back_a_production_file_while_a_node_is_down() {
     let machines = DockerHosts::start("ci", 3);
-    let (mut cluster, laptop) = (machines.cluster(), crate::releases::compose::laptop());
+    let (mut cluster, laptop) = (machines.cluster(), laptop());
     let ci = token(&cluster.nodes[0], "ci --only shop");
     // Without the consent that other tests give.
     let run = |code: i32, node: &Daemon, line: &str| {

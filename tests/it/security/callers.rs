@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::api::access::{call, token, with_token};
 use crate::support::daemon::Daemon;
 use crate::support::image::TestImage;
 use crate::support::maelctl::expect;
 use crate::support::sample::testapp;
+use crate::support::tokens::{call, token, with_token};
 use crate::support::workstation::assert_has;
 
 #[test]
@@ -106,7 +106,7 @@ fn view_role_reads_no_values_of_variables_settings_or_scheduled_requests() {
         "components": {"bank": {"service": "bank", "definition": job}},
         "sources": {"bank": {"component": "bank", "cron": cron}},
     });
-    node.put("projects", "bank", &project.to_string());
+    node.put("projects", "bank", &project);
     for line in [
         "project show bank --wait",
         "comp set bank --env URL=hunter22",
@@ -130,7 +130,7 @@ fn view_role_reads_no_values_of_variables_settings_or_scheduled_requests() {
         "projects/bank/spec",
         "sources",
     ] {
-        assert!(revealing.iter().any(|one| one == path), "{path}");
+        assert!(revealing.iter().any(|found| found == path), "{path}");
     }
     let schemas = |token: &str| call(&node, token, "GET openapi.json", &Value::Null);
     assert!(schemas(&view) == schemas(&deploy));
@@ -161,7 +161,7 @@ fn exec_and_invoke_are_authorized_after_the_body_arrives() {
         stream
     });
     let privileged = json!({"command": [testapp()]});
-    node.put("components", "shop", &privileged.to_string());
+    node.put("components", "shop", &privileged);
 
     for mut stream in pending {
         stream.write_all(EXEC.as_bytes()).expect("it is sent");
@@ -177,7 +177,7 @@ fn deploy_token_runs_an_unprivileged_component() {
         "kind": "job", "image": image.name, "pull": "never", "user": "65534",
         "entrypoint": ["/bin/sh", "-c", "id"],
     });
-    node.put("components", "shop", &job.to_string());
+    node.put("components", "shop", &job);
     let token = token(&node, "ci", "deploy", &["shop"]);
     for line in ["run shop", "exec --new shop -- /bin/sh -c id"] {
         assert_has(

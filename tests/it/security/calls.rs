@@ -5,11 +5,11 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::api::access::{call, token};
 use crate::support::assert_root;
 use crate::support::daemon::Daemon;
 use crate::support::image::TestImage;
 use crate::support::maelctl::code_and_text;
+use crate::support::tokens::{call, token};
 use crate::support::workstation::{assert_has, outcome};
 
 const SYNC: &str = "RequestResponse";
@@ -33,8 +33,8 @@ fn function_invokes_only_its_project_and_its_uses_whoever_deployed_it() {
     let ci = token(&node, "ci", "deploy", &["shop"]);
     let mut on_host = function(&image, &[]);
     on_host["network"] = "host".into();
-    node.put("components", "root", &on_host.to_string());
-    node.put("components", "bank", &function(&image, &[]).to_string());
+    node.put("components", "root", &on_host);
+    node.put("components", "bank", &function(&image, &[]));
     let release = |token: &str, web: &Value| {
         let spec = json!({"components": {
             "shop-web": {"definition": web},

@@ -8,11 +8,11 @@ use maelstrom::model::image::ImageRef;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
-use crate::api::access::{call, token, with_token};
 use crate::support::daemon::{Daemon, exchange};
 use crate::support::image::{self, TestImage};
 use crate::support::image_registry::ImageRegistry;
 use crate::support::maelctl::{code_and_text, expect};
+use crate::support::tokens::{call, token, with_token};
 use crate::support::workstation::{Workstation, assert_has, outcome};
 
 #[track_caller]
@@ -54,7 +54,7 @@ fn registry_password_does_not_follow_the_image_to_another_registry() {
     let node = &Daemon::start("process");
     let credentials = json!({"username": "u", "password": "hush"});
     let shop = json!({"image": "a.test/shop:1", "pull": "never", "credentials": credentials});
-    node.put("components", "shop", &shop.to_string());
+    node.put("components", "shop", &shop);
     let (code, text) = code_and_text(node, &["comp", "set", "shop", "--image", "b.test/shop:1"]);
     assert!(code != 0 && text.contains("credentials.password"), "{text}");
     expect(0, node, "comp set shop --image a.test/shop:2");

@@ -1,12 +1,11 @@
 //! Access policies on path prefixes.
 
-use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Daemon, exchange};
+use crate::support::daemon::Daemon;
 use crate::support::maelctl::expect;
 use crate::support::sample;
 use crate::support::workstation::Workstation;
@@ -16,12 +15,7 @@ const USERS: &str = "ann:$2y$05$abcdefghijklmnopqrstuulzd.YqjLDl8lvpSmVj3De/fioS
 const LOGIN: &str = "Authorization: Basic YW5uOmh1c2g=\r\n";
 
 fn get(node: &Daemon, host: &str, path: &str, headers: &str) -> (u16, String) {
-    let request =
-        format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{headers}Connection: close\r\n\r\n");
-    exchange(
-        TcpStream::connect(node.http).expect("a connection"),
-        &request,
-    )
+    node.send(&format!("GET {path}"), host, headers)
 }
 
 /// Routes the host `name` to the component `name`, and protects `prefix`.
@@ -42,7 +36,7 @@ fn disabled_protected_route_does_not_fall_through() {
     node.put(
         "components",
         "app",
-        &json!({"command": [sample::testapp()]}).to_string(),
+        &json!({"command": [sample::testapp()]}),
     );
     protect(node, "app", "/count");
     let statuses = || ["/", "/count", "//x/count"].map(|path| get(node, "app", path, "").0);
@@ -65,7 +59,7 @@ fn forward_auth_covers_ambiguous_paths_and_fails_closed() {
     // Each component has one instance, so one of the nodes must forward.
     for (name, timeout) in [("app", "60s"), ("auth", "60s"), ("hung", "1s")] {
         let doc = json!({"command": [sample::testapp()], "max": 1, "request_timeout": timeout});
-        first.put("components", name, &doc.to_string());
+        first.put("components", name, &doc);
     }
     let identity = "--forward-auth-headers Remote-User,Remote-Groups";
     for (name, flags) in [
@@ -107,7 +101,7 @@ fn forward_auth_covers_ambiguous_paths_and_fails_closed() {
         first
             .instances()
             .iter()
-            .all(|one| one["component"] != "app")
+            .all(|instance| instance["component"] != "app")
     );
     let login = "Cookie: user=ann\r\nRemote-User: forged\r\nRemote.User: forged\r\n\
                  Remote-Groups: forged\r\nConnection: remote-user\r\n";
@@ -129,11 +123,7 @@ fn forward_auth_covers_ambiguous_paths_and_fails_closed() {
 fn template_route_inherits_the_forward_auth_of_its_prefix() {
     let node = &Daemon::start("process");
     for name in ["app", "auth"] {
-        node.put(
-            "components",
-            name,
-            &json!({"command": [sample::testapp()]}).to_string(),
-        );
+        node.put("components", name, &json!({"command": [sample::testapp()]}));
     }
     let auth = "--forward-auth auth/auth --forward-auth-headers Remote-User";
     expect(
@@ -256,7 +246,7 @@ fn generated_requests_never_reach_a_protected_path() {
         node.put(
             "components",
             name,
-            &json!({"command": command, "working_dir": dir.path()}).to_string(),
+            &json!({"command": command, "working_dir": dir.path()}),
         );
         protect(node, name, "/admin");
         let (status, body) = get(node, name, "/admin", LOGIN);

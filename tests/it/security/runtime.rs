@@ -15,6 +15,7 @@ use crate::support::engine::{Engine, IMAGE, Store};
 use crate::support::image::TestImage;
 use crate::support::maelctl::{code_and_text, expect};
 use crate::support::netns::Hosts;
+use crate::support::parking::until_parked;
 use crate::support::workstation::{assert_has, outcome};
 
 #[test]
@@ -35,7 +36,7 @@ fn processes_do_not_inherit_the_daemons_descriptors() {
         *command = script;
     });
     let job = json!({"kind": "job", "command": ["ls", "-l", "/proc/self/fd/"]});
-    node.put("components", "fds", &job.to_string());
+    node.put("components", "fds", &job);
     let text = expect(0, &node, "run fds");
     assert!(
         text.contains("1 -> ") && !text.contains("/etc/passwd"),
@@ -73,7 +74,7 @@ fn another_user_cannot_send_events_to_a_function() {
     let node = Daemon::start("process");
     let script = "while curl -s --noproxy '*' $AWS_LAMBDA_RUNTIME_API/2018-06-01/runtime/invocation/next; do :; done";
     let function = json!({"kind": "function", "command": ["sh", "-c", script], "min": 1});
-    node.put("components", "function", &function.to_string());
+    node.put("components", "function", &function);
     node.until("it waits for an event", || node.states() == ["ready"]);
     let instances = node.instances();
     let address = instances[0]["address"].as_str().expect("an address");
@@ -94,11 +95,11 @@ fn a_program_cannot_make_the_node_connect_to_the_admin_api_for_it() {
     let api = node.ports.api;
     let server = "exec busybox httpd -f -p 127.0.0.1:$PORT";
     let callee = json!({"command": ["sh", "-c", server], "expose": [api]});
-    node.put("components", "deputy", &callee.to_string());
+    node.put("components", "deputy", &callee);
     let script =
         format!("curl -sS --noproxy '*' -H 'Host: localhost' http://$DEPUTY_HOST:{api}/v1/tokens");
     let caller = json!({"kind": "job", "command": ["sh", "-c", script], "uses": ["deputy"]});
-    node.put("components", "caller", &caller.to_string());
+    node.put("components", "caller", &caller);
 
     assert_has(
         &expect(0, &node, "run caller"),
@@ -148,7 +149,7 @@ fn default_network_blocks_the_metadata_service_except_dns() {
         if let Some(network) = network {
             job["network"] = network.into();
         }
-        node.put("components", name, &job.to_string());
+        node.put("components", name, &job);
         assert_has(
             &expect(0, &node, &format!("run {name}")),
             &[expected, "53 open"],
@@ -156,7 +157,7 @@ fn default_network_blocks_the_metadata_service_except_dns() {
     }
 
     // A start restores the rule after a firewall reload, even in a container that was parked before.
-    crate::agent::parking::until_parked(&node, "denied", 0);
+    until_parked(&node, "denied", 0);
     let flush = || {
         Command::new("iptables")
             .args(["-t", "mangle", "-F"])
@@ -182,7 +183,7 @@ fn container_without_environment_still_has_its_port_checked() {
         "kind": "service", "image": image.name, "pull": "never", "entrypoint": ["/bin/sh", "-c", script],
         "init": false, "network": "host", "port": port, "min": 1, "start_timeout": "10s", "stop": {"grace": "1s"},
     });
-    node.put("components", "no-env", &victim.to_string());
+    node.put("components", "no-env", &victim);
     let logs = || code_and_text(&node, &["logs", "no-env"]).1;
     node.until("the victim runs", || logs().contains("cleared2"));
     let mut thief = Command::new("busybox");

@@ -1,96 +1,17 @@
 //! Tests schedules on real clusters: they survive single-node failures, and operators can trigger,
 //! pause and resume them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
-
-use maelstrom::base::time::Wall;
 
 use serde_json::{Value, json};
 
 use crate::support::cluster::{self, Cluster, count};
+use crate::support::cron::{EVERY_SECOND, component, fired, planned, record, runs, schedule};
 use crate::support::daemon::{Daemon, TEST_TIMEOUT, quantile};
 use crate::support::disk::SmallDisk;
-use crate::support::sample::{build_dir, testapp};
-
-pub const EVERY_SECOND: &str = "* * * * * *";
-
-/// A request as the component received it.
-pub struct CronDelivery {
-    /// Arrival time in Unix milliseconds.
-    received_ms: u64,
-    headers: BTreeMap<String, String>,
-}
-
-impl CronDelivery {
-    fn header(&self, name: &str) -> &str {
-        self.headers.get(name).map_or("", String::as_str)
-    }
-
-    fn planned(&self) -> u64 {
-        let at = Wall::parse(self.header("maelstrom-planned-at"));
-        at.expect("a time").0
-    }
-}
-
-pub fn fired(record: &Path) -> Vec<CronDelivery> {
-    let text = std::fs::read_to_string(record).unwrap_or_default();
-    let lines = text.lines().map(|line| {
-        let mut parts = line.split('\t');
-        let received_ms = parts
-            .next()
-            .and_then(|received_ms| received_ms.parse().ok())
-            .expect("a time");
-        let headers = parts.filter_map(|part| part.split_once(": "));
-        CronDelivery {
-            received_ms,
-            headers: headers
-                .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
-                .collect(),
-        }
-    });
-    lines.collect()
-}
-
-/// Counts deliveries per scheduled time.
-pub fn planned(fired: &[CronDelivery]) -> BTreeMap<u64, usize> {
-    let mut all = BTreeMap::new();
-    fired
-        .iter()
-        .for_each(|one| *all.entry(one.planned()).or_default() += 1);
-    all
-}
-
-pub fn record(test: &str, source: &str) -> PathBuf {
-    let path = build_dir().join(format!("cron-{}-{test}-{source}", std::process::id()));
-    let _ = std::fs::remove_file(&path);
-    path
-}
-
-pub fn component(node: &Daemon) {
-    let document =
-        json!({"command": [testapp().to_string_lossy()], "concurrency": 8, "memory": "16MiB"});
-    node.put("components", "job", &document.to_string());
-}
-
-pub fn schedule(node: &Daemon, name: &str, record: &Path, more: Value) {
-    let mut cron =
-        json!({"schedule": EVERY_SECOND, "path": format!("/record?path={}", record.display())});
-    cron.as_object_mut()
-        .expect("an object")
-        .extend(more.as_object().cloned().unwrap_or_default());
-    node.put(
-        "sources",
-        name,
-        &json!({"component": "job", "cron": cron}).to_string(),
-    );
-}
-
-pub fn runs(node: &Daemon, name: &str) -> Vec<Value> {
-    let response = node.get_json(&format!("/v1/sources/{name}/runs"));
-    response["items"].as_array().cloned().unwrap_or_default()
-}
+use crate::support::sample::testapp;
 
 fn with_status<'a>(runs: &'a [Value], status: &str) -> Vec<&'a Value> {
     runs.iter().filter(|run| run["status"] == status).collect()
@@ -130,9 +51,7 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
         let node = cluster.nodes.remove(index);
         let site = node.site.clone();
         cluster.start_again(index, (node.stop(), site));
-        cluster.until("it is back for all", || {
-            cluster.nodes.iter().all(|node| count(node, "alive") == 3)
-        });
+        cluster.until_all("it is back for all", |node| count(node, "alive") == 3);
         until_fired(&cluster, &often, times(&often) + 4);
     }
     let before = planned(&fired(&often));
@@ -149,9 +68,7 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
     let killed = cluster.kill_9(index);
     until_fired(&cluster, &often, times(&often) + 6);
     cluster.start_again(index, killed);
-    cluster.until("it is back for all", || {
-        cluster.nodes.iter().all(|node| count(node, "alive") == 3)
-    });
+    cluster.until_all("it is back for all", |node| count(node, "alive") == 3);
     until_fired(&cluster, &often, least.max(times(&often) + 4));
     until_fired(&cluster, &once, times(&once) + 4);
 
@@ -180,8 +97,8 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
         .collect();
     let mut errors: Vec<f64> = often
         .iter()
-        .filter(|one| one.header("maelstrom-cause") == "schedule")
-        .map(|one| one.received_ms.abs_diff(one.planned()) as f64)
+        .filter(|delivery| delivery.header("maelstrom-cause") == "schedule")
+        .map(|delivery| delivery.received_ms.abs_diff(delivery.planned()) as f64)
         .collect();
     println!(
         "cron.planned {} cron.fired {} cron.doubled_by_restarts {rolled}",
@@ -207,7 +124,7 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
     assert_eq!(doubled, [], "fired twice; {}", cluster.logs());
     let identities: BTreeSet<&str> = often
         .iter()
-        .map(|one| one.header("idempotency-key"))
+        .map(|delivery| delivery.header("idempotency-key"))
         .collect();
     assert_eq!(identities.len(), times.len());
     let one = often.first().expect("some");
@@ -242,11 +159,8 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     // A manual run requested on one node is started by the partition owner and is visible on all
     // nodes.
     assert_eq!(other.api("POST", "/v1/sources/hand/run", "").0, 200);
-    cluster.until("it ran", || {
-        cluster
-            .nodes
-            .iter()
-            .all(|node| with_status(&runs(node, "hand"), "ok").len() == 1)
+    cluster.until_all("it ran", |node| {
+        with_status(&runs(node, "hand"), "ok").len() == 1
     });
     let ran = runs(node, "hand").remove(0);
     assert_eq!(
@@ -256,7 +170,7 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     assert_eq!(
         fired(&path)
             .iter()
-            .map(|one| one.header("maelstrom-cause").to_owned())
+            .map(|delivery| delivery.header("maelstrom-cause").to_owned())
             .collect::<Vec<_>>(),
         ["manual"]
     );
@@ -264,27 +178,21 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     // A failed run is shown with its reason.
     let failing =
         json!({"component": "job", "cron": {"schedule": "@yearly", "path": "/status/500"}});
-    node.put("sources", "failing", &failing.to_string());
+    node.put("sources", "failing", &failing);
     assert_eq!(node.api("POST", "/v1/sources/failing/run", "").0, 200);
     cluster.until("it failed", || {
         with_status(&runs(node, "failing"), "failed").len() == 1
     });
-    cluster.until("all nodes say so where people look first", || {
-        cluster.nodes.iter().all(|node| {
-            let sources = node.get_json("/v1/sources");
-            let source = sources["items"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .find(|source| source["name"] == "failing");
-            let is_shown = source
-                .is_some_and(|source| source["problem"].to_string().contains("returned HTTP 500"));
-            is_shown
-                && node
-                    .api("GET", "/v1/events", "")
-                    .1
-                    .contains("returned HTTP 500")
-        })
+    cluster.until_all("all nodes say so where people look first", |node| {
+        let sources = node.list("/v1/sources");
+        let source = sources.iter().find(|source| source["name"] == "failing");
+        let is_shown = source
+            .is_some_and(|source| source["problem"].to_string().contains("returned HTTP 500"));
+        is_shown
+            && node
+                .api("GET", "/v1/events", "")
+                .1
+                .contains("returned HTTP 500")
     });
 
     // Runs missed while paused are not caught up.
@@ -292,7 +200,7 @@ fn schedule_can_be_triggered_paused_and_resumed_without_a_burst() {
     cluster.until("it fires", || {
         fired(&path)
             .iter()
-            .any(|one| one.header("maelstrom-cron-source") == "rests")
+            .any(|delivery| delivery.header("maelstrom-cron-source") == "rests")
     });
     assert_eq!(node.api("POST", "/v1/sources/rests/disable", "").0, 200);
     let (status, refusal) = node.api("POST", "/v1/sources/rests/run", "");
@@ -328,16 +236,12 @@ fn a_run_may_exceed_the_request_timeout_of_its_component_and_a_rollout_waits_for
     let node = &cluster.nodes[0];
     let job = |mark: u32| {
         let document = json!({"command": [testapp()], "request_timeout": "1s", "env": {"MARK": mark.to_string()}});
-        node.put("components", "job", &document.to_string());
+        node.put("components", "job", &document);
     };
     job(1);
     for (name, timeout) in [("long", json!("2m")), ("short", json!(null))] {
         let cron = json!({"schedule": "@yearly", "path": "/sleep?ms=3000", "timeout": timeout});
-        node.put(
-            "sources",
-            name,
-            &json!({"component": "job", "cron": cron}).to_string(),
-        );
+        node.put("sources", name, &json!({"component": "job", "cron": cron}));
         assert_eq!(
             node.api("POST", &format!("/v1/sources/{name}/run"), "").0,
             200
@@ -374,12 +278,12 @@ fn a_run_may_exceed_the_request_timeout_of_its_component_and_a_rollout_waits_for
 fn a_run_that_a_stopping_node_cannot_finish_is_started_again_as_after_a_crash() {
     let mut cluster = Cluster::start_with("cron-stop", 1, &["--drain-timeout", "300ms"]);
     let document = json!({"command": [testapp()], "stop": {"grace": "100ms"}});
-    cluster.nodes[0].put("components", "job", &document.to_string());
+    cluster.nodes[0].put("components", "job", &document);
     let cron = json!({"schedule": "@yearly", "path": "/sleep?ms=4000"});
     cluster.nodes[0].put(
         "sources",
         "long",
-        &json!({"component": "job", "cron": cron}).to_string(),
+        &json!({"component": "job", "cron": cron}),
     );
     assert_eq!(
         cluster.nodes[0].api("POST", "/v1/sources/long/run", "").0,
@@ -467,7 +371,7 @@ fn a_schedule_does_not_replace_a_route_of_the_same_name() {
     let node = Daemon::start("process");
     component(&node);
     let route = json!({"component": "job", "http": {"host": "shop.localhost"}});
-    node.put("sources", "shop", &route.to_string());
+    node.put("sources", "shop", &route);
     let schedule = json!({"component": "job", "cron": {"schedule": "@daily"}});
     let (status, text) = node.api("PUT", "/v1/sources/shop", &schedule.to_string());
     assert!(status == 400 && text.contains("is of type http"), "{text}");

@@ -1,19 +1,19 @@
 //! The embedded queue: asynchronous routes and invocations, dead letters, limits and node loss.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use crate::api::access::{call, token};
 use crate::support::cluster::{Cluster, count};
-use crate::support::daemon::{Daemon, try_exchange};
+use crate::support::daemon::{Daemon, http_post, try_send};
 use crate::support::maelctl::expect;
 use crate::support::sample::{testapp, testfunction};
+use crate::support::tokens::{call, token};
 use crate::support::workstation::assert_has;
 
 /// Creates the component `app` with an asynchronous route.
 fn deploy(node: &Daemon, component: &Value, flags: &str) {
-    node.put("components", "app", &component.to_string());
+    node.put("components", "app", &component);
     expect(
         0,
         node,
@@ -23,14 +23,7 @@ fn deploy(node: &Daemon, component: &Value, flags: &str) {
 
 /// The status is 0 if the node is gone.
 fn post(address: SocketAddr, path: &str, headers: &str, body: &str) -> (u16, String) {
-    let request = format!(
-        "POST {path} HTTP/1.1\r\nHost: app.test\r\nConnection: close\r\n{headers}Content-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    TcpStream::connect(address)
-        .ok()
-        .and_then(|stream| try_exchange(stream, &request).ok())
-        .unwrap_or_default()
+    try_send(address, &http_post(path, "app.test", headers, body))
 }
 
 fn id((status, body): (u16, String)) -> String {
@@ -106,7 +99,7 @@ fn a_delayed_event_survives_a_crash_and_is_delivered_only_when_due() {
     let runs = node.dir.join("runs");
     let script = format!("cat >> {}", runs.display());
     let job = json!({"kind": "job", "command": ["sh", "-c", script]});
-    node.put("components", "app", &job.to_string());
+    node.put("components", "app", &job);
     expect(0, &node, "invoke app --at 2090-01-01T00:00:00Z -d never");
     expect(0, &node, "invoke app --in 2s -d soon");
 
@@ -171,7 +164,7 @@ fn a_function_gets_an_http_event_and_its_failure_goes_to_the_dead_letter_compone
     node.put(
         "components",
         "keeper",
-        &json!({"kind": "job", "command": ["sh", "-c", script]}).to_string(),
+        &json!({"kind": "job", "command": ["sh", "-c", script]}),
     );
     deploy(
         &node,
@@ -201,7 +194,7 @@ fn a_full_queue_rejects_only_its_own_events() {
     assert_eq!(post(node.http, "/", "", "").0, 429);
     assert_eq!(node.api("POST", "/v1/invoke/app?async=true", "").0, 429);
     assert_has(&expect(0, &node, "queue ls"), &["app.async is full"]);
-    node.put("components", "other", &component.to_string());
+    node.put("components", "other", &component);
     expect(0, &node, "invoke other --async");
 
     // A new component of the same name may have another owner, so it inherits no events.
@@ -213,7 +206,7 @@ fn a_full_queue_rejects_only_its_own_events() {
 fn removing_a_component_reports_its_dead_letters() {
     let node = Daemon::start("process");
     let failing = json!({"kind": "job", "command": ["false"]});
-    node.put("components", "app", &failing.to_string());
+    node.put("components", "app", &failing);
     id(node.api("POST", "/v1/invoke/app?async=true&retries=0", ""));
 
     node.until("it is a dead letter", || queue(&node)["dlq_messages"] == 1);

@@ -10,13 +10,13 @@ macro_rules! test_both_servers {
             #[tokio::test(flavor = "multi_thread")]
             #[ignore = "requires fauxqs"]
             async fn fauxqs() {
-                super::$name(crate::Kind::Fauxqs).await;
+                super::$name(super::Kind::Fauxqs).await;
             }
 
             #[tokio::test(flavor = "multi_thread")]
             #[ignore = "requires moto"]
             async fn moto() {
-                super::$name(crate::Kind::Moto).await;
+                super::$name(super::Kind::Moto).await;
             }
         }
     };
@@ -37,10 +37,11 @@ use aws_sdk_sqs::types::MessageAttributeValue;
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
+use crate::support::components::merged;
 use crate::support::daemon::Daemon;
-use crate::support::fault;
 use crate::support::queue::{self, Kind, REGION, Server};
 use crate::support::sample::testapp;
+use crate::support::{fault, read_log};
 
 /// A cluster with a component that records what it handles, and an SQS server.
 struct SqsTestbed {
@@ -84,7 +85,7 @@ impl SqsTestbed {
         let doc = json!({
             "command": [testapp()], "concurrency": 20, "max": 6, "env": {"MARK": mark.to_string()},
         });
-        self.node().put("components", "worker", &doc.to_string());
+        self.node().put("components", "worker", &doc);
     }
 
     /// Creates an SQS event source. `more` is merged into its `sqs` section, and `query` is
@@ -96,25 +97,18 @@ impl SqsTestbed {
     fn source_at(&self, address: SocketAddr, name: &str, query: &str, more: Value) {
         let path = format!("/job?log={}&{query}", self.log.display());
         // Keep long polls short, because shutdown waits for the pending receive.
-        let mut section = json!({"path": path, "region": REGION, "endpoint": format!("http://{address}"), "wait": "2s"});
-        section
-            .as_object_mut()
-            .expect("an object")
-            .extend(more.as_object().cloned().unwrap_or_default());
+        let section = json!({"path": path, "region": REGION, "endpoint": format!("http://{address}"), "wait": "2s"});
+        let section = merged(section, &more);
         self.node().put(
             "sources",
             name,
-            &json!({"component": "worker", "sqs": section}).to_string(),
+            &json!({"component": "worker", "sqs": section}),
         );
     }
 
     /// Returns the handler's log lines: `begin COUNT TEXT` and `end COUNT TEXT STATUS`.
     fn notes(&self) -> Vec<String> {
-        std::fs::read_to_string(&self.log)
-            .unwrap_or_default()
-            .lines()
-            .map(str::to_owned)
-            .collect()
+        read_log(&self.log).lines().map(str::to_owned).collect()
     }
 
     async fn send(&self, url: &str, bodies: &[&str]) {

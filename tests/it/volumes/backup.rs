@@ -6,8 +6,8 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::sources::cron;
 use crate::support::cluster::{Cluster, count};
+use crate::support::cron;
 use crate::support::daemon::{Daemon, Ports, binary};
 use crate::support::maelctl::{code_and_text, maelctl_with_input};
 
@@ -20,10 +20,10 @@ fn cluster_restores_from_backup_without_repeating_at_most_once_runs() {
     let node = &cluster.nodes[0];
     cron::component(node);
     let peek = json!({"kind": "job", "command": ["sh", "-c", "echo password=$PASSWORD"]});
-    node.put("components", "peek", &peek.to_string());
+    node.put("components", "peek", &peek);
     // Bind a component to node n1, whose name the restored replacement node may reuse.
     let bound = json!({"kind": "job", "command": ["echo", "there"], "constraints": ["node=n1"]});
-    node.put("components", "bound", &bound.to_string());
+    node.put("components", "bound", &bound);
     let put = [
         "cfg",
         "put",

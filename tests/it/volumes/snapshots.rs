@@ -3,15 +3,14 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Child, Command};
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::count;
+use crate::support::cluster::{Cluster, count};
+use crate::support::components::{container_with, host_programs};
 use crate::support::daemon::{Daemon, TEST_TIMEOUT};
 use crate::support::disk::SmallDisk;
-use crate::support::engine::IMAGE;
 use crate::support::machines::DockerHosts;
 use crate::support::maelctl;
 
@@ -39,32 +38,17 @@ while [ -e "$dir/hold-$2" ]; do touch "$dir/held"; sleep 0.1; done
 kill -0 $PPID && PATH=${PATH#*:} exec restic "$@"
 "#;
 
-/// The mounts with which a container of the sample image can run the host's programs.
-fn host_programs() -> Vec<String> {
-    let paths = [
-        "/usr",
-        "/bin",
-        "/lib",
-        "/lib64",
-        "/etc/passwd",
-        "/etc/group",
-    ]
-    .into_iter();
-    let paths = paths.filter(|path| std::path::Path::new(path).exists());
-    paths.map(|path| format!("{path}:{path}:ro")).collect()
-}
-
-/// A `PATH` for such a container that includes the server programs of Postgres.
+/// A `PATH` for a container with [`host_programs`] that includes the server programs of Postgres.
 fn postgres_path() -> String {
     let versions = std::fs::read_dir("/usr/lib/postgresql").expect("Postgres");
     let newest = versions.flatten().map(|entry| entry.path()).max();
     format!("{}/bin:/usr/bin:/bin", newest.expect("a version").display())
 }
 
-/// Hosts `n0`, `n1`, ... A host keeps its index while others are off.
+/// A cluster on the hosts `n0`, `n1`, ..., with their engines and disks.
 struct Fleet {
     // Fields are dropped in this order.
-    nodes: Vec<Option<Daemon>>,
+    cluster: Cluster,
     disks: Vec<SmallDisk>,
     machines: DockerHosts,
     dir: tempfile::TempDir,
@@ -81,18 +65,31 @@ impl Fleet {
 
     /// Starts only the Docker engines.
     fn powered_off(test: &str, hosts: u8) -> Self {
-        Self {
-            nodes: (0..hosts).map(|_| None).collect(),
+        let mut fleet = Self {
+            cluster: Cluster::empty(),
             disks: Vec::new(),
             machines: DockerHosts::start(test, hosts),
             dir: tempfile::tempdir().expect("a directory"),
+        };
+        let socket = fleet.machines.socket_template();
+        fleet.cluster.runtime = "docker";
+        fleet.cluster.flags = vec![
+            "--docker-host".into(),
+            socket,
+            "--log".into(),
+            "info".into(),
+        ];
+        for (host, site) in fleet.machines.hosts.sites().into_iter().enumerate() {
+            let dir = fleet.data_dir(host);
+            fleet.cluster.add_host(dir, site);
         }
+        fleet
     }
 
     /// Boots the hosts that are off and waits until all nodes see each other.
     fn boot_all(&mut self) {
-        for host in 0..self.nodes.len() {
-            if self.nodes[host].is_none() {
+        for host in 0..self.machines.engines.len() {
+            if self.cluster.on_host(host).is_none() {
                 self.boot(host);
             }
         }
@@ -106,8 +103,6 @@ impl Fleet {
 
     /// Like [`Self::boot`], after `change` has modified the daemon's command.
     fn boot_with(&mut self, host: usize, change: impl FnOnce(&mut Command)) {
-        let socket = self.machines.engines[host].host();
-        let site = self.machines.hosts.site(host);
         let restic = self.restic_file(host, "restic");
         if !restic.exists() {
             std::fs::create_dir(restic.with_file_name("")).expect("a directory");
@@ -117,21 +112,13 @@ impl Fleet {
         }
         let path = std::env::var("PATH").expect("a PATH");
         let path = format!("{}:{path}", restic.parent().expect("a directory").display());
-        let node = Daemon::launch(self.data_dir(host), "docker", site, |command| {
-            command.env("PATH", &path);
-            command.args(["--name", &format!("n{host}"), "--docker-host", &socket]);
-            if let Some(seed) = self.running().next() {
-                command.args(["--join", &seed.peer.to_string(), "--token", &seed.token()]);
-            }
-            change(command);
-        });
-        node.until("the API is up", || node.is_responsive());
-        self.nodes[host] = Some(node);
+        self.cluster
+            .boot(host, |command| change(command.env("PATH", &path)));
     }
 
     /// Sends SIGKILL to the daemon. Its containers keep running.
     fn kill_daemon(&mut self, host: usize) {
-        self.nodes[host].take().map(Daemon::kill_9);
+        self.cluster.take(host).map(Daemon::kill_9);
     }
 
     /// Sends SIGKILL to the daemon and all containers.
@@ -195,13 +182,7 @@ impl Fleet {
 
     /// Starts `maelctl` with whitespace-separated arguments.
     fn spawn(&self, host: usize, line: &str) -> Child {
-        let arguments = Vec::from_iter(line.split_whitespace());
-        maelctl::command(&maelctl::address(self.node(host)), &arguments)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("maelctl")
+        maelctl::spawn(self.node(host), &Vec::from_iter(line.split_whitespace()))
     }
 
     /// Takes a snapshot, and waits until every node knows of all its replicas.
@@ -218,7 +199,8 @@ impl Fleet {
     fn protection(&self, host: usize) -> Value {
         let volumes = self.node(host).get_json("/v1/volumes");
         let volumes = volumes["items"].as_array().into_iter().flatten();
-        let mut found = volumes.filter(|one| one["name"] == "data" && one["stale"] != true);
+        let mut found =
+            volumes.filter(|volume| volume["name"] == "data" && volume["stale"] != true);
         found.next().expect("a volume")["protection"].clone()
     }
 
@@ -233,11 +215,11 @@ impl Fleet {
 
     #[track_caller]
     fn node(&self, host: usize) -> &Daemon {
-        self.nodes[host].as_ref().expect("a running host")
+        self.cluster.on_host(host).expect("a running host")
     }
 
     fn running(&self) -> impl Iterator<Item = &Daemon> {
-        self.nodes.iter().flatten()
+        self.cluster.nodes.iter()
     }
 
     fn data_dir(&self, host: usize) -> PathBuf {
@@ -246,8 +228,7 @@ impl Fleet {
 
     /// The host path of a volume's files.
     fn volume_dir(&self, host: usize, volume: &str) -> PathBuf {
-        let volumes = self.machines.engines[host].volumes();
-        volumes.join(volume).join("_data")
+        self.machines.volume_dir(host, volume)
     }
 
     /// Runs `maelctl` with whitespace-separated arguments. Returns its exit code and output.
@@ -278,17 +259,10 @@ impl Fleet {
 
     /// Like [`Self::deploy`], with these fields added to the definition or replaced in it.
     fn deploy_with(&self, name: &str, overrides: &Value) -> usize {
-        let mut document = json!({
-            "image": IMAGE, "pull": "never", "env": {"BIND": "0.0.0.0"}, "min": 1,
-            "memory": "16MiB", "stop": {"grace": "1s"},
-        });
-        for (field, value) in overrides.as_object().expect("an object") {
-            document[field] = value.clone();
-        }
+        let document = container_with(overrides);
         let node = self.running().next().expect("a running host");
-        node.put("components", name, &document.to_string());
-        let route = json!({"component": name, "http": {"host": name}});
-        node.put("sources", name, &route.to_string());
+        node.put("components", name, &document);
+        node.route(name, name);
         let host = self.await_ready(name);
         // The node binding is written shortly after the first instance becomes ready.
         let path = format!("/v1/components/{name}");
@@ -304,17 +278,17 @@ impl Fleet {
     /// Waits until all running nodes report a ready instance on the same running host. Returns it.
     fn await_ready(&self, component: &str) -> usize {
         let is_ready_on = |host: &usize| {
-            let is_match = |one: &Value| {
-                one["component"] == component
-                    && one["state"] == "ready"
-                    && one["node"] == format!("n{host}")
+            let is_match = |instance: &Value| {
+                instance["component"] == component
+                    && instance["state"] == "ready"
+                    && instance["node"] == format!("n{host}")
             };
-            self.nodes[*host].is_some()
+            self.cluster.on_host(*host).is_some()
                 && (self.running()).all(|node| node.instances().iter().any(is_match))
         };
         let mut host = None;
         self.until(&format!("{component} is ready"), || {
-            host = (0..self.nodes.len()).find(is_ready_on);
+            host = (0..self.machines.engines.len()).find(is_ready_on);
             host.is_some()
         });
         host.expect("a host")
@@ -331,10 +305,8 @@ impl Fleet {
 
     /// The snapshots of a volume as `host` lists them, newest first.
     fn snapshots(&self, host: usize, volume: &str) -> Vec<Value> {
-        let list = self
-            .node(host)
-            .get_json(&format!("/v1/snapshots?volume={volume}"));
-        list["items"].as_array().cloned().unwrap_or_default()
+        let path = format!("/v1/snapshots?volume={volume}");
+        self.node(host).list(&path)
     }
 
     /// Writes the file `/data/row` of the sample component, on the host.
@@ -351,30 +323,11 @@ impl Fleet {
     }
 
     #[track_caller]
-    fn until(&self, what: &str, mut done: impl FnMut() -> bool) {
-        let start = Instant::now();
-        while !done() {
-            let is_late = start.elapsed() > 2 * TEST_TIMEOUT;
-            assert!(!is_late, "timed out: {what}\n{}", self.logs());
-            std::thread::sleep(Duration::from_millis(250));
-        }
+    fn until(&self, what: &str, done: impl FnMut() -> bool) {
+        self.cluster.until_within(2 * TEST_TIMEOUT, what, done);
     }
 
-    /// The last 40 log lines of every running node.
     fn logs(&self) -> String {
-        let tail = |node: &Daemon| {
-            let log = node.log();
-            let lines = Vec::from_iter(log.lines());
-            let tail = lines[lines.len().saturating_sub(40)..].join("\n");
-            format!("--- {}\n{tail}\n", node.dir.display())
-        };
-        self.running().map(tail).collect()
-    }
-}
-
-impl Drop for Fleet {
-    fn drop(&mut self) {
-        // Lets the nodes shut down in parallel.
-        self.running().for_each(Daemon::request_stop);
+        self.cluster.logs()
     }
 }

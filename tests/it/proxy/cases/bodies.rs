@@ -288,15 +288,7 @@ async fn oversized_body_is_413_with_or_without_content_length() {
         &harness.ask(&format!("{head}{chunk}{chunk}0\r\n\r\n")).await,
         "1000 {}",
     );
-    assert!(
-        harness
-            .admission
-            .suspects
-            .lock()
-            .expect("no panic")
-            .is_empty(),
-        "no fault of the instance"
-    );
+    assert!(harness.has_no_suspects(), "no fault of the instance");
     harness.all_released().await;
 }
 

@@ -84,14 +84,7 @@ async fn an_idle_connection_that_the_instance_closed_is_invisible_to_the_client(
         has(&client.read_response().await, "HTTP/1.1 200");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(
-        harness
-            .admission
-            .suspects
-            .lock()
-            .expect("no panic")
-            .is_empty()
-    );
+    assert!(harness.has_no_suspects());
     assert_eq!(harness.served(), 10);
 }
 

@@ -1,6 +1,6 @@
 //! Proxy cases shared by the single-node, two-node and TLS suites.
 //!
-//! `hop.rs` and `https.rs` include this directory by path, which requires a `mod.rs`.
+//! `hop.rs` and `tls.rs` include this directory by path, which requires a `mod.rs`.
 
 mod bodies;
 mod buffers;

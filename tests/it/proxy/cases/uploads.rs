@@ -65,14 +65,7 @@ async fn response_to_an_unread_upload_reaches_the_client() {
             has(&response, "HTTP/1.1 413");
             has(&response, "too big");
         }
-        assert!(
-            harness
-                .admission
-                .suspects
-                .lock()
-                .expect("no panic")
-                .is_empty()
-        );
+        assert!(harness.has_no_suspects());
     }
 }
 
@@ -136,14 +129,7 @@ async fn a_body_that_is_not_valid_is_400_and_no_fault_of_the_instance() {
         .await;
     has(&response, "HTTP/1.1 400");
     has(&response, "\"code\":\"broken_body\"");
-    assert!(
-        harness
-            .admission
-            .suspects
-            .lock()
-            .expect("no panic")
-            .is_empty()
-    );
+    assert!(harness.has_no_suspects());
     let response = harness
         .ask("POST /x HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n")
         .await;
@@ -244,15 +230,7 @@ async fn an_upload_that_is_canceled_over_http2_never_looks_complete() {
             harness.all_released().await;
         }
     }
-    assert!(
-        harness
-            .admission
-            .suspects
-            .lock()
-            .expect("no panic")
-            .is_empty(),
-        "no fault of the instance"
-    );
+    assert!(harness.has_no_suspects(), "no fault of the instance");
 }
 
 #[tokio::test]

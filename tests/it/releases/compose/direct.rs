@@ -3,11 +3,10 @@
 use std::process::Command;
 use std::time::Duration;
 
-use super::laptop;
 use crate::support::daemon::{Daemon, consistently};
 use crate::support::machines::DockerHosts;
 use crate::support::successor::SuccessorProcess;
-use crate::support::workstation::{Workstation, assert_has, outcome};
+use crate::support::workstation::{Workstation, assert_has, laptop, outcome};
 
 const SHOP: &str = "name: shop
 x-app: &app {image: 'sample-web:1', command: httpd -f -p 8080 -h /etc, restart: always}
@@ -37,7 +36,7 @@ fn hosts_of(machines: &DockerHosts, hosts: &[usize], project: &str) -> Vec<(usiz
         let names = docker(machines, host, "ps --format {{.Names}}");
         (host, names.matches(&format!("-{project}-")).count())
     };
-    Vec::from_iter(hosts.iter().copied().map(count).filter(|one| one.1 > 0))
+    Vec::from_iter(hosts.iter().copied().map(count).filter(|host| host.1 > 0))
 }
 
 /// The address that `name` has in `component`, or nothing while that is not running.

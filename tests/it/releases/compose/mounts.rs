@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use super::{SampleProject, laptop};
+use super::SampleProject;
 use crate::support::machines::DockerHosts;
-use crate::support::workstation::assert_has;
+use crate::support::workstation::{assert_has, laptop};
 
 const FILE: &str = "x-app: &app
   image: sample-web:1
@@ -35,7 +35,7 @@ impl SampleProject<'_> {
 
     /// Writes local files, given as `PATH=CONTENT`.
     fn write(&self, files: &str) {
-        for (path, content) in files.split(' ').filter_map(|one| one.split_once('=')) {
+        for (path, content) in files.split(' ').filter_map(|file| file.split_once('=')) {
             self.laptop.write(&format!("m/{path}"), content);
         }
     }

@@ -13,7 +13,7 @@ use super::{Reply, Supervisor, until};
 use crate::support::daemon::kill;
 
 /// The path of the sample function.
-pub(crate) fn sample() -> &'static str {
+fn sample() -> &'static str {
     static PATH: LazyLock<PathBuf> = LazyLock::new(crate::support::sample::testfunction);
     PATH.to_str().expect("a UTF-8 path")
 }

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::support::daemon::{self, Daemon};
 use crate::support::fault::{Fault, Proxy};
 use crate::support::queue::{self, Kind, Server};
+use crate::support::read_log;
 use crate::support::sample::testapp;
 
 /// The shortest visibility timeout that a source accepts, so that lost messages return soon.
@@ -34,7 +35,7 @@ impl FaultTestbed {
         let proxy = Proxy::start(server.address);
         let node = Daemon::start("process");
         let worker = json!({"command": [testapp()], "concurrency": 50});
-        node.put("components", "worker", &worker.to_string());
+        node.put("components", "worker", &worker);
         let log = node.dir.join("handled.log");
         Self {
             node,
@@ -53,7 +54,7 @@ impl FaultTestbed {
         self.node.put(
             "sources",
             "jobs",
-            &json!({"component": "worker", "sqs": section}).to_string(),
+            &json!({"component": "worker", "sqs": section}),
         );
     }
 
@@ -68,10 +69,7 @@ impl FaultTestbed {
     /// The receive counts with which each message was delivered to the component, by message text.
     fn deliveries(&self) -> BTreeMap<String, Vec<u32>> {
         let mut deliveries = BTreeMap::<String, Vec<u32>>::new();
-        for line in std::fs::read_to_string(&self.log)
-            .unwrap_or_default()
-            .lines()
-        {
+        for line in read_log(&self.log).lines() {
             if let Some((count, text)) = line
                 .strip_prefix("begin ")
                 .and_then(|rest| rest.split_once(' '))
@@ -87,7 +85,7 @@ impl FaultTestbed {
 
     /// The messages in the order in which they were delivered to the component.
     fn order(&self) -> Vec<String> {
-        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let log = read_log(&self.log);
         let started_at = log
             .lines()
             .filter_map(|line| line.strip_prefix("begin ")?.split_once(' '));

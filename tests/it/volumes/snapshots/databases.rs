@@ -16,8 +16,8 @@ use procfs::process::all_processes;
 use serde_json::{Value, json};
 
 use super::Fleet;
-use crate::support::background_clients::under_load_at;
 use crate::support::daemon::Daemon;
+use crate::support::load::under_load_at;
 use crate::support::{image, sample};
 
 const DATABASES: [&str; 4] = ["postgres", "mariadb", "sqlite", "redis"];

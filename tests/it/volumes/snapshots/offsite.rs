@@ -129,7 +129,7 @@ async fn a_drill_recovers_an_uploaded_image_and_a_volume_while_production_runs()
         bucket.restic(&args).contains(id.expect("an upload"))
     });
 
-    let production = fleet.nodes[0].take().expect("a running host");
+    let production = fleet.cluster.take(0).expect("a running host");
     let (code, text) = outcome(&mut bucket.restore(&bucket.url, "key", &fleet.data_dir(1)));
     assert!(code == 0 && text.contains("volume restore --all"), "{text}");
     fleet.boot(1);

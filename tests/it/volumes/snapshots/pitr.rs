@@ -1,11 +1,11 @@
 //! Runs `examples/postgres-pitr` with the host's Postgres and pgBackRest in place of its image.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::json;
 
 use super::Fleet;
-use crate::support::daemon::free_port;
+use crate::support::daemon::{KillOnDrop, free_port};
 use crate::support::engine::IMAGE;
 use crate::support::netns::SWITCH;
 use crate::support::s3::{CREDENTIALS, S3Server};
@@ -20,28 +20,16 @@ exec "$@" -h "*"' sh "$@"
 "#;
 
 /// Terminates TLS for the S3 server, because pgBackRest requires it.
-struct TlsProxy(Child);
-
-impl TlsProxy {
-    fn start(laptop: &Workstation, port: u16, server: &S3Server) -> Self {
-        let pem = laptop.path("tls.pem").display().to_string();
-        let line =
-            format!("req -x509 -newkey rsa:2048 -nodes -subj /CN=s3 -keyout {pem} -out {pem}");
-        assert_eq!(outcome(Command::new("openssl").args(line.split(' '))).0, 0);
-        let mut socat = Command::new("socat");
-        socat.arg(format!(
-            "openssl-listen:{port},bind={SWITCH},fork,cert={pem},verify=0"
-        ));
-        socat.arg(format!("tcp:{}", server.address));
-        Self(socat.stderr(Stdio::null()).spawn().expect("socat"))
-    }
-}
-
-impl Drop for TlsProxy {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+fn start_tls_proxy(laptop: &Workstation, port: u16, server: &S3Server) -> KillOnDrop {
+    let pem = laptop.path("tls.pem").display().to_string();
+    let line = format!("req -x509 -newkey rsa:2048 -nodes -subj /CN=s3 -keyout {pem} -out {pem}");
+    assert_eq!(outcome(Command::new("openssl").args(line.split(' '))).0, 0);
+    let mut socat = Command::new("socat");
+    socat.arg(format!(
+        "openssl-listen:{port},bind={SWITCH},fork,cert={pem},verify=0"
+    ));
+    socat.arg(format!("tcp:{}", server.address));
+    KillOnDrop(socat.stderr(Stdio::null()).spawn().expect("socat"))
 }
 
 #[tokio::test]
@@ -53,7 +41,7 @@ async fn postgres_recovers_its_archived_commits_after_its_node_is_lost() {
         Workstation::new(),
         free_port(),
     );
-    let _proxy = TlsProxy::start(&laptop, port, &server);
+    let _proxy = start_tls_proxy(&laptop, port, &server);
     // This creates the bucket.
     let mut restic = Command::new("restic");
     restic.args(["init", "--repo", &server.url("wal")]);

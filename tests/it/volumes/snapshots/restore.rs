@@ -10,6 +10,7 @@ use std::process::Child;
 use serde_json::{Value, json};
 
 use super::Fleet;
+use crate::support::engine::IMAGE;
 
 #[test]
 #[ignore = "requires root, dockerd and restic"]
@@ -108,7 +109,7 @@ fn cp_moves_data_between_volumes(fleet: &Fleet, owner: usize, via: usize) {
 
 fn only_running_containers_block_a_restore(fleet: &Fleet, host: usize) {
     let engine = &fleet.machines.engines[host];
-    let container = json!({"Image": super::IMAGE, "HostConfig": {"Binds": ["copy:/data"]}});
+    let container = json!({"Image": IMAGE, "HostConfig": {"Binds": ["copy:/data"]}});
     engine.call("POST", "/containers/create?name=old", Some(&container));
     engine.call("POST", "/containers/old/start", None);
     fleet.snapshot(host, "copy");
@@ -152,13 +153,11 @@ fn token_reaches_only_its_own_volumes(fleet: &Fleet, host: usize) {
     fleet.ok(host, &format!("--token {own} volume set data --keep 30d"));
     let put = format!(
         "comp put db-root --image {} --pull never --privileged --volume db_copy:/data",
-        super::IMAGE
+        IMAGE
     );
     fleet.fails(host, &put, "token own can change project db-root");
-    let privileged = json!({"image": super::IMAGE, "volumes": ["db_copy:/data", "/etc:/host:ro"]});
-    fleet
-        .node(host)
-        .put("components", "root", &privileged.to_string());
+    let privileged = json!({"image": IMAGE, "volumes": ["db_copy:/data", "/etc:/host:ro"]});
+    fleet.node(host).put("components", "root", &privileged);
     fleet.fails(
         host,
         &format!("--token {own} volume restore db_copy --yes"),

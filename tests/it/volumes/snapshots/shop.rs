@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
-use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use super::Fleet;
-use crate::support::daemon::{binary, try_exchange};
+use crate::support::daemon::{binary, http_post, try_exchange};
+use crate::support::load::{Client, Load};
 use crate::support::netns::SWITCH;
 use crate::support::s3::{CREDENTIALS, S3Server};
 use crate::support::workstation::{Workstation, outcome};
@@ -17,9 +17,7 @@ use crate::support::workstation::{Workstation, outcome};
 /// hide a failure.
 fn order(ingress: SocketAddr) -> Result<String, String> {
     let id = format!("{:016x}", fastrand::u64(..));
-    let request = format!(
-        "POST / HTTP/1.1\r\nHost: shop\r\nContent-Length: 16\r\nConnection: close\r\n\r\n{id}"
-    );
+    let request = http_post("/", "shop", "", &id);
     match TcpStream::connect(ingress).and_then(|stream| try_exchange(stream, &request)) {
         Ok((200, _)) => Ok(id),
         response => Err(format!("{ingress}: {response:?}")),
@@ -29,34 +27,32 @@ fn order(ingress: SocketAddr) -> Result<String, String> {
 /// Reboots a host without draining it, while orders arrive at the others. Returns their IDs.
 fn reboot_under_load(fleet: &mut Fleet, host: usize) -> BTreeSet<String> {
     let ingresses = [1, 2].map(|offset| fleet.node((host + offset) % 3).http);
-    let (stop, stopped) = sync_channel::<()>(0);
-    let customers = std::thread::spawn(move || {
-        let mut results = Vec::new();
-        while stopped.recv_timeout(Duration::from_millis(50)) == Err(RecvTimeoutError::Timeout) {
-            results.extend(ingresses.map(order));
-        }
-        results
-    });
-    fleet.nodes[host].take().expect("a running host").stop();
+    let series = fastrand::u32(..);
+    let id = move |number: u64| format!("{series:08x}{number:08x}");
+    let request = move |number| http_post("/", "shop", "", &id(number));
+    let clients = ingresses.map(|ingress| Client::new(&[ingress], request));
+    let customers = Load::closed_loop(clients, Duration::from_millis(50));
+    fleet.cluster.take(host).expect("a running host").stop();
     fleet.machines.engines[host].stop();
     fleet.await_membership();
     await_web_replicas(fleet);
     fleet.machines.engines[host].begin().expect("an engine");
     fleet.boot_all();
     await_web_replicas(fleet);
-    drop(stop);
-    let results = customers.join().expect("no panic");
-    let failed = Vec::from_iter(results.iter().filter(|result| result.is_err()));
+    let results = customers.end();
+    let failed = Vec::from_iter(results.iter().filter(|result| result.status() != 200));
     assert!(failed.is_empty(), "{failed:#?}\n{}", fleet.logs());
     assert!(!results.is_empty());
-    results.into_iter().flatten().collect()
+    results.iter().map(|result| id(result.id)).collect()
 }
 
 fn await_web_replicas(fleet: &Fleet) {
     fleet.until("three web replicas are ready", || {
         fleet.running().all(|node| {
             let mut ready = node.instances();
-            ready.retain(|one| one["component"] == "shop-web" && one["state"] == "ready");
+            ready.retain(|instance| {
+                instance["component"] == "shop-web" && instance["state"] == "ready"
+            });
             ready.len() >= 3
         })
     });
