@@ -422,6 +422,9 @@ impl ApiContext {
 
     fn unknown_component(&self, name: &ComponentName) -> ApiError {
         let definitions = self.catalog.read();
+        if let Err(unreadable) = definitions.require_readable([name]) {
+            return unreadable.into();
+        }
         let names = || definitions.names().map(ComponentName::as_str);
         let error = ApiError::not_found("component", name.as_str(), names());
         // The name may be a compose service such as `web`, so suggest its component, `PROJECT-web`.

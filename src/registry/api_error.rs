@@ -35,7 +35,7 @@ impl From<EditError> for ApiError {
             }
             EditError::NoRevision { name, .. } => Self::new(ErrorCode::NotFound, text)
                 .hint(format!("`maelctl project show {name}` lists its releases")),
-            EditError::RouteInUse { .. } => conflict,
+            EditError::RouteInUse { .. } | EditError::Unreadable(_) => conflict,
             EditError::InUse { .. } => {
                 conflict.hint("update these components to stop using it first, or use --force")
             }

@@ -247,7 +247,8 @@ impl Catalog {
         all
     }
 
-    /// Visits the current and earlier definitions of all components, holding the read lock.
+    /// Visits the current and earlier definitions of all components, holding the read lock. Those
+    /// of a newer version lack the fields that this one does not know.
     pub(crate) fn for_each_revision(&self, mut visit: impl FnMut(&Definitions, &Component)) {
         let names = Vec::from_iter(self.read().names().cloned());
         for name in names {
@@ -256,10 +257,10 @@ impl Catalog {
             if let Some(current) = definitions.component(&name) {
                 visit(&definitions, &current.value);
             }
-            for revision in definitions.revisions(&name).unwrap_or_default().iter() {
-                let docs = revision.doc.iter();
-                let earlier = docs.filter_map(|doc| Component::parse_stored(&name, doc, &[]).ok());
-                earlier.for_each(|one| visit(&definitions, &one));
+            for doc in definitions.unparsed_documents(&name) {
+                if let Some(component) = Component::parse_lossy(&name, &doc) {
+                    visit(&definitions, &component);
+                }
             }
         }
     }

@@ -110,6 +110,10 @@ pub(crate) enum EditError {
         suggestion: Option<String>,
     },
     #[error(
+        "component {0} uses a feature of a newer version of Maelstrom, so this node cannot read it; upgrade this node"
+    )]
+    Unreadable(ComponentName),
+    #[error(
         "route conflict: event source {other} already has this host, path and method; change or disable one of the event sources"
     )]
     RouteInUse { other: SourceName },

@@ -103,6 +103,10 @@ impl ClusterBlobs {
         let Ok(needed) = self.needed().await else {
             return;
         };
+        // A field that this version does not know may refer to any blob.
+        if self.context.catalog.read().unreadable().next().is_some() {
+            return;
+        }
         let needed = self.here(needed.into_iter().flat_map(|(_, blobs)| blobs).collect());
         let needed = BTreeSet::from_iter(needed.await);
         let swept = self.on_disk(move |store| Ok(store.sweep(&needed, after, Clock::wall())));

@@ -21,6 +21,7 @@ use crate::model::volume_restore::BootGate;
 use crate::node::status::NodeInfo;
 use crate::observe::events::{Subject, TEXT_MAX};
 use crate::observe::health::OutageDetector;
+use crate::registry::edit::EditError;
 
 /// Maximum number of problems in a node's status.
 const PROBLEMS_MAX: usize = 64;
@@ -187,6 +188,7 @@ impl Monitor {
         let (queues, disks) = (self.own_queues(), self.disks());
         let outliers = self.outlier_problems();
         let fencing = self.fencing_problems();
+        let unreadable = Vec::from_iter(self.context.catalog.read().unreadable().cloned());
         let mut local = self.local.lock();
         let mut found = local.find(
             self.context.name.as_str(),
@@ -216,6 +218,13 @@ impl Monitor {
                 }),
         );
         found.extend(outliers);
+        let node = &self.context.name;
+        found.extend(unreadable.into_iter().map(|name| LocalProblem {
+            kind: ProblemKind::Unavailable,
+            subject: name.to_string(),
+            since: Clock::wall(),
+            text: format!("Node {node}: {}.", EditError::Unreadable(name)),
+        }));
         self.context.catalog.endpoint_sets.for_each(|set| {
             found.extend(set.failed_check.lock().as_ref().map(|reason| LocalProblem {
                 kind: ProblemKind::Unhealthy,

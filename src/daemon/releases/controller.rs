@@ -121,6 +121,8 @@ impl Controller for ReleaseController {
             project: Arc::clone(&self.open[key]),
         };
         let context = &self.agent.context;
+        // The release waits for a node that can read it, because this one would roll it back.
+        (context.catalog.read()).require_readable_release(&key.owner, &observed.project)?;
         let me = context.view.me();
         let result = if observed.project.release.driver == me {
             driver.advance(&self.agent, &observed).await

@@ -134,7 +134,7 @@ impl PreviewController {
                 || definitions
                     .users(volume)
                     .iter()
-                    .any(|user| definitions.component(user).is_some())
+                    .any(|user| definitions.versions(user).is_some())
             {
                 return Ok(());
             }

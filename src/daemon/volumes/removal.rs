@@ -33,6 +33,8 @@ pub(crate) fn plan(
     missing_nodes: BTreeSet<NodeId>,
 ) -> Result<Removal, ApiError> {
     let name = &volume.name;
+    let users = context.catalog.read().users(name);
+    context.catalog.read().require_readable(&users)?;
     let existing = |name: &String| {
         let name = name.parse().ok()?;
         context.catalog.read().component(&name).map(|_| name)

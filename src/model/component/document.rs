@@ -78,6 +78,17 @@ impl Component {
         })
     }
 
+    /// Parses the valid fields of a stored definition, which a newer version may have written. The
+    /// result shows what the definition refers to, and must be neither run nor stored.
+    pub fn parse_lossy(name: &ComponentName, doc: &Value) -> Option<Self> {
+        let mut component = None;
+        let _ = reader::read(doc, |top, e| {
+            component = Some(Self::checked(name, &[], top, e));
+            Some(())
+        });
+        component
+    }
+
     fn checked(
         name: &ComponentName,
         image_volumes: &[Volume],

@@ -56,6 +56,7 @@ impl<'a> Change<'a> {
         if kind == Kind::COMPONENT
             && let Ok(name) = name.parse()
         {
+            self.before.require_readable([&name])?;
             let declared = self.before.image_volumes.of(&name);
             let new = doc().map(|doc| Component::parse_stored(&name, &doc, declared));
             let new = new.transpose().map_err(EditError::Invalid)?;
@@ -93,6 +94,9 @@ impl<'a> Change<'a> {
         self.operated.extend(target.external_jobs().cloned());
         self.seeded.extend(target.seeds.keys().cloned());
         let current = self.before.projects.of(owner);
+        let members = current.iter().flat_map(|row| &row.members.components);
+        let affected = members.chain(target.components.keys());
+        self.before.require_readable(affected)?;
         let present = current.iter().flat_map(|one| &one.members.settings);
         let wanted = target.members().settings;
         for name in present.chain(&wanted) {

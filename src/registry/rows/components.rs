@@ -19,6 +19,8 @@ use crate::registry::catalog::Catalog;
 use crate::registry::edit::{EditError, not_found};
 
 mod edits;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use edits::{PutComponent, reclassify_as_worker, record_outcome, remove, undo};
 
@@ -34,8 +36,8 @@ impl Rows for ComponentRows {
     type Name = ComponentName;
     type Value = LazyComponent;
 
-    fn read(name: &ComponentName, register: &Register) -> Option<LazyComponent> {
-        LazyComponent::new(register, name)
+    fn read(_: &ComponentName, register: &Register) -> Option<LazyComponent> {
+        LazyComponent::new(register)
     }
 
     fn set(definitions: &mut Definitions, name: ComponentName, lazy: Option<LazyComponent>) {
@@ -130,15 +132,11 @@ struct SettingSummary {
 }
 
 impl LazyComponent {
-    /// Parses a component row's summary. `None` if the row is deleted or unreadable.
-    fn new(register: &Register, name: &ComponentName) -> Option<Self> {
+    /// Parses a component row's summary. `None` if the row is deleted.
+    fn new(register: &Register) -> Option<Self> {
         let row = register.winner()?;
-        let summary = serde_json::from_slice::<ComponentSummary>(&row.bytes);
-        let summary = summary
-            .map_err(
-                |error| tracing::warn!(%name, %error, "ignoring an unreadable component definition"),
-            )
-            .ok()?;
+        // An unreadable row keeps its name, so that it is not mistaken for a removed component.
+        let summary = serde_json::from_slice::<ComponentSummary>(&row.bytes).unwrap_or_default();
         let publishes_ports = !summary.publish.is_empty();
         let is_kept = publishes_ports || summary.kind == "worker" || summary.instances.global;
         let uses = summary.cfg.iter();
@@ -190,6 +188,33 @@ impl Definitions {
         self.components.0.get(name)?.entry(name, self)
     }
 
+    /// Whether a component exists, but this version cannot parse its definition.
+    pub(crate) fn is_unreadable(&self, name: &ComponentName) -> bool {
+        self.components.0.contains_key(name) && self.component(name).is_none()
+    }
+
+    /// Fails if one of the components is unreadable. Guards actions that would take it for removed.
+    pub(crate) fn require_readable<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a ComponentName>,
+    ) -> Result<(), EditError> {
+        let found = names.into_iter().find(|name| self.is_unreadable(name));
+        found.map_or(Ok(()), |name| Err(EditError::Unreadable(name.clone())))
+    }
+
+    /// The components that have turned out to be unreadable. This parses none.
+    pub(crate) fn unreadable(&self) -> impl Iterator<Item = &ComponentName> {
+        let all = self.components.0.iter();
+        all.filter_map(|(name, lazy)| lazy.entry.get()?.is_none().then_some(name))
+    }
+
+    /// The document of an unreadable component.
+    pub(super) fn unreadable_document(&self, name: &ComponentName) -> Option<serde_json::Value> {
+        let lazy = self.components.0.get(name);
+        let lazy = lazy.filter(|_| self.is_unreadable(name))?;
+        serde_json::from_slice(&lazy.register.winner()?.bytes).ok()
+    }
+
     /// The members of a network, once for each of their aliases.
     pub(crate) fn network_members(
         &self,
@@ -198,8 +223,9 @@ impl Definitions {
         self.components.1.get(network).into_iter().flatten()
     }
 
-    /// Like `component`, but returns an error if it does not exist.
+    /// Like `component`, but returns an error if it is missing or unreadable.
     pub(super) fn require_component(&self, name: &ComponentName) -> Result<&Component, EditError> {
+        self.require_readable([name])?;
         let found = self.component(name).map(|entry| &*entry.value);
         let names = self.names().map(ComponentName::as_str);
         found.ok_or_else(|| not_found("component", name.as_str(), names))

@@ -131,7 +131,8 @@ pub(crate) fn relocate(
     name: String,
 ) -> Edit {
     Edit::new(move |definitions, _| {
-        definitions.require_project(&project)?;
+        let members = &definitions.require_project(&project)?.members;
+        definitions.require_readable(&members.components)?;
         if definitions.project_nodes.node(&project) != from {
             return Ok(EditOutcome::default());
         }

@@ -137,6 +137,22 @@ impl Definitions {
         (self.projects.get(name)).ok_or_else(|| not_found("project", name.as_str(), names))
     }
 
+    /// Fails unless this version can read all components that the latest release may write.
+    pub(crate) fn require_readable_release(
+        &self,
+        owner: &ReleaseOwner,
+        project: &Project,
+    ) -> Result<(), EditError> {
+        for side in [SnapshotKind::Target, SnapshotKind::Before] {
+            let content = self.releases.get(owner, project.release.id, side);
+            for (name, wanted) in content.into_iter().flat_map(|content| &content.components) {
+                self.wanted(name, wanted)
+                    .map_err(|_| EditError::Unreadable(name.clone()))?;
+            }
+        }
+        self.require_readable(&project.members.components)
+    }
+
     /// Returns the target state of the project's last successful release.
     pub(crate) fn current_content(&self, name: &ProjectName) -> Option<&Arc<ProjectSnapshot>> {
         let id = self.projects.get(name)?.current()?.id;
@@ -511,6 +527,9 @@ pub(crate) fn removal(
     project: &Arc<Project>,
 ) -> Vec<Edit> {
     let (mut edits, members) = (Vec::new(), &project.members);
+    if let Err(error) = definitions.require_readable(&members.components) {
+        return vec![Edit::new(move |_, _| Err(error))];
+    }
     if project.release.is_open() {
         // Mark the release as failed first, so that the release controller does not recreate the
         // deleted resources.

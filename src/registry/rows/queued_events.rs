@@ -261,7 +261,7 @@ pub(crate) fn insert(events: Vec<QueuedEvent>) -> Edit {
     Edit::new(move |definitions, _| {
         let events = events
             .iter()
-            .filter(|event| definitions.component(&event.component).is_some());
+            .filter(|event| definitions.versions(&event.component).is_some());
         let writes = events.map(|event| write(event.key, Some(event)));
         Ok(EditOutcome::of(writes.collect::<Result<Vec<_>, _>>()?))
     })

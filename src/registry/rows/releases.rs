@@ -184,7 +184,7 @@ impl ProjectSnapshot {
     /// Iterates over the components' artifacts.
     pub(crate) fn artifacts(&self) -> impl Iterator<Item = Artifact> {
         let all = self.components.iter();
-        let all = all.filter_map(|(name, one)| Component::parse_stored(name, &one.doc, &[]).ok());
+        let all = all.filter_map(|(name, one)| Component::parse_lossy(name, &one.doc));
         all.flat_map(|component| component.artifacts())
     }
 }

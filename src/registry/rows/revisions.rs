@@ -54,6 +54,14 @@ impl Definitions {
             .fold(entry.updated, Wall::max);
         Some(kept.with(self.fingerprint(&entry.value), updated))
     }
+
+    /// Returns the documents in a component's history, and its current one if that is unreadable.
+    pub(crate) fn unparsed_documents(&self, name: &ComponentName) -> Vec<Value> {
+        let siblings = self.revisions.0.get(name).into_iter().flat_map(values);
+        let kept = Revisions::merge(siblings.filter_map(Revisions::parse));
+        let docs = kept.iter().filter_map(|revision| revision.doc.clone());
+        docs.chain(self.unreadable_document(name)).collect()
+    }
 }
 
 /// Returns the revision history with the current revision's document filled in. Without the

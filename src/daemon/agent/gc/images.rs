@@ -110,11 +110,8 @@ fn needed(catalog: &Catalog) -> BTreeSet<String> {
         if let Some(Workload::Image(image)) = component.map(|component| &component.workload) {
             references.push(image.resolved_reference());
         }
-        let revisions = definitions.revisions(&name).unwrap_or_default();
-        let docs = revisions
-            .iter()
-            .filter_map(|revision| revision.doc.as_ref());
-        references.extend(docs.filter_map(|doc| {
+        let docs = definitions.unparsed_documents(&name);
+        references.extend(docs.iter().filter_map(|doc| {
             let pinned = doc.get("pinned").and_then(|name| name.as_str());
             let name = pinned.or_else(|| doc.get("image")?.as_str());
             name.map(str::to_owned)

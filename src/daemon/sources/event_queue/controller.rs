@@ -89,6 +89,8 @@ impl EventQueueController {
                 .nominal_concurrency()
                 .saturating_mul(component.max_instances)
                 .get() as usize,
+            // Failed deliveries would turn the events into dead letters, which expire.
+            None if definitions.is_unreadable(name) => 0,
             None => 1,
         };
         let mut claims = all.remove(name).unwrap_or_default();

@@ -1,0 +1,108 @@
+//! How this version treats components that a newer one wrote.
+
+use serde_json::{Value, json};
+
+use super::{ComponentRows, remove};
+use crate::base::id::{ClusterId, ComponentName, NodeId};
+use crate::base::time::Wall;
+use crate::crdt::{Hlc, Registry, Write, WritePrecondition};
+use crate::deploy::release::{Project, ProjectResources, Release};
+use crate::model::blob::{Artifact, Digest};
+use crate::registry::catalog::Catalog;
+use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::registry::rows::projects::{self, ProjectRows, ReleaseOwner};
+use crate::registry::rows::releases::{ReleaseRows, SnapshotKind};
+use crate::registry::rows::revisions::RevisionRows;
+use crate::registry::rows::{Definitions, Rows as _, json_row};
+use crate::registry::secrets::ClusterKey;
+use crate::transport::token::Secret;
+
+const RELEASE: u64 = 7;
+
+fn name() -> ComponentName {
+    "shop-web".parse().unwrap()
+}
+
+fn owner() -> ReleaseOwner {
+    "shop".parse().unwrap()
+}
+
+/// A definition with uploaded files and an unknown field.
+fn newer(upload: u8) -> Value {
+    json!({"command": ["serve"], "files": Digest([upload; 32]), "brand_new": true})
+}
+
+fn component(doc: &Value) -> Write {
+    ComponentRows::write(&name(), Some(json_row(doc))).unwrap()
+}
+
+fn target(doc: &Value) -> Write {
+    let content = json!({"components": {"shop-web": {"doc": doc}}});
+    let row_name = SnapshotKind::Target.row_name(&owner(), RELEASE);
+    ReleaseRows::write(&row_name, Some(json_row(&content))).unwrap()
+}
+
+fn project() -> Write {
+    let members = ProjectResources {
+        components: [name()].into(),
+        ..ProjectResources::default()
+    };
+    let release = Release::new(None, RELEASE, Wall(1), NodeId(1));
+    let project = Project::begin(None, release, members);
+    ProjectRows::write(&owner(), Some(json_row(&project))).unwrap()
+}
+
+fn stored(writes: Vec<Write>) -> Definitions {
+    let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
+    registry.write(writes, Wall(1)).unwrap();
+    Definitions::of(&registry)
+}
+
+fn is_refused(edit: Edit, definitions: &Definitions) -> bool {
+    let result = edit.authorized(definitions, Wall(2));
+    matches!(result, Err(EditError::Unreadable(_)))
+}
+
+#[test]
+fn uploads_of_unreadable_definitions_revisions_and_releases_stay_referenced() {
+    let revision = json!({"number": 1, "fingerprint": "a", "at": 1, "why": "put", "doc": newer(2)});
+    let history = json_row(&json!({"revisions": [revision]}));
+    let history = RevisionRows::write(&name(), Some(history)).unwrap();
+    let definitions = stored(vec![component(&newer(1)), history, target(&newer(3))]);
+    let key = ClusterKey::new(ClusterId(1), &Secret::from_bytes([1; 32]));
+    let found = Catalog::new(definitions, key).artifacts();
+    let expected = [1, 2, 3].map(|upload| Artifact::Archive(Digest([upload; 32])));
+    assert_eq!(Vec::from_iter(found), expected);
+}
+
+#[test]
+fn an_unreadable_component_is_reported_and_neither_replaced_nor_removed() {
+    let known = json!({"command": ["serve"]});
+    let unknown_type = json!({"command": ["serve"], "instances": {"min": "auto"}});
+    for doc in [newer(1), unknown_type] {
+        let definitions = stored(vec![component(&doc), project()]);
+        for write in [component(&known), target(&known)] {
+            let edit = Edit::new(move |_, _| Ok(EditOutcome::of([write])));
+            assert!(is_refused(edit, &definitions));
+        }
+        let removal = remove(name(), WritePrecondition::Any);
+        assert!(is_refused(removal, &definitions));
+        let (shop, row) = definitions.projects.containing(&name()).unwrap();
+        let edits = projects::removal(&definitions, shop, row);
+        assert!(edits.into_iter().all(|edit| is_refused(edit, &definitions)));
+        assert_eq!(Vec::from_iter(definitions.unreadable().cloned()), [name()]);
+    }
+}
+
+#[test]
+fn a_release_may_advance_only_if_its_target_and_members_are_readable() {
+    let may_advance = |current: &Value, wanted: &Value| {
+        let definitions = stored(vec![component(current), target(wanted), project()]);
+        let row = definitions.projects.of(&owner()).unwrap();
+        definitions.require_readable_release(&owner(), row).is_ok()
+    };
+    let known = json!({"command": ["serve"]});
+    assert!(may_advance(&known, &known));
+    assert!(!may_advance(&known, &newer(1)));
+    assert!(!may_advance(&newer(1), &known));
+}
