@@ -39,7 +39,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/toolchain
-      - run: ./scripts/package
+      - run: ./scripts/package --pgo
       - uses: actions/upload-artifact@v4
         with:
           name: dist-${{ matrix.runner }}
@@ -80,8 +80,9 @@ jobs:
             cargo build --locked --profile dist --target "$target" --no-default-features --features client --bin maelctl
           done
           lipo -create -output maelctl target/*-apple-darwin/dist/maelctl
+          scripts/notices aarch64-apple-darwin x86_64-apple-darwin >THIRD-PARTY-NOTICES
           version="$(./maelctl --version)"
-          tar -czf "maelctl-${version#* }-darwin-universal.tar.gz" maelctl LICENSE
+          tar -czf "maelctl-${version#* }-darwin-universal.tar.gz" maelctl LICENSE THIRD-PARTY-NOTICES
       - uses: actions/upload-artifact@v4
         with:
           name: dist-macos
