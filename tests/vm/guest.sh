@@ -88,6 +88,13 @@ END
 second_boot() {
     eventually prints '^third$' get
     say "rebooted: the service and its data are back"
+
+    prints br-maelstrom iptables -t mangle --list-rules
+    dpkg --purge maelstrom
+    [ -z "$(docker ps --all --quiet)$(docker network ls --quiet --filter type=custom)" ]
+    [ "$(iptables -t mangle --list-rules | grep -c br-maelstrom)" = 0 ]
+    docker volume inspect shop_data >/dev/null
+    say "purged: containers, networks and firewall rules are gone, and the volume is kept"
 }
 
 "$1"
