@@ -440,6 +440,13 @@ pub async fn a_restarted_daemon_adopts_a_frozen_instance(fixture: impl RuntimeFi
 pub async fn output_written_while_no_daemon_ran_is_logged(fixture: impl RuntimeFixture) {
     let mut node = RuntimeHarness::new(fixture).await;
     let (spec, started) = node.start("alone", &[]).await;
+    // Unlike a crash, `down` does not end a read that has begun, which would copy later lines too.
+    eventually("the first lines are logged", || async {
+        let lines = node.logs.last_lines(&spec.id, 100);
+        let has = |start: &str| lines.iter().any(|line| line.starts_with(start));
+        has("testapp listens") && has("testapp warns")
+    })
+    .await;
     node.down();
     get(started.address, "/log?lines=1&text=alone").await;
     node.up().await;
