@@ -29,7 +29,9 @@ fn snapshot_id(output: &str) -> &str {
 fn a_release_takes_a_snapshot_before_it_can_damage_data() {
     let mut fleet = Fleet::start("release", 3);
     let tag = format!("/images/{IMAGE}/tag?repo=next&tag=2");
-    fleet.machines.engines[0].call("POST", &tag, None);
+    for engine in &fleet.machines.engines {
+        engine.call("POST", &tag, None);
+    }
     let path = fleet.dir.path().join("compose.yaml");
     let apply = |file: &Value| {
         std::fs::write(&path, file.to_string()).expect("a file");
@@ -51,7 +53,7 @@ fn a_release_takes_a_snapshot_before_it_can_damage_data() {
     let mut migrating = file.clone();
     migrating["services"]["migrate"] = json!({
         "image": IMAGE, "volumes": ["data:/data"],
-        "environment": {"WITNESS": "/data/row", "FAILS_TO_LOAD": "5000"},
+        "environment": {"WITNESS": "/data/row", "START_DELAY_MS": "5000", "FAILS_TO_LOAD": "0"},
         "x-maelstrom": {"kind": "job", "pull": "never"},
     });
     let plan = fleet.ok(1, &format!("{} --detach", apply(&migrating)));
