@@ -7,8 +7,8 @@ async fn long_idle_upstream_connection_is_not_reused() {
     // Like gunicorn, close the connection just as the next request arrives.
     let instance = scripted(|_, mut client: Client| async move {
         loop {
-            let head = tokio::time::timeout(Duration::from_millis(1_500), client.until("\r\n\r\n"));
-            if head.await.is_err() {
+            let head = tokio::time::timeout(Duration::from_millis(1_500), client.has("\r\n\r\n"));
+            if head.await != Ok(true) {
                 return;
             }
             client.bytes(3).await;
