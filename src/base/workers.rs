@@ -3,27 +3,20 @@
 //! A connection, its upstream connection and their timers share a thread, so a request needs no
 //! cross-thread wakeup. The control plane has a separate runtime, so it never queues behind requests.
 //!
-//! A task starts on the worker with the fewest tasks. That says nothing about its later load, so a
-//! busy task migrates if another worker is clearly less busy, and its [`WorkerStream`]s follow it.
+//! A task starts on the worker with the fewest tasks, and stays there.
 
-mod balance;
 mod stream;
 
 use std::cell::Cell;
-use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle};
 
-use crate::base::clock::Clock;
 use crate::base::telemetry;
-use balance::{Balancer, Load, POLLS_PER_SAMPLE};
 pub use stream::WorkerStream;
 
 /// tokio makes a system call whenever a new timer is the earliest one. A periodic timer that is
@@ -73,8 +66,8 @@ pub fn runtime() -> Handle {
     }
 }
 
-/// Spawns a long-lived task on a worker, or on the current runtime before [`start`]. The task's waker
-/// changes when it migrates. Tasks that it starts with [`telemetry::spawn`] stay where they began.
+/// Spawns a long-lived task on a worker, or on the current runtime before [`start`]. Tasks that it
+/// starts with [`telemetry::spawn`] run on the same worker.
 pub fn spawn(name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
     let future = Box::pin(future);
     match WORKERS.get() {
@@ -87,8 +80,6 @@ type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 struct Workers {
     threads: Vec<Worker>,
-    balancer: Mutex<Balancer>,
-    clock: Clock,
 }
 
 struct Worker {
@@ -127,40 +118,22 @@ impl Worker {
 
 impl Workers {
     fn start(count: usize) -> io::Result<Self> {
-        let count = count.max(1);
+        let threads = (0..count.max(1)).map(Worker::start);
         Ok(Self {
-            threads: (0..count).map(Worker::start).collect::<io::Result<_>>()?,
-            balancer: Mutex::new(Balancer::new(count)),
-            clock: Clock::new(),
+            threads: threads.collect::<io::Result<_>>()?,
         })
     }
 
     fn spawn(&'static self, name: &'static str, task: Task) {
         let tasks = |index: &usize| self.threads[*index].tasks.load(Ordering::Relaxed);
         let index = (0..self.threads.len()).min_by_key(tasks).unwrap_or(0);
-        self.spawn_on(index, name, task, Load::default());
-    }
-
-    fn spawn_on(&'static self, index: usize, name: &'static str, mut task: Task, mut load: Load) {
         let worker = &self.threads[index];
         worker.tasks.fetch_add(1, Ordering::Relaxed);
         let count = TaskCount(&worker.tasks);
         let _runtime = worker.runtime.enter();
         telemetry::spawn(name, async move {
-            let (_count, mut polls) = (count, 0);
-            let destination = poll_fn(|cx| {
-                polls = (polls + 1) % POLLS_PER_SAMPLE;
-                if polls == 0 {
-                    let mut balancer = self.balancer.lock();
-                    if let Some(other) = balancer.sample(self.clock.mono(), index, &mut load) {
-                        return Poll::Ready(Some(other));
-                    }
-                }
-                task.as_mut().poll(cx).map(|()| None)
-            });
-            if let Some(other) = destination.await {
-                self.spawn_on(other, name, task, load);
-            }
+            let _count = count;
+            task.await;
         });
     }
 }
@@ -169,7 +142,6 @@ impl Workers {
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
-    use tokio::sync::oneshot;
 
     use super::*;
 
@@ -187,9 +159,6 @@ mod tests {
         let mut server = WorkerStream::new(listener.accept().await.expect("a client").0);
         let task = async move {
             while server.read_u8().await.is_ok() {
-                for _ in 0..POLLS_PER_SAMPLE {
-                    tokio::task::yield_now().await;
-                }
                 let worker = current().expect("a worker") as u8;
                 server.write_u8(worker).await.expect("a write");
             }
@@ -214,33 +183,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_busy_connection_migrates_with_its_socket() {
-        let workers = workers();
-        let ((mut one, first), (mut other, second)) = (connection().await, connection().await);
-        for task in [first, second] {
-            workers.spawn_on(0, "test", task, Load::default());
-        }
-        let test = async {
-            let migrated = loop {
-                if worker_of(&mut one).await == 1 {
-                    break &mut one;
-                }
-                if worker_of(&mut other).await == 1 {
-                    break &mut other;
-                }
-            };
-            worker_of(migrated).await;
-            // A blocked thread reports no readiness for the sockets that remain registered with it.
-            let ((_unblock, blocked), (started, has_started)) =
-                (std::sync::mpsc::sync_channel::<()>(0), oneshot::channel());
-            let block = async move {
-                started.send(()).expect("a receiver");
-                blocked.recv().ok();
-            };
-            workers.spawn_on(0, "test", Box::pin(block), Load::default());
-            has_started.await.expect("a sender");
-            assert_eq!(worker_of(migrated).await, 1);
-        };
-        tokio::time::timeout(DEADLINE, test).await.expect("in time");
+    async fn a_socket_registers_with_the_worker_that_reads_from_it() {
+        let (mut client, task) = connection().await;
+        workers().spawn("test", task);
+        worker_of(&mut client).await;
+        // While this thread blocks, the runtime that accepted the socket reports no readiness.
+        let mut client = client.into_std().expect("a socket");
+        client.set_nonblocking(false).expect("a blocking socket");
+        client.set_read_timeout(Some(DEADLINE)).expect("a timeout");
+        io::Write::write_all(&mut client, &[0]).expect("a write");
+        io::Read::read_exact(&mut client, &mut [0]).expect("a response");
     }
 }

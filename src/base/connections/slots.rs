@@ -52,7 +52,7 @@ impl ConnectionActivity {
 
     /// Runs `work`, returning `None` if the connection is evicted first.
     pub async fn unless_closed<F: Future>(&self, mut work: Pin<&mut F>) -> Option<F::Output> {
-        // The waker changes only when the task migrates to another worker.
+        // Registering takes atomic writes, and the waker of a task does not change.
         let mut registered = Waker::noop().clone();
         std::future::poll_fn(|cx| {
             if !registered.will_wake(cx.waker()) {

@@ -1,4 +1,4 @@
-//! A socket that follows its task from worker to worker.
+//! A socket that another thread has accepted, or has returned to a pool.
 
 use std::io;
 use std::pin::Pin;
