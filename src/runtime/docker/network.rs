@@ -3,8 +3,8 @@
 //!
 //! Shared by all nodes and clusters on an engine, and never removed.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bollard::models::NetworkCreateRequest;
@@ -39,6 +39,8 @@ const POLL_POLICY: (u32, Backoff) = (
 pub(super) struct PrivateNetwork {
     /// Serializes the creation and removal of networks.
     pub(super) creation_lock: Mutex<()>,
+    /// Cloned by each container that is starting on a project network.
+    pub(super) starts: Arc<()>,
     /// The range for the subnets of project networks, if it is configured.
     pub(super) pool: OnceLock<Ipv4Net>,
     /// Whether the shared network had IPv6 when it was last inspected.

@@ -86,10 +86,13 @@ impl ProjectNetworks {
     }
 
     /// Removes this cluster's networks that are not needed. Returns whether all of those are gone:
-    /// Docker keeps a network while a container runs on it.
+    /// a network is kept while a container runs on it, or may be about to.
     pub async fn retain(&self, is_needed: impl Fn(&NetworkOwner) -> bool) -> bool {
         let shared = &self.0;
         let _guard = shared.network.creation_lock.lock().await;
+        if Arc::strong_count(&shared.network.starts) > 1 {
+            return false;
+        }
         let Ok(all) = list(shared).await else {
             return false;
         };
@@ -116,6 +119,8 @@ pub(super) struct Endpoints {
     settings: Vec<(String, EndpointSettings)>,
     /// The first address of each subnet, by network name.
     pub(super) subnets: BTreeMap<String, Ipv4Addr>,
+    /// Keeps the networks until the container runs. Docker protects them from then on.
+    start: Option<Arc<()>>,
 }
 
 impl Endpoints {
@@ -129,6 +134,7 @@ impl Endpoints {
         let (component, mut endpoints) = (&*spec.component, Self::default());
         let names = component.project_networks();
         for owner in NetworkOwner::all_of(component, shared.owner.node) {
+            endpoints.start = Some(Arc::clone(&shared.network.starts));
             let (id, subnet) = ensure(shared, &owner).await?;
             let mut settings = EndpointSettings::default();
             // A temporary container runs next to the instance that has the address and the names.
@@ -158,16 +164,16 @@ impl Endpoints {
 
     /// Connects a created container to its other networks. Before Docker 25, a create request can
     /// name only one.
-    pub(super) async fn connect(self, shared: &Shared, container: &str) -> Result<(), CallError> {
-        for (id, settings) in self.settings.into_iter().skip(1) {
+    pub(super) async fn connect(&self, shared: &Shared, container: &str) -> Result<(), CallError> {
+        for (id, settings) in self.settings.iter().skip(1) {
             let request = NetworkConnectRequest {
                 container: container.to_owned(),
-                endpoint_config: Some(settings),
+                endpoint_config: Some(settings.clone()),
             };
             let call = shared
                 .client
                 .call("connect network", LONG_TIMEOUT, async |docker| {
-                    docker.connect_network(&id, request).await
+                    docker.connect_network(id, request).await
                 });
             call.await?;
         }
