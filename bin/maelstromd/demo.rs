@@ -338,7 +338,7 @@ Inspect it. When idle, it freezes after {IDLE_FREEZE_AFTER} and stops after {IDL
 
 A schedule ({SCHEDULE}) also starts it, and so does a delayed request:
 
-  {ctl} cron history every-two-minutes
+  {ctl} es show every-two-minutes
   {ctl} invoke hello --in 20s
   {ctl} events -f
 

@@ -106,8 +106,8 @@ pub(crate) struct DeployArgs {
     no_snapshot: bool,
     /// Grant permissions that the Compose file requests: local-paths, build, host-paths (includes
     /// host-process), host-process, host-access, privileged, network, capabilities, devices,
-    /// security-options, ulimits, sysctls, logging, database-ports, or all. Adds to those in
-    /// `MAEL_ALLOW`. `--yes` grants none
+    /// security-options, ulimits, sysctls, logging, host-namespaces, priority, runtime,
+    /// volume-drivers, database-ports, or all. Adds to those in `MAEL_ALLOW`. `--yes` grants none
     #[arg(long, value_name = "KIND[=VALUE]", value_delimiter = ',')]
     allow: Vec<AllowRule>,
     #[command(flatten)]
