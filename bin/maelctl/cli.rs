@@ -9,7 +9,7 @@ use clap::{Args, FromArgMatches as _, Parser, ValueEnum};
 use maelstrom::admin::api::VersionPrecondition;
 use maelstrom::admin::client::Target;
 use maelstrom::base::id::{NameError, check_name};
-use maelstrom::model::ValueError;
+pub(crate) use maelstrom::model::units::parse_duration as duration;
 
 use crate::commands::Command;
 use crate::config::ClientConfig;
@@ -194,11 +194,6 @@ fn without_global_options(mut error: clap::Error) -> clap::Error {
 /// Value parser that validates a resource name on the client side.
 pub(crate) fn name(text: &str) -> Result<String, NameError> {
     check_name(text).map(|()| text.to_owned())
-}
-
-/// Parses a duration such as `90s`.
-pub(crate) fn duration(text: &str) -> Result<std::time::Duration, ValueError> {
-    maelstrom::model::units::parse_duration(text)
 }
 
 /// Splits `NAME=VALUE`.

@@ -101,12 +101,8 @@ impl Contexts {
         let Some(path) = file() else {
             return Ok(Self::default());
         };
-        let failed = |error: String| {
-            Failure::new(
-                Exit::Failure,
-                format!("cannot read {}: {error}", path.display()),
-            )
-        };
+        let failed =
+            |error: String| Failure::other(format!("cannot read {}: {error}", path.display()));
         match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| failed(error.to_string())),
             // Treat a file in an inaccessible directory as missing: after `su` or `sudo -E`, HOME
@@ -123,22 +119,14 @@ impl Contexts {
 
     pub(crate) fn write(&self) -> Result<(), Failure> {
         let path = file().ok_or_else(|| {
-            Failure::new(
-                Exit::Failure,
-                "cannot save the context: the HOME environment variable is not set",
-            )
+            Failure::other("cannot save the context: the HOME environment variable is not set")
         })?;
         let written = path.parent().map_or(Ok(()), |dir| {
             std::fs::create_dir_all(dir)?;
             let text = format!("{:#}\n", serde_json::json!(self));
             atomic_file::write(&path, text.as_bytes(), Durability::Synced)
         });
-        written.map_err(|error| {
-            Failure::new(
-                Exit::Failure,
-                format!("cannot write {}: {error}", path.display()),
-            )
-        })
+        written.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
     }
 
     /// The nodes of the named context, or of the current one by default.
@@ -153,7 +141,7 @@ impl Contexts {
                 return Err(missing.hint("list the contexts with `maelctl context ls`"));
             }
         };
-        let invalid = |error| Failure::new(Exit::Failure, format!("context {name}: {error}"));
+        let invalid = |error| Failure::other(format!("context {name}: {error}"));
         texts
             .into_iter()
             .map(|text| text.parse().map_err(invalid))

@@ -86,10 +86,7 @@ impl Context {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
                 Err(Failure::silent(Exit::Ok))
             }
-            Err(error) => Err(Failure::new(
-                Exit::Failure,
-                format!("cannot write to stdout: {error}"),
-            )),
+            Err(error) => Err(Failure::other(format!("cannot write to stdout: {error}"))),
         }
     }
 
@@ -117,12 +114,8 @@ impl Context {
 
     /// Prompts for confirmation. Returns true for `y` or `yes`.
     pub(crate) fn confirm(&self, prompt: &str) -> Result<bool, Failure> {
-        let failed = |error: io::Error| {
-            Failure::new(
-                Exit::Failure,
-                format!("cannot prompt for confirmation: {error}"),
-            )
-        };
+        let failed =
+            |error: io::Error| Failure::other(format!("cannot prompt for confirmation: {error}"));
         let mut response = String::new();
         io::stderr().write_all(prompt.as_bytes()).map_err(failed)?;
         io::stdin().read_line(&mut response).map_err(failed)?;
@@ -146,7 +139,7 @@ impl Context {
         if self.confirm(&format!("{prompt} [y/N] "))? {
             Ok(())
         } else {
-            Err(Failure::new(Exit::Failure, "nothing was changed"))
+            Err(Failure::other("nothing was changed"))
         }
     }
 
@@ -297,8 +290,5 @@ impl Context {
 }
 
 fn unprintable(error: impl Display) -> Failure {
-    Failure::new(
-        Exit::Failure,
-        format!("cannot format the response: {error}"),
-    )
+    Failure::other(format!("cannot format the response: {error}"))
 }

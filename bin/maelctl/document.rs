@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::cli::Precondition;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::input;
 
 /// Extracts the merge key of a list element.
@@ -83,7 +83,7 @@ impl Document {
     pub(crate) fn read(path: &str) -> Result<Self, Failure> {
         let shown = if path == "-" { "stdin" } else { path };
         let text = String::from_utf8(input::read(path, BODY_MAX)?)
-            .map_err(|_| Failure::new(Exit::Failure, format!("{shown} is not valid UTF-8")))?;
+            .map_err(|_| Failure::other(format!("{shown} is not valid UTF-8")))?;
         Self::parse(shown, &text)
     }
 
@@ -98,13 +98,12 @@ impl Document {
             _ => text.trim_start().starts_with('{'),
         };
         let syntax_error = |line: u64, column: u64, message: &str| {
-            Failure::new(Exit::Failure, format!("{name}:{line}:{column}: {message}"))
+            Failure::other(format!("{name}:{line}:{column}: {message}"))
         };
         let value: Value = if json {
             serde_json::from_str(text).map_err(|error| {
-                let message = error.to_string();
-                let message = message.split(" at line ").next().unwrap_or_default();
-                syntax_error(error.line() as u64, error.column() as u64, message)
+                let message = first_line(&error.to_string());
+                syntax_error(error.line() as u64, error.column() as u64, &message)
             })?
         } else {
             serde_saphyr::from_str(text).map_err(|error| {

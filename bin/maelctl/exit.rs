@@ -110,6 +110,11 @@ impl Failure {
         }
     }
 
+    /// Creates an error that has no exit code of its own.
+    pub(crate) fn other(message: impl Into<String>) -> Self {
+        Self::new(Exit::Failure, message)
+    }
+
     /// Creates a usage error.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
@@ -212,7 +217,7 @@ impl From<ClientError> for Failure {
                 Self::new(Exit::Timeout, error.to_string())
                     .hint("the change may have been applied; check the current state before you retry")
             }
-            error @ ClientError::Protocol { .. } => Self::new(Exit::Failure, error.to_string())
+            error @ ClientError::Protocol { .. } => Self::other(error.to_string())
                 .hint("check that --node is the address of the admin API (port 8374 by default), not of the \
                     HTTP ingress"),
             ClientError::Api(api_error) => api_error.into(),

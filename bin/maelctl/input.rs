@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 
 /// Reads the input, failing if it exceeds `max` bytes.
 pub(crate) fn read(path: &str, max: usize) -> Result<Vec<u8>, Failure> {
-    let failed = |message| Failure::new(Exit::Failure, message);
     let name = if path == "-" { "stdin" } else { path };
     let input: io::Result<Box<dyn Read>> = match path {
         "-" => Ok(Box::new(io::stdin())),
@@ -17,9 +16,9 @@ pub(crate) fn read(path: &str, max: usize) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     input
         .and_then(|input| input.take(max as u64 + 1).read_to_end(&mut bytes))
-        .map_err(|error| failed(format!("cannot read {name}: {error}")))?;
+        .map_err(|error| Failure::other(format!("cannot read {name}: {error}")))?;
     if bytes.len() > max {
-        return Err(failed(format!(
+        return Err(Failure::other(format!(
             "{name} exceeds the size limit of {max} bytes"
         )));
     }

@@ -9,7 +9,7 @@ use maelstrom::admin::ErrorCode;
 use maelstrom::admin::client::ClientError;
 
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 
 /// Grace period for the in-flight response of a job that just exited.
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
@@ -64,7 +64,7 @@ pub(crate) async fn detach_on_interrupt<T>(
 }
 
 fn interrupted(text: &str) -> Failure {
-    Failure::new(Exit::Failure, format!("interrupted: {text}")).with_code(Failure::INTERRUPTED)
+    Failure::other(format!("interrupted: {text}")).with_code(Failure::INTERRUPTED)
 }
 
 async fn wait_for_ctrl_c() {

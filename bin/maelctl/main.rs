@@ -55,11 +55,8 @@ fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            return exit::Failure::new(
-                Exit::Failure,
-                format!("cannot initialize the async runtime: {error}"),
-            )
-            .report(format);
+            let problem = format!("cannot initialize the async runtime: {error}");
+            return exit::Failure::other(problem).report(format);
         }
     };
     let done = runtime.block_on(async {

@@ -3,7 +3,6 @@
 use std::fmt::{self, Display};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use maelstrom::admin::api::ByteUsage;
 use maelstrom::model::terminal::sanitized;
 pub(crate) use maelstrom::model::units::round_bytes as bytes;
 
@@ -95,16 +94,6 @@ impl<T> Display for Table<'_, T> {
         let lines: Vec<&str> = self.lines.iter().map(|line| line.trim_end()).collect();
         f.write_str(&lines.join("\n"))
     }
-}
-
-/// Formats a node's disk usage, followed by that of Docker's disk if it is separate.
-pub(crate) fn disks(
-    data: Option<ByteUsage>,
-    docker: Option<ByteUsage>,
-    usage: impl Fn(ByteUsage) -> String,
-) -> String {
-    let docker = docker.map(|disk| format!("docker:{}", usage(disk)));
-    Vec::from_iter(data.map(usage).into_iter().chain(docker)).join(",")
 }
 
 /// A progress bar for a transfer of `total` bytes, if known. It is hidden unless stderr is a terminal, and

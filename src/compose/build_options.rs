@@ -20,8 +20,7 @@ impl Service<'_> {
         spec: &mut BuildSpec,
     ) -> bool {
         let mut add = |flag: &str, value: &str| spec.arguments.push(format!("--{flag}={value}"));
-        let pairs = |key| build.get(key).map(Node::pairs).unwrap_or_default();
-        for (host, addresses) in pairs("extra_hosts") {
+        for (host, addresses) in build.pairs_at("extra_hosts") {
             if addresses.items().is_empty() {
                 add("add-host", &host);
             }
@@ -31,9 +30,8 @@ impl Service<'_> {
                 }
             }
         }
-        for (name, limit) in pairs("ulimits") {
-            let [soft, hard] = ["soft", "hard"]
-                .map(|key| limit.get(key).unwrap_or(&limit).text().unwrap_or_default());
+        for (name, limit) in build.pairs_at("ulimits") {
+            let [soft, hard] = ["soft", "hard"].map(|key| limit.key_or_text(key));
             add("ulimit", &format!("{name}={soft}:{hard}"));
         }
         let mut is_allowed = true;
@@ -42,7 +40,7 @@ impl Service<'_> {
             is_allowed &= self.request(PermissionKind::Build, format!("entitlement:{name}"));
             add("allow", name);
         }
-        for (id, key) in pairs("ssh") {
+        for (id, key) in build.pairs_at("ssh") {
             let path = key
                 .text()
                 .filter(|path| !path.is_empty())
@@ -54,7 +52,7 @@ impl Service<'_> {
             is_allowed &= self.request(PermissionKind::Build, format!("ssh:{value}"));
             add("ssh", &value);
         }
-        for (name, node) in pairs("additional_contexts") {
+        for (name, node) in build.pairs_at("additional_contexts") {
             let mut context = node.text().unwrap_or_default().to_owned();
             if name.contains('=') {
                 self.diagnostics
@@ -85,11 +83,7 @@ impl Service<'_> {
         files: &ComposeFiles,
         spec: &mut BuildSpec,
     ) -> bool {
-        let name = item
-            .get("source")
-            .unwrap_or(item)
-            .text()
-            .unwrap_or_default();
+        let name = item.key_or_text("source");
         let declared = |key| top.get("secrets")?.child(name)?.get(key);
         let source = if let Some(file) = declared("file").and_then(Node::text) {
             let path = files.local_path(file);

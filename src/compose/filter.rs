@@ -32,7 +32,7 @@ impl Filter {
     pub(super) fn new(files: &ComposeFiles, top: &Node, services: &[Service<'_>]) -> Self {
         let env_files = services.iter().flat_map(|one| one.node.list("env_file"));
         let env_files = env_files.filter_map(|one| one.get("path").unwrap_or(one).text());
-        let secrets = top.get("secrets").map(Node::entries).unwrap_or_default();
+        let secrets = top.entries_at("secrets");
         let secrets = secrets.iter().filter_map(|(_, one)| one.get_text("file"));
         let named = env_files.chain(secrets).chain([".env"]);
         let named = named.filter_map(|path| files.local_path(path).canonicalize().ok());

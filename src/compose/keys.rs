@@ -4,7 +4,7 @@
 
 use super::diagnostics::Diagnostics;
 use super::yaml::{Node, Value};
-use crate::model::suggest::nearest;
+use crate::model::suggest::{did_you_mean, nearest};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeySupport {
@@ -135,9 +135,7 @@ pub(super) fn check(
             None => {
                 let siblings = all().filter_map(|(key, _)| key.strip_prefix(prefix));
                 let near = nearest(name, siblings.filter(|key| !key.contains('.')));
-                let near = near
-                    .map(|near| format!("; did you mean {near}?"))
-                    .unwrap_or_default();
+                let near = did_you_mean(';', near);
                 diagnostics.error(
                     value,
                     format!("{display_name} is not a valid Compose key{near}"),

@@ -155,11 +155,7 @@ impl Loader<'_> {
                     };
                     from = Some(self.read(file, &Rc::new(scope))?);
                 }
-                let name = extends
-                    .get("service")
-                    .unwrap_or(&extends)
-                    .text()
-                    .unwrap_or_default();
+                let name = extends.key_or_text("service");
                 let base = from
                     .as_ref()
                     .unwrap_or(&original)

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::Read as _;
 use std::path::{Component as Part, Path, PathBuf};
 
 use serde_json::json;
@@ -40,11 +41,15 @@ fn is_mode(word: &str) -> bool {
     MOUNT_OPTIONS.split(' ').any(|mode| mode == word)
 }
 
+/// The options of a mount in the short syntax.
+pub(super) fn short_options(mount: &Node) -> impl Iterator<Item = &str> {
+    let options = mount.text().and_then(|text| text.split(':').nth(2));
+    options.unwrap_or_default().split(',')
+}
+
 impl<'a> Mount<'a> {
     fn is_nocopy(&self) -> bool {
-        let modes = self.node.text().and_then(|text| text.split(':').nth(2));
-        self.node.is_on("volume.nocopy")
-            || modes.is_some_and(|modes| modes.split(',').any(|one| one == NOCOPY))
+        self.node.is_on("volume.nocopy") || short_options(self.node).any(|one| one == NOCOPY)
     }
 
     /// Parses a mount in short or long syntax. Returns `None` for a tmpfs or an invalid mount.
@@ -246,7 +251,7 @@ fn local_volume_name(path: &Path, mount: &Mount<'_>, files: &ComposeFiles, top: 
         Err(_) => plain(&relative.to_string_lossy()),
     };
     let name = format!("{}_{key}", files.name);
-    let declared = top.get("volumes").map(Node::entries).unwrap_or_default();
+    let declared = top.entries_at("volumes");
     if declared
         .iter()
         .any(|(key, volume)| volume_name(&files.name, key, volume) == name)
@@ -326,12 +331,8 @@ impl MountTranslator<'_> {
             }
         }
         for (owner, mount) in mounts {
-            let modes = mount.node.text().and_then(|text| text.split(':').nth(2));
-            if let Some(unknown) = modes
-                .unwrap_or_default()
-                .split(',')
-                .find(|one| !one.is_empty() && !is_mode(one))
-            {
+            let unknown = short_options(mount.node).find(|one| !one.is_empty() && !is_mode(one));
+            if let Some(unknown) = unknown {
                 let access = if mount.read_only {
                     "read-only"
                 } else {
@@ -556,11 +557,7 @@ impl MountTranslator<'_> {
 
     /// Translates one item of `secrets` or `configs`.
     fn file(&mut self, service: &mut Service<'_>, item: &Node, kind: &str) {
-        let source = item
-            .get("source")
-            .unwrap_or(item)
-            .text()
-            .unwrap_or_default();
+        let source = item.key_or_text("source");
         let Some(declared) = self.top.get(kind).and_then(|all| all.child(source)) else {
             return service.diagnostics.error(
                 item,
@@ -655,10 +652,7 @@ impl MountTranslator<'_> {
 /// Reads up to one byte past the secret size limit, so the caller can detect oversized files.
 fn read_secret(path: &Path) -> std::io::Result<Vec<u8>> {
     let (mut bytes, file) = (Vec::new(), fs::File::open(path)?);
-    std::io::Read::read_to_end(
-        &mut std::io::Read::take(file, VALUE_MAX as u64 + 1),
-        &mut bytes,
-    )?;
+    file.take(VALUE_MAX as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value as Json, json};
 
+use super::mounts::short_options;
 use super::service::{Service, bytes, is_secret};
 use super::yaml::Node;
 use crate::model::component::{BIND_FLAGS, CREATE, ENGINE_SOCKET_PATHS, PID_MAX};
@@ -186,11 +187,7 @@ impl Service<'_> {
             .iter()
             .any(|path| source.starts_with(path));
         let creates = mount.text().is_some() || mount.is_on("bind.create_host_path");
-        let short = mount.text().and_then(|text| text.split(':').nth(2));
-        let short = short
-            .unwrap_or_default()
-            .split(',')
-            .filter(|flag| BIND_FLAGS.contains(flag));
+        let short = short_options(mount).filter(|flag| BIND_FLAGS.contains(flag));
         let long = ["bind.propagation", "bind.selinux"]
             .into_iter()
             .filter_map(|key| mount.get_text(key));

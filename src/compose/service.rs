@@ -76,8 +76,6 @@ pub(super) struct Service<'a> {
     /// The definition being built. `origins` maps each field to its source key.
     pub(super) doc: Json,
     pub(super) origins: BTreeMap<String, Node>,
-    /// All environment variables, including secrets.
-    pub(super) environment: BTreeMap<String, String>,
     /// Secret values by name. `None` keeps the value stored in the cluster.
     pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
     /// The route that the project's host name gives the service, as a source of `x-maelstrom`.
@@ -177,8 +175,7 @@ impl Service<'_> {
     fn read_lists(&mut self, node: &Node) {
         if let Some(all) = node.get("ulimits") {
             let limit = |(name, one): &(String, Node)| {
-                let [soft, hard] = ["soft", "hard"]
-                    .map(|key| one.get(key).unwrap_or(one).text().unwrap_or_default());
+                let [soft, hard] = ["soft", "hard"].map(|key| one.key_or_text(key));
                 (name.clone(), Json::from(format!("{soft}:{hard}")))
             };
             self.set(
@@ -294,7 +291,7 @@ impl Service<'_> {
             .into_iter();
         let mut labels =
             BTreeMap::from_iter(labels.map(|(name, value)| (name, list.with(Value::Text(value)))));
-        labels.extend(self.node.get("labels").map(Node::pairs).unwrap_or_default());
+        labels.extend(self.node.pairs_at("labels"));
         self.node.insert(
             "labels",
             list.with(Value::Map(labels.into_iter().collect())),
@@ -310,7 +307,7 @@ impl Service<'_> {
     ) -> BTreeMap<String, String> {
         let mut all = BTreeMap::new();
         for one in list {
-            let path = one.get("path").unwrap_or(one).text().unwrap_or_default();
+            let path = one.key_or_text("path");
             let file = files.local_path(path);
             if !self.may_read(&file, &files.dir) {
                 continue;
@@ -341,7 +338,8 @@ impl Service<'_> {
     }
 
     fn read_environment(&mut self, node: &Node, files: &ComposeFiles) {
-        let own = BTreeMap::from_iter(node.get("environment").map(Node::pairs).unwrap_or_default());
+        let own = BTreeMap::from_iter(node.pairs_at("environment"));
+        let mut environment = BTreeMap::new();
         if let Some(list) = node.get("env_file") {
             let lookup = |name: &str| files.variables.get(name).or_else(|| own.get(name)?.text());
             if files.preview.is_some() {
@@ -350,14 +348,14 @@ impl Service<'_> {
                     "`env_file` is ignored in a preview environment; the variables from `--env-file` are used instead",
                 );
                 let all = files.variables.of_preview().into_iter();
-                self.environment = all
+                environment = all
                     .take_while(|(name, value)| self.diagnostics.charge(name.len() + value.len()))
                     .collect();
             } else {
-                self.environment = self.read_env_files(list.items(), &lookup, files);
+                environment = self.read_env_files(list.items(), &lookup, files);
             }
             // A copy of `.env.example` has the names of the secrets, but no values.
-            for (name, value) in &self.environment {
+            for (name, value) in &environment {
                 if !own.contains_key(name) && (value.is_empty() || is_secret(name, value)) {
                     self.diagnostics
                         .input(name, Some(value), Some(&list.location));
@@ -375,11 +373,11 @@ impl Service<'_> {
                 );
             }
             match (&value.value, files.variables.get_at(&value, &name)) {
-                (Value::Text(text), _) => drop(self.environment.insert(name, text.clone())),
+                (Value::Text(text), _) => drop(environment.insert(name, text.clone())),
                 (Value::Null, Some(text)) if !self.diagnostics.charge(text.len()) => return,
-                (Value::Null, Some(text)) => drop(self.environment.insert(name, text.to_owned())),
+                (Value::Null, Some(text)) => drop(environment.insert(name, text.to_owned())),
                 (Value::Null, None) => {
-                    self.environment.remove(&name);
+                    environment.remove(&name);
                     self.diagnostics.note(
                         &value,
                         format!("variable {name} has no value, so it is left unset"),
@@ -392,7 +390,7 @@ impl Service<'_> {
             }
         }
         let made_of_secrets = self.find_secrets(files);
-        for (name, value) in &self.environment {
+        for (name, value) in &environment {
             if is_secret(name, value) || made_of_secrets.contains(name) && fits_setting(name, value)
             {
                 self.secrets
@@ -401,14 +399,10 @@ impl Service<'_> {
                 self.doc["env"][name] = value.as_str().into();
             }
         }
-        let kept = self
-            .extension("secrets")
-            .map(Node::items)
-            .unwrap_or_default()
-            .iter()
-            .filter_map(Node::text);
-        self.secrets
-            .extend(Vec::from_iter(kept.map(|name| (name.to_owned(), None))));
+        let kept = node.list("x-maelstrom.secrets").iter();
+        for name in kept.filter_map(Node::text) {
+            self.secrets.insert(name.to_owned(), None);
+        }
     }
 
     /// Returns the variables that interpolate a secret. Secrets in commands become settings, or
@@ -539,7 +533,7 @@ impl Service<'_> {
         let flags = ["pull", "no_cache"].iter().filter(|key| build.is_on(key));
         new.arguments
             .extend(flags.map(|key| format!("--{}", key.replace('_', "-"))));
-        for (name, value) in build.get("args").map(Node::pairs).unwrap_or_default() {
+        for (name, value) in build.pairs_at("args") {
             if value.text().is_none() {
                 self.diagnostics
                     .input(&name, files.variables.get(&name), Some(&value.location));

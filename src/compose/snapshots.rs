@@ -14,7 +14,7 @@ pub(super) fn policies(
     diagnostics: &Diagnostics,
 ) -> BTreeMap<String, PolicyUpdate> {
     let mut policies = BTreeMap::new();
-    for (key, volume) in top.get("volumes").map(Node::entries).unwrap_or_default() {
+    for (key, volume) in top.entries_at("volumes") {
         let Some(settings) = volume.get("x-maelstrom") else {
             continue;
         };

@@ -107,6 +107,11 @@ fn sqs_endpoint_names_a_service() {
         spec.sources["p-consumer-sqs"]["sqs"]["endpoint"],
         "http://p-queue:9324"
     );
+    let listed = file
+        .replace("{sqs:", "{sources: [{sqs:")
+        .replace("'}}", "'}}]}");
+    let listed = good(&[("compose.yaml", &listed)]).spec;
+    assert_eq!(listed.components["p-queue"], spec.components["p-queue"]);
 }
 
 const INTRODUCTION: &str = "# Compose file reference

@@ -22,21 +22,12 @@ impl Service<'_> {
         let links = self.node.list("links").iter();
         let links = links
             .filter_map(|link| Some((link.text()?.split(':').next()?.to_owned(), link.clone())));
-        self.node
-            .get("depends_on")
-            .map(Node::pairs)
-            .unwrap_or_default()
-            .into_iter()
-            .chain(links)
-            .collect()
+        let depends_on = self.node.pairs_at("depends_on");
+        depends_on.into_iter().chain(links).collect()
     }
 
     pub(super) fn networks(&self) -> BTreeMap<String, Option<Node>> {
-        let named = self
-            .node
-            .get("networks")
-            .map(Node::pairs)
-            .unwrap_or_default();
+        let named = self.node.pairs_at("networks");
         let mut all = BTreeMap::from_iter(named.into_iter().map(|(name, node)| (name, Some(node))));
         if all.is_empty() && !self.is_detached() {
             // `network_mode: bridge` takes a service off the project's default network.
@@ -169,13 +160,12 @@ impl<'n> Topology<'_, 'n> {
     /// Whether the `sqs.endpoint` of another service names this one.
     fn is_queue_server(&self, service: &Service<'_>) -> bool {
         self.others(service).any(|other| {
-            let named = other
-                .extension("sources")
-                .map(Node::entries)
-                .unwrap_or_default();
+            let named = other.node.entries_at("x-maelstrom.sources");
+            let listed = other.extension("sources").map(Node::items);
             let mut sources = named
                 .iter()
                 .map(|(_, source)| source)
+                .chain(listed.unwrap_or_default())
                 .chain(other.node.get("x-maelstrom"));
             sources.any(|source| {
                 let rest = source

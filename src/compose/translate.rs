@@ -71,11 +71,7 @@ impl ComposeFiles {
             diagnostics,
         );
         loader::rebase(&mut top, &self.dir, diagnostics);
-        for (key, node) in top
-            .get("x-maelstrom")
-            .map(Node::entries)
-            .unwrap_or_default()
-        {
+        for (key, node) in top.entries_at("x-maelstrom") {
             if !["host", "infer"].contains(&&**key) {
                 diagnostics.error(
                     node,
@@ -167,12 +163,7 @@ impl ComposeFiles {
     /// The services enabled by the active profiles.
     fn services<'a>(&'a self, diagnostics: &'a Diagnostics) -> Option<Vec<Service<'a>>> {
         let mut services: Vec<Service<'_>> = Vec::new();
-        for (name, node) in self
-            .root
-            .get("services")
-            .map(Node::entries)
-            .unwrap_or_default()
-        {
+        for (name, node) in self.root.entries_at("services") {
             let profiles = node
                 .get("profiles")
                 .map(|all| self.variables.interpolated(all, diagnostics));
@@ -223,7 +214,6 @@ impl ComposeFiles {
                     diagnostics,
                     doc: json!({}),
                     origins: BTreeMap::new(),
-                    environment: BTreeMap::new(),
                     secrets: BTreeMap::new(),
                     host_route: None,
                     consent: &self.consent,
@@ -420,12 +410,7 @@ impl Service<'_> {
             .chain(self.host_route.clone().map(|route| (String::new(), route)))
             .chain(routes.unwrap_or_default().iter().map(listed_route))
             .chain(listed)
-            .chain(
-                self.extension("sources")
-                    .map(Node::entries)
-                    .unwrap_or_default()
-                    .to_vec(),
-            )
+            .chain(self.node.entries_at("x-maelstrom.sources").to_vec())
             .collect()
     }
 
@@ -453,7 +438,7 @@ impl Service<'_> {
                 || node
                     .get("http")
                     .is_some_and(|http| http.get("path").is_none());
-            let defaults = if has_host {
+            let mut doc = if has_host {
                 json!({"http": {"host": host}})
             } else {
                 json!({})
@@ -464,9 +449,6 @@ impl Service<'_> {
                 name if name.starts_with(&format!("{project}-")) => name.to_owned(),
                 name => format!("{}-{name}", self.component),
             };
-            all.push((name, defaults, node));
-        }
-        let source = |(name, mut doc, node): (String, Json, Node)| {
             merge(&mut doc, &node.json());
             if let Some(auth) = node.get_text("http.forward_auth")
                 && let Some(end) = auth.find([':', '/'])
@@ -494,9 +476,9 @@ impl Service<'_> {
                     .diagnostics
                     .error(&node, format!("event source name {name} {error}")),
             }
-            (name, doc)
-        };
-        all.into_iter().map(source).collect()
+            all.push((name, doc));
+        }
+        all
     }
 
     /// Applies the `x-maelstrom` overrides and validates the definition. Returns the component's

@@ -192,14 +192,11 @@ pub(super) fn parse_env_file(
         let name = name.trim_end();
         let is_name = |c: char| c.is_alphanumeric() || "_.-[]".contains(c);
         let lookup = |name: &str| outer(name).or_else(|| all.get(name).map(String::as_str));
+        let report = |text: &str| diagnostics.add(Severity::Error, Some(&location), text);
         let value = if name.is_empty() || statement.starts_with('#') {
             None
         } else if !name.chars().all(is_name) {
-            diagnostics.add(
-                Severity::Error,
-                Some(&location),
-                "invalid line: expected `NAME=VALUE`",
-            );
+            report("invalid line: expected `NAME=VALUE`");
             None
         } else if value.is_empty() {
             diagnostics.input(name, lookup(name), Some(&location));
@@ -220,11 +217,7 @@ pub(super) fn parse_env_file(
                     })
                 }
                 Some(Err(())) => {
-                    diagnostics.add(
-                        Severity::Error,
-                        Some(&location),
-                        format!("unterminated quote in the value of {name}"),
-                    );
+                    report(&format!("unterminated quote in the value of {name}"));
                     None
                 }
                 None => {

@@ -196,6 +196,21 @@ impl Node {
         self.get(path).map_or(&[], Self::items)
     }
 
+    /// The entries of the map at a path.
+    pub(super) fn entries_at(&self, path: &str) -> &[(String, Self)] {
+        self.get(path).map(Self::entries).unwrap_or_default()
+    }
+
+    /// The [`Self::pairs`] of the value at a path.
+    pub(super) fn pairs_at(&self, path: &str) -> Vec<(String, Self)> {
+        self.get(path).map(Self::pairs).unwrap_or_default()
+    }
+
+    /// The text of `key` in the long syntax, or of this value in the short syntax.
+    pub(super) fn key_or_text(&self, key: &str) -> &str {
+        self.get(key).unwrap_or(self).text().unwrap_or_default()
+    }
+
     pub(super) fn get_mut(&mut self, key: &str) -> Option<&mut Self> {
         let found = self.entries_mut().iter_mut().find(|(name, _)| name == key);
         found.map(|(_, node)| node)

@@ -1,6 +1,7 @@
 //! Parsing and canonicalization of hosts, path prefixes and request targets.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::num::NonZeroU16;
 
 use crate::model::validation::ValueError;
 
@@ -67,6 +68,18 @@ pub fn parse_host(text: &str) -> Result<String, ValueError> {
         );
     }
     Ok(host)
+}
+
+/// Returns the host of `HOST[:PORT]`, which may be an IPv6 address in brackets. `None` if the port
+/// is invalid.
+pub(super) fn without_port(text: &str) -> Option<&str> {
+    match text.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => {
+            let is_digits = port.bytes().all(|b| b.is_ascii_digit());
+            (is_digits && port.parse::<NonZeroU16>().is_ok()).then_some(host)
+        }
+        _ => Some(text),
+    }
 }
 
 fn is_label(label: &str) -> bool {

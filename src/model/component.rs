@@ -553,12 +553,6 @@ pub struct Volume {
     pub seed: Option<Seed>,
 }
 
-impl Volume {
-    pub fn is_single_file(&self) -> bool {
-        self.kind == VolumeKind::Volume && self.options == SINGLE_FILE
-    }
-}
-
 /// Volume option: do not populate an empty volume from the image.
 pub const NOCOPY: &str = "nocopy";
 
@@ -566,6 +560,10 @@ pub const NOCOPY: &str = "nocopy";
 pub const SINGLE_FILE: &str = "file";
 
 impl Volume {
+    pub fn is_single_file(&self) -> bool {
+        self.kind == VolumeKind::Volume && self.options == SINGLE_FILE
+    }
+
     pub fn has_option(&self, option: &str) -> bool {
         self.options.split(',').any(|one| one == option)
     }

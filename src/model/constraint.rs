@@ -33,14 +33,19 @@ impl Constraint {
         (is(&self.key) || (self.key == NODE_LABEL && is(NODE_ID_LABEL))) == self.equal
     }
 
+    /// Creates the constraint `key=value`.
+    pub(super) fn equals(key: &str, value: &str) -> Self {
+        Self {
+            key: key.to_owned(),
+            value: value.to_owned(),
+            equal: true,
+        }
+    }
+
     /// Creates a constraint that matches only `node`.
     #[must_use]
     pub fn on(node: NodeId) -> Self {
-        Self {
-            key: NODE_LABEL.to_owned(),
-            value: node.to_string(),
-            equal: true,
-        }
+        Self::equals(NODE_LABEL, &node.to_string())
     }
 
     /// Whether this pins a single node with `node=NAME`.

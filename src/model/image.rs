@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::Ipv6Addr;
 
+use crate::model::address::without_port;
 use crate::model::validation::ValueError;
 
 const REFERENCE_SYNTAX: &str = "[registry[:port]/]name[:tag][@digest] in lower case, such as nginx:1.27 or host:5000/team/api:v2";
@@ -64,7 +65,7 @@ impl ImageRef {
             }
             None => (rest, None),
         };
-        if registry.is_some_and(|host| !is_registry(host)) {
+        if registry.is_some_and(|text| !without_port(text).is_some_and(is_registry_host)) {
             return Err(reject("has an invalid registry (expected HOST[:PORT])"));
         }
         if !name.split('/').all(is_component) {
@@ -152,14 +153,7 @@ fn names_host(first: &str) -> bool {
         || first.contains(|c: char| c.is_ascii_uppercase())
 }
 
-fn is_registry(text: &str) -> bool {
-    let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
-        _ => (text, None),
-    };
-    if port.is_some_and(|port| !is_port(port)) {
-        return false;
-    }
+fn is_registry_host(host: &str) -> bool {
     if let Some(inner) = host.strip_prefix('[') {
         return inner
             .strip_suffix(']')
@@ -173,10 +167,6 @@ fn is_registry(text: &str) -> bool {
                 .bytes()
                 .all(|b| b.is_ascii_alphanumeric() || b == b'-')
     })
-}
-
-fn is_port(text: &str) -> bool {
-    text.bytes().all(|b| b.is_ascii_digit()) && text.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
 /// Whether `text` is a valid path component of an image name: lowercase letters and digits, joined

@@ -13,9 +13,10 @@ use serde_json::{Map, Value};
 
 use crate::model::aliases::{ALIASES, SHORTHANDS, foreign_name};
 use crate::model::fields::NamedEnum;
+use crate::model::shell_words;
+use crate::model::suggest::{did_you_mean, nearest};
 use crate::model::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 use crate::model::validation::{FieldError, ValidationErrors, ValueError};
-use crate::model::{shell_words, suggest};
 
 /// Maximum errors reported per document. Bounds the cost of hostile input.
 const ERRORS_MAX: usize = 100;
@@ -164,11 +165,8 @@ impl<'a> Object<'a> {
 
     fn reject_name(&self, e: &mut Errors, group: Option<&str>, name: &str) {
         let known = self.names(group);
-        let suggestion = suggest::nearest(name, known.iter().copied());
-        let suggestion = suggestion.or_else(|| foreign_name(name, &known));
-        let suggestion = suggestion.map_or_else(String::new, |suggestion| {
-            format!(", did you mean {suggestion}?")
-        });
+        let suggestion = nearest(name, known.iter().copied());
+        let suggestion = did_you_mean(',', suggestion.or_else(|| foreign_name(name, &known)));
         let error = ValueError::new(
             format!("is not a known field{suggestion}"),
             known.join(", "),
@@ -300,6 +298,17 @@ impl<'a> Field<'a> {
             ..*self
         };
         list.iter().enumerate().map(to_field).collect()
+    }
+
+    /// Parses the text of each element of a list field, and omits the invalid ones.
+    pub(in crate::model) fn list<T>(
+        &self,
+        e: &mut Errors,
+        form: &str,
+        parse: impl Fn(&str) -> Result<T, ValueError>,
+    ) -> Vec<T> {
+        let items = self.items(e, form);
+        Vec::from_iter(items.iter().filter_map(|item| item.parsed(e, &parse)))
     }
 
     /// Reads a string, number or boolean as a string, because YAML parses unquoted values such as
@@ -526,10 +535,7 @@ pub(in crate::model) fn choose<T: Copy>(text: &str, words: &[(&str, T)]) -> Resu
         .find(|(word, _)| word.eq_ignore_ascii_case(text));
     found.map(|(_, value)| *value).ok_or_else(|| {
         let words: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-        let suggestion = suggest::nearest(text, words.iter().copied());
-        let suggestion = suggestion.map_or_else(String::new, |suggestion| {
-            format!(", did you mean {suggestion}?")
-        });
+        let suggestion = did_you_mean(',', nearest(text, words.iter().copied()));
         ValueError::new(
             format!("is not a supported value{suggestion}"),
             words.join(", "),
@@ -570,13 +576,6 @@ fn shorten(text: &str) -> String {
 
 /// The path of a field in an object. The name is shortened, and its control characters are escaped.
 fn join(path: &str, name: &str) -> String {
-    // Fast path for plain top-level names, the common case.
-    if path.is_empty()
-        && (1..=DISPLAY_CHARS_MAX).contains(&name.len())
-        && name.bytes().all(|byte| byte.is_ascii_graphic())
-    {
-        return name.to_owned();
-    }
     let mut name = match name {
         "" => Cow::Borrowed("\"\""),
         _ => Cow::Borrowed(name),

@@ -26,6 +26,13 @@ pub fn nearest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Opti
     near.min_by_key(|(edits, _)| *edits).map(|(_, name)| name)
 }
 
+/// Formats a suggestion as the last clause of an error message. Empty if there is none.
+pub fn did_you_mean(separator: char, name: Option<&str>) -> String {
+    name.map_or_else(String::new, |name| {
+        format!("{separator} did you mean {name}?")
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,7 +8,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use maelstrom::admin::api::{AlertSpec, AlertView, ErrorCode, VersionPrecondition};
 use maelstrom::admin::client::ClientError;
 use maelstrom::base::id::AlertName;
-use maelstrom::model::alert::{self, AlertFormat, ProblemKind};
+use maelstrom::model::alert::{AlertFormat, ProblemKind};
 use strum::VariantArray;
 
 use crate::cli::Confirmation;
@@ -201,12 +201,6 @@ fn state(view: &AlertView) -> &'static str {
 fn kinds(view: &AlertView) -> String {
     if view.on.len() == ProblemKind::VARIANTS.len() {
         "all".to_owned()
-    } else if view
-        .on
-        .iter()
-        .eq(&alert::Alert::with_defaults(view.format).on)
-    {
-        "all conditions".to_owned()
     } else {
         Vec::from_iter(view.on.iter().map(ToString::to_string)).join(",")
     }

@@ -12,7 +12,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use super::volume::operation::watch;
 use crate::cli::Confirmation;
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::output::{DetailView, optional};
 
 mod file;
@@ -106,10 +106,7 @@ pub(crate) async fn run(command: BackupCommand, context: &Context) -> Result<(),
 async fn put(args: PutArgs, context: &Context) -> Result<(), Failure> {
     let path = args.recovery_file.display();
     let (file, is_new) = read_or_create(&args.recovery_file, &args.url).map_err(|error| {
-        Failure::new(
-            Exit::Failure,
-            format!("cannot use {path} as a recovery file: {error}"),
-        )
+        Failure::other(format!("cannot use {path} as a recovery file: {error}"))
     })?;
     let spec = OffsiteSpec {
         url: args.url,

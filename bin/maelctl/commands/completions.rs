@@ -4,7 +4,7 @@
 use clap_complete::env::Shells;
 
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::names;
 
 const EXAMPLES: &str = "\
@@ -24,10 +24,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let failed = |error: std::io::Error| {
-        Failure::new(
-            Exit::Failure,
-            format!("cannot write the completion script: {error}"),
-        )
+        Failure::other(format!("cannot write the completion script: {error}"))
     };
     let shells = Shells::builtins();
     let shell = shells

@@ -10,7 +10,7 @@ use super::exec::session;
 use super::stop::name_or_instance;
 use super::targets;
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -69,21 +69,20 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
         new,
         ..Exec::default()
     };
-    let failed = |error: io::Error| Failure::new(Exit::Failure, format!("copy failed: {error}"));
+    let failed = |error: io::Error| Failure::other(format!("copy failed: {error}"));
     let (reader, writer) = io::pipe().map_err(failed)?;
     let (mut from, mut to) = (remote(&source), remote(&destination));
     for (name, _) in from.iter_mut().chain(&mut to) {
         targets::expand([name], context).await?;
     }
-    let (code, local) = match (from, to) {
+    let mut local = None;
+    let code = match (from, to) {
         (Some((instance, path)), None) => {
             let name = root_name(&path).to_owned();
-            let (exec, input) = (
-                exec(FileCopy::Download { path, follow_link }),
-                None::<io::Stdin>,
-            );
+            let exec = exec(FileCopy::Download { path, follow_link });
+            let input = None::<io::Stdin>;
             if destination != "-" {
-                let local = spawn_blocking(move || {
+                local = Some(spawn_blocking(move || {
                     Destination {
                         path: &destination,
                         name: &name,
@@ -91,19 +90,13 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
                         is_local: true,
                     }
                     .unpack(reader)
-                });
-                (
-                    session(&instance, exec, input, writer, context).await,
-                    Some(local),
-                )
+                }));
+                session(&instance, exec, input, writer, context).await
             } else if context.terminal {
                 return Err(Failure::usage("refusing to write an archive to a terminal")
                     .hint("specify a destination path, or redirect stdout"));
             } else {
-                (
-                    session(&instance, exec, input, io::stdout(), context).await,
-                    None,
-                )
+                session(&instance, exec, input, io::stdout(), context).await
             }
         }
         (None, Some((instance, path))) if source == "-" => {
@@ -112,10 +105,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 name: String::new(),
                 keep_owners,
             });
-            (
-                session(&instance, exec, Some(io::stdin()), io::sink(), context).await,
-                None,
-            )
+            session(&instance, exec, Some(io::stdin()), io::sink(), context).await
         }
         (None, Some((instance, path))) => {
             let exec = exec(FileCopy::Upload {
@@ -123,11 +113,8 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 name: root_name(&source).to_owned(),
                 keep_owners,
             });
-            let local = spawn_blocking(move || pack(&source, follow_link, writer));
-            (
-                session(&instance, exec, Some(reader), io::sink(), context).await,
-                Some(local),
-            )
+            local = Some(spawn_blocking(move || pack(&source, follow_link, writer)));
+            session(&instance, exec, Some(reader), io::sink(), context).await
         }
         (Some(_), Some(_)) | (None, None) => {
             return Err(Failure::usage(
@@ -142,6 +129,6 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match (code?, local) {
         (0, local) => local.map_err(failed),
         (_, Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(error)),
-        (code, _) => Err(Failure::new(Exit::Failure, "the copy did not complete").with_code(code)),
+        (code, _) => Err(Failure::other("the copy did not complete").with_code(code)),
     }
 }

@@ -261,7 +261,7 @@ impl DeployArgs {
             let problem = format!("{} changed while it was being read", file.display());
             let hint = "nothing was changed; stop the process that is writing to the path (for \
                 example, with `docker compose stop`), or add the path to .maelignore";
-            return Err(Failure::new(Exit::Failure, problem).hint(hint));
+            return Err(Failure::other(problem).hint(hint));
         }
         Ok((files, project))
     }
@@ -327,19 +327,15 @@ pub(super) fn report_diagnostics<T>(
         .take()
         .iter()
         .for_each(|diagnostic| context.print_status(&diagnostic.to_string()));
-    result.ok_or_else(|| Failure::new(Exit::Failure, "nothing was changed; fix the errors above"))
+    result.ok_or_else(|| Failure::other("nothing was changed; fix the errors above"))
 }
 
 /// Adds the rules in `MAEL_ALLOW`, which clap would ignore if the flag is also given.
 fn with_environment(mut rules: Vec<AllowRule>) -> Result<Vec<AllowRule>, Failure> {
     let text = std::env::var("MAEL_ALLOW").unwrap_or_default();
     for rule in text.split_terminator(',') {
-        rules.push(rule.parse::<AllowRule>().map_err(|error| {
-            Failure::new(
-                Exit::Usage,
-                format!("invalid value for MAEL_ALLOW: {error}"),
-            )
-        })?);
+        let invalid = |error| Failure::usage(format!("invalid value for MAEL_ALLOW: {error}"));
+        rules.push(rule.parse::<AllowRule>().map_err(invalid)?);
     }
     Ok(rules)
 }

@@ -53,33 +53,25 @@ const DEFAULT_TAIL: u32 = 100;
 
 pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure> {
     targets::expand(&mut args.component, context).await?;
-    let Args {
-        follow,
-        component,
-        on,
-        since,
-        until,
-        tail,
-    } = args;
-    if follow && context.format == Format::Yaml {
+    if args.follow && context.format == Format::Yaml {
         return Err(
             Failure::usage("this command does not support -o yaml with --follow")
                 .hint("use -o json, which prints one object per line"),
         );
     }
-    let (since, until) = time_spec::range(since, until, context.now)?;
-    let tail = tail.or_else(|| since.is_none().then_some(DEFAULT_TAIL));
+    let (since, until) = time_spec::range(args.since, args.until, context.now)?;
+    let default_tail = since.is_none().then_some(DEFAULT_TAIL);
     let query = EventQuery {
-        component,
-        node: on,
+        component: args.component,
+        node: args.on,
         since_ms: None,
         since,
         until,
-        tail,
-        follow,
+        tail: args.tail.or(default_tail),
+        follow: args.follow,
     };
     let mut events = context.client.events(&query).await?;
-    if !follow {
+    if !args.follow {
         let mut list = List::new(Vec::new());
         while let Some(event) = events.next().await? {
             match event.kind.as_str() {

@@ -127,7 +127,7 @@ pub(super) async fn session(
     let mut frames = FrameReader(receive, BytesMut::new());
     match frames.next(START_TIMEOUT + SESSION_IDLE_TIMEOUT).await {
         Some(Frame::Started) => {}
-        Some(Frame::Failed(reason)) => return Err(Failure::new(Exit::Failure, reason)),
+        Some(Frame::Failed(reason)) => return Err(Failure::other(reason)),
         Some(_) | None => return Err(disconnected_error(name)),
     }
 
@@ -158,7 +158,7 @@ fn disconnected_error(name: &str) -> Failure {
     let message = format!(
         "the exec session in {name} was disconnected, and the remote command was terminated"
     );
-    Failure::new(Exit::Failure, message).hint(
+    Failure::other(message).hint(
         "the instance exited, or a node stopped, restarted for an upgrade or became unreachable; check `maelctl events` for the cause",
     )
 }
@@ -270,12 +270,7 @@ async fn send_input(
 }
 
 fn listen(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|error| {
-        Failure::new(
-            Exit::Failure,
-            format!("cannot install signal handlers: {error}"),
-        )
-    })
+    signal(kind).map_err(|error| Failure::other(format!("cannot install signal handlers: {error}")))
 }
 
 /// Installs handlers for termination signals. The future resolves to the exit code for the first

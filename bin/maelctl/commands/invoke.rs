@@ -11,7 +11,7 @@ use maelstrom::base::time::Wall;
 use crate::cli;
 use crate::commands::targets;
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::input;
 use crate::names;
 
@@ -129,11 +129,9 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
         context.print_status(&shown(&timing));
     }
     if status.is_client_error() || status.is_server_error() {
-        return Err(Failure::new(
-            Exit::Failure,
-            format!("component {} returned {status}", args.name),
-        )
-        .hint(format!("check the logs with `maelctl logs {}`", args.name)));
+        let problem = format!("component {} returned {status}", args.name);
+        let hint = format!("check the logs with `maelctl logs {}`", args.name);
+        return Err(Failure::other(problem).hint(hint));
     }
     Ok(())
 }
@@ -162,25 +160,17 @@ fn headers(pairs: &[(String, String)]) -> Result<HeaderMap, Failure> {
 }
 
 /// Prints the whole response for scripts. Invalid UTF-8 in the body is replaced.
-async fn structured(response: InvokeResponse, context: &Context) -> Result<(), Failure> {
-    let InvokeResponse {
-        status,
-        headers,
-        timing,
-        mut body,
-    } = response;
+async fn structured(mut response: InvokeResponse, context: &Context) -> Result<(), Failure> {
     let mut whole = BytesMut::new();
-    while let Some(part) = body.next().await? {
+    while let Some(part) = response.body.next().await? {
         whole.extend_from_slice(&part);
         if whole.len() > INVOKE_BODY_MAX {
-            return Err(Failure::new(
-                Exit::Failure,
-                format!("the response exceeds the limit of {INVOKE_BODY_MAX} bytes"),
-            )
-            .hint("omit -o (--output) to stream a response of any size"));
+            let problem = format!("the response exceeds the limit of {INVOKE_BODY_MAX} bytes");
+            let hint = "omit -o (--output) to stream a response of any size";
+            return Err(Failure::other(problem).hint(hint));
         }
     }
-    let mut shown = serde_json::Map::new();
+    let (headers, mut shown) = (response.headers, serde_json::Map::new());
     for name in headers.keys() {
         let values: Vec<_> = headers
             .get_all(name)
@@ -191,10 +181,10 @@ async fn structured(response: InvokeResponse, context: &Context) -> Result<(), F
     }
     let value = serde_json::json!({
         "api_version": maelstrom::admin::api::API_VERSION,
-        "status": status.as_u16(),
+        "status": response.status.as_u16(),
         "headers": shown,
         "body": String::from_utf8_lossy(&whole),
-        "timing": timing,
+        "timing": response.timing,
     });
     context.show(&value, "", "")
 }

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use crate::cli;
 use crate::commands::targets;
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::names;
 
 const EXAMPLES: &str = "\
@@ -56,7 +56,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
     let failed = |error| {
         let message = format!("cannot listen on 127.0.0.1:{local}: {error}");
         let hint = format!("to use any free port, run `maelctl port-forward {name} :{port}`");
-        Failure::new(Exit::Failure, message).hint(hint)
+        Failure::other(message).hint(hint)
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await;
     let listener = listener.map_err(failed)?;

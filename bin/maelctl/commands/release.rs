@@ -309,7 +309,7 @@ pub(super) async fn report_outcome(view: &ProjectView, context: &Context) -> Res
         "release {number} of project {name} {outcome}: {}",
         problem(view)
     );
-    Err(Failure::new(Exit::Failure, text).hint(hint))
+    Err(Failure::other(text).hint(hint))
 }
 
 /// The last lines of the instance that failed. Instances that still serve belong to the earlier

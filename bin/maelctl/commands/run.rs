@@ -120,7 +120,7 @@ async fn print_outputs(
             let message = format!(
                 "the result of job {name} is unknown: its node is unreachable or has no record of this run"
             );
-            Err(Failure::new(Exit::Failure, message).hint(hint))
+            Err(Failure::other(message).hint(hint))
         }
     }
 }

@@ -30,7 +30,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -79,7 +79,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let port = args.port.unwrap_or(0);
     let failed = |error| {
         let message = format!("cannot listen on 127.0.0.1:{port}: {error}");
-        Failure::new(Exit::Failure, message).hint("omit --port to use any free port")
+        Failure::other(message).hint("omit --port to use any free port")
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(failed)?;
@@ -113,7 +113,7 @@ pub(crate) async fn run(args: Args, context: &Context) -> Result<(), Failure> {
 fn random_key() -> Result<String, Failure> {
     let mut bytes = [0; 18];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| Failure::new(Exit::Failure, "failed to generate random bytes"))?;
+    filled.map_err(|_| Failure::other("failed to generate random bytes"))?;
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 

@@ -66,7 +66,7 @@ impl Host {
                 "{target}: /etc/maelstrom/maelstrom.toml is invalid: {}",
                 error.message()
             );
-            Failure::new(Exit::Failure, message).hint(RETRY_HINT)
+            Failure::other(message).hint(RETRY_HINT)
         })?;
         Ok(Self {
             target: target.clone(),
@@ -159,7 +159,7 @@ async fn run(
             )
             .hint(RETRY_HINT)
         })?
-        .map_err(|error| Failure::new(Exit::Failure, format!("cannot run ssh: {error}")))?;
+        .map_err(|error| Failure::other(format!("cannot run ssh: {error}")))?;
     let marker = output
         .stdout
         .windows(MARKER.len())

@@ -4,7 +4,7 @@ use ring::digest::{SHA256, digest};
 use tokio::process::Command;
 
 use super::host::Host;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 
 /// Enough of a package to contain its control archive, which precedes the files.
 const HEADER_SIZE: usize = 256 * 1024;
@@ -22,10 +22,7 @@ impl Package {
         let mut packages = Vec::new();
         for source in sources {
             let bytes = read(source).await.map_err(|error| {
-                Failure::new(
-                    Exit::Failure,
-                    format!("cannot read package {source}: {error:#}"),
-                )
+                Failure::other(format!("cannot read package {source}: {error:#}"))
             })?;
             packages.push(Self::inspect(bytes, host).await?);
         }

@@ -273,14 +273,9 @@ pub(super) fn is_up(node: &NodeView) -> bool {
 }
 
 fn udp_blocked(host: &Host, NodeView { name, peer, .. }: &NodeView) -> Failure {
-    Failure::new(
-        Exit::Failure,
-        format!(
-            "{}: no response from node {name} at UDP address {peer}",
-            host.target
-        ),
-    )
-    .hint(
+    let target = &host.target;
+    let problem = format!("{target}: no response from node {name} at UDP address {peer}");
+    Failure::other(problem).hint(
         "open the UDP port between all nodes in your firewalls, then rerun the command. If the \
          address is wrong, set `advertise` in the unreachable node's maelstrom.toml",
     )

@@ -234,8 +234,7 @@ fn ordered(
     e: &mut Errors,
     parse: impl Fn(&str) -> Result<String, ValueError>,
 ) -> Vec<String> {
-    let items = field.items(e, "a list of strings");
-    Vec::from_iter(items.iter().filter_map(|item| item.parsed(e, &parse)))
+    field.list(e, "a list of strings", parse)
 }
 
 /// Reads an ordered list whose items Docker validates.

@@ -233,8 +233,7 @@ fn read_set<T: Ord>(
 ) -> Vec<T> {
     let parse =
         |text: &str| parse(text).ok_or_else(|| ValueError::new("is not a valid entry", form));
-    let items = field.items(e, form);
-    let all = BTreeSet::from_iter(items.iter().filter_map(|one| one.parsed(e, parse)));
+    let all = BTreeSet::from_iter(field.list(e, form, parse));
     if all.len() > USES_MAX {
         field.reject(e, "has too many entries", format!("at most {USES_MAX}"));
     }
@@ -242,12 +241,9 @@ fn read_set<T: Ord>(
 }
 
 fn read_names(field: &Field<'_>, e: &mut Errors, max: usize) -> Vec<ServiceDependency> {
-    let items = field.items(e, "a list of [NAME=]COMPONENT[:PORT]");
-    let all: BTreeSet<ServiceDependency> = items
-        .iter()
-        .filter_map(|one| one.parsed(e, parse))
-        .collect();
-    let all = Vec::from_iter(all);
+    let mut all = field.list(e, "a list of [NAME=]COMPONENT[:PORT]", parse);
+    all.sort();
+    all.dedup();
     if let Some(pair) = all.windows(2).find(|pair| pair[0].name == pair[1].name) {
         let problem = format!("contains the duplicate name {}", pair[0].name);
         field.reject(e, problem, "unique names");

@@ -240,11 +240,7 @@ impl Component {
         if let (Some(name), None) = (before.named_node(), self.named_node())
             && !self.kept_volumes().is_disjoint(&before.kept_volumes())
         {
-            bound.constraints.push(Constraint {
-                key: NODE_LABEL.to_owned(),
-                value: name.to_owned(),
-                equal: true,
-            });
+            bound.constraints.push(Constraint::equals(NODE_LABEL, name));
             bound.constraints.sort();
         }
         bound

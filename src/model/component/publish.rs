@@ -143,8 +143,7 @@ pub(super) fn read_mappings(field: &Field<'_>, e: &mut Errors) -> Vec<PortMappin
     let parse = |text: &str| {
         PortMapping::parse(text).ok_or_else(|| ValueError::new("is not a valid port mapping", FORM))
     };
-    let items = field.items(e, FORM);
-    let all = BTreeSet::from_iter(items.iter().filter_map(|item| item.parsed(e, parse)));
+    let all = BTreeSet::from_iter(field.list(e, FORM, parse));
     if all.len() > PUBLISH_MAX {
         field.reject(
             e,

@@ -119,10 +119,8 @@ pub(super) fn health_header(text: &str) -> Result<String, ValueError> {
 }
 
 pub(super) fn constraints(field: &Field<'_>, e: &mut Errors) -> Vec<Constraint> {
-    let mut all = Vec::new();
-    for item in field.items(e, "a list of constraints such as zone=a") {
-        all.extend(item.parsed(e, str::parse::<Constraint>));
-    }
+    let form = "a list of constraints such as zone=a";
+    let mut all = field.list(e, form, str::parse::<Constraint>);
     all.sort();
     all.dedup();
     all

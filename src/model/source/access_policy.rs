@@ -73,11 +73,7 @@ pub(super) fn networks(field: &Field<'_>, e: &mut Errors) -> Vec<IpNet> {
             .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
         network.map_err(|_| ValueError::new("is not a valid IP address or CIDR range", FORM))
     };
-    let items = field.items(e, FORM);
-    items
-        .iter()
-        .filter_map(|item| item.required(e, FORM, parse))
-        .collect()
+    field.list(e, FORM, parse)
 }
 
 pub(super) fn setting(text: &str) -> Result<CfgName, ValueError> {
@@ -88,12 +84,8 @@ pub(super) fn setting(text: &str) -> Result<CfgName, ValueError> {
 }
 
 fn header_names(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
-    const FORM: &str = "a list of header names such as Remote-User";
-    let items = field.items(e, FORM);
-    items
-        .iter()
-        .filter_map(|item| item.required(e, FORM, header_name))
-        .collect()
+    let form = "a list of header names such as Remote-User";
+    field.list(e, form, header_name)
 }
 
 /// The endpoint that authorizes a route's requests. It is a component instead of a URL, so that a

@@ -142,11 +142,7 @@ fn header_lines(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
         header_value(value.trim())?;
         header_name(name).map(|name| format!("{name}: {}", value.trim()))
     };
-    let items = field.items(e, FORM);
-    items
-        .iter()
-        .filter_map(|item| item.required(e, FORM, parse))
-        .collect()
+    field.list(e, FORM, parse)
 }
 
 fn origins(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
@@ -167,11 +163,7 @@ fn origins(field: &Field<'_>, e: &mut Errors) -> Vec<String> {
         });
         origin.ok_or_else(|| ValueError::new("is not a valid origin", FORM))
     };
-    let items = field.items(e, FORM);
-    items
-        .iter()
-        .filter_map(|item| item.required(e, FORM, parse))
-        .collect()
+    field.list(e, FORM, parse)
 }
 
 impl TriggerSection for Http {

@@ -121,15 +121,11 @@ pub(super) fn parse_url(text: &str) -> Result<String, ValueError> {
     if host.contains('@') {
         return reject("must not contain credentials (use `sqs.credentials`)");
     }
-    let (name, port) = match host.rsplit_once(':') {
-        Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
-        _ => (host, None),
+    let is_host = |name: &str| {
+        !name.starts_with('*')
+            && (address::parse_host(name).is_ok() || name.parse::<ComponentName>().is_ok())
     };
-    let wrong_port = |port: &str| {
-        !port.bytes().all(|b| b.is_ascii_digit()) || !port.parse::<u16>().is_ok_and(|p| p > 0)
-    };
-    let is_host = address::parse_host(name).is_ok() || name.parse::<ComponentName>().is_ok();
-    if port.is_some_and(wrong_port) || name.starts_with('*') || !is_host {
+    if !address::without_port(host).is_some_and(is_host) {
         return reject("has an invalid host or port");
     }
     if !path.is_empty() && (address::target(path).is_err() || path.contains('?')) {

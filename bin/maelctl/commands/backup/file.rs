@@ -9,7 +9,7 @@ use maelstrom::base::atomic_file::{self, Durability};
 use maelstrom::model::blob::Digest;
 
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 
 pub(super) async fn run(path: &Path, context: &Context) -> Result<(), Failure> {
     let is_stdout = path == Path::new("-");
@@ -54,10 +54,8 @@ pub(super) async fn run(path: &Path, context: &Context) -> Result<(), Failure> {
 
 /// Writes the file atomically, with mode 0600.
 async fn save(body: &mut BodyStream, path: &Path) -> Result<(), Failure> {
-    let failed = |error: io::Error| {
-        let text = format!("cannot write {}: {error}", path.display());
-        Failure::new(Exit::Failure, text)
-    };
+    let failed =
+        |error: io::Error| Failure::other(format!("cannot write {}: {error}", path.display()));
     let file = atomic_file::stage(path).map_err(failed)?;
     while let Some(part) = body.next().await? {
         file.as_file().write_all(&part).map_err(failed)?;

@@ -10,7 +10,7 @@ use super::ScopeArgs;
 use crate::cli::Precondition;
 use crate::commands::deploy::report_diagnostics;
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::input;
 
 const EXAMPLES: &str = "\
@@ -75,8 +75,7 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
 /// Parses an env file. Validates all variables before any is written.
 fn env_file(path: &str, context: &Context) -> Result<Vec<(CfgName, Vec<u8>)>, Failure> {
     let text = String::from_utf8(input::read(path, BODY_MAX)?);
-    let text =
-        text.map_err(|_| Failure::new(Exit::Failure, format!("{path} is not valid UTF-8")))?;
+    let text = text.map_err(|_| Failure::other(format!("{path} is not valid UTF-8")))?;
     let diagnostics = Diagnostics::default();
     let mut all = read_env_file(&text, path, input::environment(), &diagnostics);
     if all.remove("PORT").is_some() {
@@ -122,8 +121,7 @@ fn value(what: &str, file: Option<&str>) -> Result<(CfgName, Vec<u8>), Failure> 
     };
     if value.len() > VALUE_MAX {
         let message = format!("{name} is too large: the maximum size is {VALUE_MAX} bytes");
-        return Err(Failure::new(Exit::Failure, message)
-            .hint("store large files in a volume or in the image"));
+        return Err(Failure::other(message).hint("store large files in a volume or in the image"));
     }
     Ok((name, value))
 }

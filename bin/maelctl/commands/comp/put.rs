@@ -17,7 +17,7 @@ use crate::commands::deploy::upload_local_image;
 use crate::commands::targets;
 use crate::context::Context;
 use crate::document::{Document, PutFlags, is_merged_list};
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::interrupt;
 use crate::names;
 use crate::wait::WaitOptions;
@@ -250,12 +250,7 @@ fn password() -> Result<String, Failure> {
         .lock()
         .take(PASSWORD_MAX)
         .read_to_string(&mut text);
-    read.map_err(|error| {
-        Failure::new(
-            Exit::Failure,
-            format!("cannot read the password from stdin: {error}"),
-        )
-    })?;
+    read.map_err(|error| Failure::other(format!("cannot read the password from stdin: {error}")))?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         return Err(Failure::usage("no password provided on stdin")

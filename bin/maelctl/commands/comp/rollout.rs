@@ -3,7 +3,7 @@
 use maelstrom::admin::api::{RolloutState, RolloutView, restore_advice};
 
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::interrupt;
 use crate::wait::WaitOptions;
 
@@ -69,10 +69,8 @@ fn report_outcome(view: &RolloutView, context: &Context) -> Result<(), Failure> 
         context.show(view, name, format!("rollout {}: {message}", view.state))?;
     }
     if has_failed {
-        return Err(
-            Failure::new(Exit::Failure, format!("component {name}: {message}"))
-                .hint(format!("check the logs with `maelctl logs {name}`")),
-        );
+        return Err(Failure::other(format!("component {name}: {message}"))
+            .hint(format!("check the logs with `maelctl logs {name}`")));
     }
     Ok(())
 }

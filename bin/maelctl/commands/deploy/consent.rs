@@ -13,7 +13,7 @@ use maelstrom::compose::{Consent, Permission};
 use maelstrom::model::Component;
 
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 
 fn file() -> Option<PathBuf> {
     Some(crate::config::xdg_dir("XDG_CONFIG_HOME", ".config")?.join("consent.json"))
@@ -82,11 +82,8 @@ pub(super) async fn obtain(
         let kinds = Vec::from_iter(kinds).join(",");
         let hint =
             format!("nothing was changed; if you trust the Compose file, add `--allow {kinds}`");
-        return Err(Failure::new(
-            Exit::Failure,
-            "the Compose file requests permissions that require your consent",
-        )
-        .hint(hint));
+        let problem = "the Compose file requests permissions that require your consent";
+        return Err(Failure::other(problem).hint(hint));
     }
     consent.granted.extend(missing.iter().copied().cloned());
     Ok(missing.iter().any(|one| one.kind.is_local()))

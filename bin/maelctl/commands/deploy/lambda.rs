@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use serde_json::{Value, json};
 
 use super::source::{file_names, unreadable};
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 
 /// The repositories under `public.ecr.aws/lambda`.
 const LANGUAGES: [&str; 6] = ["python", "nodejs", "ruby", "java", "dotnet", "provided"];
@@ -124,9 +124,8 @@ impl Runtime {
                 .then(|| format!("{start}{copies}{install}\nWORKDIR /var/task\n")));
         }
         if self.language == "nodejs" && has("package.json") {
-            let package: Value = serde_json::from_str(&read("package.json")?).map_err(|error| {
-                Failure::new(Exit::Failure, format!("invalid package.json: {error}"))
-            })?;
+            let package: Value = serde_json::from_str(&read("package.json")?)
+                .map_err(|error| Failure::other(format!("invalid package.json: {error}")))?;
             let groups = ["dependencies", "optionalDependencies"]
                 .into_iter()
                 .filter_map(|key| package[key].as_object());

@@ -11,7 +11,7 @@ use maelstrom::model::component::SINGLE_FILE;
 use maelstrom::model::seed::Seed;
 
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 
 /// Adds the seeds to the project's mounts and blobs. Returns a file that changed while it was archived.
 pub(super) async fn attach(
@@ -38,14 +38,14 @@ pub(super) async fn attach(
             let problem = format!(
                 "volume name conflict: volume {old} already stores the data of bind mount {path}, so a named volume cannot use that name"
             );
-            return Err(Failure::new(Exit::Failure, problem)
+            return Err(Failure::other(problem)
                 .hint("nothing was changed; rename the named volume in the Compose file"));
         }
         for (nested, is_file) in &mut tree.mount_points {
             *is_file |= absent_files.values().any(|one| one.path == *nested);
         }
         let failed = |error: std::io::Error| {
-            Failure::new(Exit::Failure, format!("cannot upload {path}: {error}"))
+            Failure::other(format!("cannot upload {path}: {error}"))
                 .hint("nothing was changed; rerun the command as a user with read access, or add the unreadable files to .maelignore")
         };
         let listing = tree.list().map_err(failed)?.into_volume();

@@ -15,7 +15,7 @@ use super::DeployArgs;
 use super::lambda::Runtime;
 use crate::cli;
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 
 const NOTHING_TO_DEPLOY_HINT: &str = "\
 to deploy an example, save these lines as compose.yaml and run the command again:
@@ -133,7 +133,7 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
         let target = file.canonicalize().map_err(unreadable(file))?;
         if args.files.is_empty() && !target.starts_with(&dir) {
             let problem = format!("{} resolves outside the project directory", file.display());
-            return Err(Failure::new(Exit::Failure, problem)
+            return Err(Failure::other(problem)
                 .hint("if you trust this path, specify the Compose file with -f"));
         }
         context.data(&fs::read(file).map_err(unreadable(file))?)?;
@@ -148,8 +148,7 @@ pub(super) fn select(args: &mut DeployArgs, context: &Context) -> Result<Option<
     }
 
     let file = generate_file(args, &path, &dir)?;
-    let text = serde_saphyr::to_string(&file)
-        .map_err(|error| Failure::new(Exit::Failure, error.to_string()))?;
+    let text = serde_saphyr::to_string(&file).map_err(|error| Failure::other(error.to_string()))?;
     if args.print {
         context.show(&file, "app", text.trim_end())?;
         return Ok(None);
@@ -289,7 +288,7 @@ impl ServiceArgs {
 /// The error for a forgotten `--env-file`, which would remove the secrets of the running version.
 pub(super) fn missing_env_file(inputs: &BTreeSet<String>) -> Failure {
     let names = Vec::from_iter(inputs.iter().map(String::as_str)).join(",");
-    Failure::new(Exit::Failure, "--env-file is required, because an earlier release was deployed with an env file")
+    Failure::other("--env-file is required, because an earlier release was deployed with an env file")
         .hint(format!("nothing was changed; add --env-file to keep the environment variables, or remove them with `--unset {names}`"))
 }
 
@@ -303,12 +302,7 @@ pub(super) fn file_names(dir: &Path) -> Vec<String> {
 }
 
 pub(super) fn unreadable(path: &Path) -> impl Fn(std::io::Error) -> Failure {
-    move |error| {
-        Failure::new(
-            Exit::Failure,
-            format!("cannot read {}: {error}", path.display()),
-        )
-    }
+    move |error| Failure::other(format!("cannot read {}: {error}", path.display()))
 }
 
 /// Writes a path as a Compose file in `dir` would.

@@ -14,7 +14,7 @@ use maelstrom::model::units::round_bytes;
 use serde_json::Value;
 
 use crate::context::Context;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::output::transfer_bar;
 
 /// Upload attempts per blob. Connections can break, e.g. when a laptop sleeps.
@@ -87,7 +87,7 @@ fn local_docker() -> Docker {
 fn failed(error: impl ToString) -> Failure {
     let text = error.to_string();
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
-    let failure = Failure::new(Exit::Failure, first);
+    let failure = Failure::other(first);
     if rest.is_empty() {
         failure
     } else {
@@ -189,7 +189,7 @@ impl LocalArtifacts {
                 let hint = format!(
                     "nothing was uploaded; build or pull the image with `--platform linux/{other}`"
                 );
-                return Err(Failure::new(Exit::Failure, problem).hint(hint));
+                return Err(Failure::other(problem).hint(hint));
             }
             context.print_status(&format!(
                 "warning: {problem}; exclude incompatible nodes with `x-maelstrom: {{constraints: [...]}}`"

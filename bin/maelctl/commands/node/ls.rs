@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use maelstrom::admin::api::{NodeState, NodeView};
+use maelstrom::admin::api::{ByteUsage, NodeState, NodeView};
 
 use crate::context::Context;
 use crate::exit::Failure;
-use crate::output::{age, bytes, disks, optional};
+use crate::output::{age, bytes, optional};
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let list = context.client.nodes().await?;
@@ -54,11 +54,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("INSTANCES", |node| known(node, &node.instances))
         .column("LOAD", load)
         .column("MEMORY", memory)
-        .column("DISK", |node| {
-            disks(node.disk, node.docker_disk, |disk| {
-                format!("{}%", (disk.used * 100).div_ceil(disk.total.max(1)))
-            })
-        })
+        .column("DISK", disks)
         .column("RTT", rtt)
         .column("LAG", lag)
         .column("CLOCK", offset)
@@ -73,6 +69,13 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         .column("VERSION", |node| &node.version)
         .column("AGE", |node| known(node, &age(node.age_ms)));
     context.list(&list, &table, "no nodes")
+}
+
+/// Formats the disk usage, followed by that of Docker's disk if it is separate.
+fn disks(node: &NodeView) -> String {
+    let usage = |disk: ByteUsage| format!("{}%", (disk.used * 100).div_ceil(disk.total.max(1)));
+    let docker = node.docker_disk.map(|it| format!("docker:{}", usage(it)));
+    Vec::from_iter(node.disk.map(usage).into_iter().chain(docker)).join(",")
 }
 
 /// Returns duplicate node names.

@@ -206,7 +206,7 @@ async fn poll_drained(
             "node {} went away before its uploads were copied",
             node.name
         );
-        return Err(Failure::new(Exit::Failure, text).hint("start the node, and drain it again"));
+        return Err(Failure::other(text).hint("start the node, and drain it again"));
     }
     let left = node.uploads.unwrap_or(*uploads);
     if std::mem::replace(uploads, left) != left && left > 0 {

@@ -1,6 +1,6 @@
 //! Renders an overview as the lines of `maelctl status`, for a given terminal width.
 
-use maelstrom::admin::api::{Overview, ProblemView, RequestRates, Verdict};
+use maelstrom::admin::api::{Overview, ProblemView, Verdict};
 use maelstrom::model::alert::ProblemKind;
 use maelstrom::model::terminal::sanitized;
 
@@ -55,18 +55,14 @@ impl<'a> Screen<'a> {
         };
         let headline = self.painted(color, &health.summary);
         let responding = nodes.values().filter(|node| node.answered).count();
-        let total = RequestRates {
-            requests: rates.values().fold(0.0, |sum, it| sum + it.requests),
-            errors: rates.values().fold(0.0, |sum, it| sum + it.errors),
-            ..RequestRates::default()
-        };
+        let requests = rates.values().fold(0.0, |sum, it| sum + it.requests);
+        let errors = rates.values().fold(0.0, |sum, it| sum + it.errors);
         let totals = format!(
-            "{responding} of {} up, {}, {}, {:.1} req/s, {} errors",
+            "{responding} of {} up, {}, {}, {requests:.1} req/s, {} errors",
             pluralize(nodes.len(), "node"),
             pluralize(self.overview.components.len(), "component"),
             pluralize(self.overview.instances.len(), "instance"),
-            total.requests,
-            error_rate(&total),
+            error_rate(errors, requests),
         );
         vec![headline, totals]
     }
@@ -110,9 +106,9 @@ fn pluralize(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-fn error_rate(rates: &RequestRates) -> String {
-    if rates.errors > 0.0 && rates.requests > 0.0 {
-        format!("{:.1}%", rates.errors / rates.requests * 100.0)
+fn error_rate(errors: f64, requests: f64) -> String {
+    if errors > 0.0 && requests > 0.0 {
+        format!("{:.1}%", errors / requests * 100.0)
     } else {
         "0%".to_owned()
     }

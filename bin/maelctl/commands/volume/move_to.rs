@@ -82,11 +82,11 @@ pub(crate) async fn move_volume(
             "the volume move cannot finish until the source node is back online; if the \
              node is permanently lost, run `maelctl volume restore {volume}`"
         );
-        return Err(Failure::new(Exit::Failure, text).hint(hint));
+        return Err(Failure::other(text).hint(hint));
     }
     if let Some(problem) = &finished.problem {
         let text = format!("move failed, so volume {volume} stays on node {from}: {problem}");
-        return Err(Failure::new(Exit::Failure, text));
+        return Err(Failure::other(text));
     }
     let volumes = finished.volumes.join(" ");
     context.print_status(&format!(

@@ -49,7 +49,7 @@ pub(crate) async fn follow(
             OperationState::Running => {}
             OperationState::Succeeded => return Ok(view),
             OperationState::Failed => {
-                return Err(Failure::new(Exit::Failure, view.error.unwrap_or_default()));
+                return Err(Failure::other(view.error.unwrap_or_default()));
             }
         }
         if view.phase != phase {

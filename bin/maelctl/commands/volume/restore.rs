@@ -279,9 +279,7 @@ async fn wait_for_component(
         if let Some(problem) = status.problem {
             failed_polls += 1;
             if failed_polls > FAILED_POLLS_MAX && status.coming == 0 {
-                return Err(
-                    Failure::new(Exit::Failure, format!("{not_ready}: {problem}")).hint(&hint),
-                );
+                return Err(Failure::other(format!("{not_ready}: {problem}")).hint(&hint));
             }
         }
         Ok(None)
