@@ -9,7 +9,6 @@ pub mod admission;
 #[cfg(feature = "daemon")]
 mod affinity;
 #[cfg(feature = "daemon")]
-#[cfg(feature = "daemon")]
 pub mod body;
 #[cfg(feature = "daemon")]
 pub mod components;
@@ -47,7 +46,6 @@ mod upstream;
 #[cfg(feature = "daemon")]
 mod upstream_tls;
 
-#[cfg(feature = "daemon")]
 #[cfg(feature = "daemon")]
 pub use body::{Body, BodyError, ByteCounter, Payload};
 #[cfg(feature = "daemon")]

@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, bail, ensure};
 use maelstrom::base::mutants::{self, Mutant};
 use serde::Deserialize;
+use strum::VariantArray as _;
 
 use crate::code;
 use crate::seed_search::{NO_PANIC_PROPERTY, run_once};
@@ -40,7 +41,11 @@ impl MutantScenario {
 
 /// Checks the given mutants, or all if `only` is empty. Returns the exit code.
 pub fn run(only: &[Mutant]) -> u8 {
-    let mutants = if only.is_empty() { Mutant::ALL } else { only };
+    let mutants = if only.is_empty() {
+        Mutant::VARIANTS
+    } else {
+        only
+    };
     let mut caught = 0;
     for &mutant in mutants {
         match check(mutant) {

@@ -53,8 +53,9 @@ pub fn check_name(text: &str) -> Result<(), NameError> {
     Ok(())
 }
 
+/// Declares a string type whose values have passed `$check`.
 macro_rules! name {
-    ($(#[$doc:meta])* $type:ident) => {
+    ($(#[$doc:meta])* $type:ident, $check:ident) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
@@ -69,7 +70,7 @@ macro_rules! name {
         impl FromStr for $type {
             type Err = NameError;
             fn from_str(text: &str) -> Result<Self, NameError> {
-                check_name(text)?;
+                $check(text)?;
                 Ok(Self(text.into()))
             }
         }
@@ -103,27 +104,27 @@ macro_rules! name {
 
 name! {
     /// The name of a component, unique in the cluster.
-    ComponentName
+    ComponentName, check_name
 }
 name! {
     /// The name of an event source, unique in the cluster.
-    SourceName
+    SourceName, check_name
 }
 name! {
     /// The name of a project, unique in the cluster.
-    ProjectName
+    ProjectName, check_name
 }
 name! {
     /// The name of an alert, unique in the cluster.
-    AlertName
+    AlertName, check_name
 }
 name! {
     /// A client-chosen invocation ID, used to look up or terminate the job later.
-    CallId
+    CallId, check_name
 }
 name! {
     /// The human-readable name of a node. Its identity is [`NodeId`].
-    NodeName
+    NodeName, check_name
 }
 
 /// A node's unique ID, generated randomly on first start and persisted in the data directory.
@@ -181,12 +182,12 @@ macro_rules! hex_id {
 hex_id!(NodeId);
 hex_id!(ClusterId);
 
-/// The id of one instance of a component, for as long as it runs: `<component>-<8 characters>`.
-///
-/// Invariant: the part before the last `-` is the component's name.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct InstanceId(Arc<str>);
+name! {
+    /// The id of one instance of a component, for as long as it runs: `<component>-<8 characters>`.
+    ///
+    /// Invariant: the part before the last `-` is the component's name.
+    InstanceId, check_instance_id
+}
 
 /// The characters of an instance suffix: Crockford's base 32, which has no look-alikes.
 const SUFFIX_ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
@@ -204,10 +205,6 @@ impl InstanceId {
         Self(text.into())
     }
 
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
     /// The component that this is an instance of.
     pub fn component(&self) -> ComponentName {
         let end = self.0.rfind('-').unwrap_or(self.0.len());
@@ -215,41 +212,10 @@ impl InstanceId {
     }
 }
 
-impl FromStr for InstanceId {
-    type Err = NameError;
-    fn from_str(text: &str) -> Result<Self, NameError> {
-        let Some((component, suffix)) = text.rsplit_once('-') else {
-            return Err(NameError::NoSuffix);
-        };
-        check_name(component)?;
-        check_name(suffix)?;
-        Ok(Self(text.into()))
-    }
-}
-
-impl TryFrom<String> for InstanceId {
-    type Error = NameError;
-    fn try_from(text: String) -> Result<Self, NameError> {
-        text.parse()
-    }
-}
-
-impl From<InstanceId> for String {
-    fn from(id: InstanceId) -> Self {
-        id.0.as_ref().to_owned()
-    }
-}
-
-impl fmt::Display for InstanceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
-    }
-}
-
-impl fmt::Debug for InstanceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
+fn check_instance_id(text: &str) -> Result<(), NameError> {
+    let (component, suffix) = text.rsplit_once('-').ok_or(NameError::NoSuffix)?;
+    check_name(component)?;
+    check_name(suffix)
 }
 
 #[cfg(test)]

@@ -3,124 +3,74 @@
 //! Each mutant has one hook in the product, a standalone `if` statement that calls [`is`], and one
 //! scenario in `simulations/chaos/mutants/`. Without the feature `mutants`, hooks compile to nothing.
 
-use std::fmt;
-use std::str::FromStr;
+use strum::{Display, EnumString, VariantArray};
 
-/// Declares the mutants and their names.
-macro_rules! bugs {
-    ($($(#[$doc:meta])+ $bug:ident = $name:literal;)+) => {
-        /// A deliberate bug that the simulator can activate to verify that it detects the resulting
-        /// violation.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum Mutant {
-            $($(#[$doc])+ $bug,)+
-        }
-
-        impl Mutant {
-            /// All mutants.
-            pub const ALL: &[Self] = &[$(Self::$bug,)+];
-
-            /// The mutant's name, used on the command line and as its scenario's file name.
-            #[must_use]
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(Self::$bug => $name,)+
-                }
-            }
-        }
-    };
-}
-
-bugs! {
+/// A deliberate bug that the simulator can activate to verify that it detects the resulting
+/// violation. Its name is used on the command line and as its scenario's file name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumString, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Mutant {
     // Mutants that violate durability.
-
     /// A write is replicated before it is durable.
-    ShownEarly = "shown-early";
+    ShownEarly,
     /// The edits of a failed commit are rolled back oldest first.
-    UndoneInOrder = "undone-in-order";
+    UndoneInOrder,
     /// Rows received from peers are not persisted.
-    MergeNotKept = "merge-not-kept";
+    MergeNotKept,
     /// A queue message is deleted on delivery, before it is handled.
-    DeletedEarly = "deleted-early";
+    DeletedEarly,
     /// A queue message is deleted although its handler failed.
-    DeletedAfterFailure = "deleted-after-failure";
+    DeletedAfterFailure,
 
     // Mutants that violate registry convergence.
-
     /// Tombstones are collected regardless of their age and of the version vector.
-    DeleteForgotten = "delete-forgotten";
+    DeleteForgotten,
     /// A merge accepts values that the version vector marks as overwritten.
-    OldValueAccepted = "old-value-accepted";
+    OldValueAccepted,
     /// A merge keeps only one of several concurrent values.
-    OneOfTwoKept = "one-of-two-kept";
+    OneOfTwoKept,
     /// The hybrid clock ignores the timestamp of the value being overwritten.
-    ClockNotRaised = "clock-not-raised";
+    ClockNotRaised,
     /// The hybrid clock is not restored after a restart.
-    ClockForgotten = "clock-forgotten";
+    ClockForgotten,
 
     // Mutants that violate at-most-once execution.
-
     /// A voter ignores which scheduled runs it has already granted.
-    GrantedTwice = "granted-twice";
+    GrantedTwice,
     /// Exactly half of the nodes, instead of a majority, count as a quorum for a scheduled run.
-    HalfIsEnough = "half-is-enough";
+    HalfIsEnough,
     /// The quorum for a scheduled run counts only reachable nodes.
-    MajorityOfReachable = "majority-of-reachable";
+    MajorityOfReachable,
     /// An instance has one permit too many, so a job accepts a second event.
-    JobReused = "job-reused";
+    JobReused,
 
     // Mutants that violate mutual exclusion of singletons.
-
     /// A singleton lease lasts until its votes expire, which leaves no time to stop the instance.
-    TermTooLong = "term-too-long";
+    TermTooLong,
     /// The quorum for a lease counts only the nodes that voted for it.
-    MajorityOfVoters = "majority-of-voters";
+    MajorityOfVoters,
     /// A restarted node votes before its earlier votes have expired.
-    VotesForgotten = "votes-forgotten";
+    VotesForgotten,
     /// A node that left votes again before a majority has readmitted it.
-    ReturnsAsVoter = "returns-as-voter";
+    ReturnsAsVoter,
 
     // Mutants that violate volume consistency.
-
     /// A volume is copied before its instances have stopped.
-    CopiedInUse = "copied-in-use";
+    CopiedInUse,
     /// The source of a finished move may still mount its stale copy.
-    OldCopyUsed = "old-copy-used";
+    OldCopyUsed,
     /// Placement follows the node name instead of the node that has the volume.
-    NamesDecide = "names-decide";
+    NamesDecide,
     /// A booting node starts volume writers before it has synced with a majority.
-    NoBootGate = "no-boot-gate";
+    NoBootGate,
     /// Moves by a volume's former owner win over a concurrent restore.
-    MoveBeatsRestore = "move-beats-restore";
+    MoveBeatsRestore,
     /// A restore commits although another one has superseded it.
-    SupersededRestore = "superseded-restore";
+    SupersededRestore,
 
     // Mutants that violate recovery.
-
     /// New nodes wait to be admitted by a voter even after all voters were removed.
-    NewcomersWait = "newcomers-wait";
-}
-
-impl fmt::Display for Mutant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.name())
-    }
-}
-
-/// The text is not the name of a mutant.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unknown mutant {0:?}")]
-pub struct UnknownMutant(String);
-
-impl FromStr for Mutant {
-    type Err = UnknownMutant;
-    fn from_str(text: &str) -> Result<Self, UnknownMutant> {
-        Self::ALL
-            .iter()
-            .find(|bug| bug.name() == text)
-            .copied()
-            .ok_or_else(|| UnknownMutant(text.to_owned()))
-    }
+    NewcomersWait,
 }
 
 #[cfg(feature = "mutants")]
@@ -153,10 +103,10 @@ mod tests {
 
     #[test]
     fn names_round_trip() {
-        for bug in Mutant::ALL {
+        for bug in Mutant::VARIANTS {
             assert_eq!(bug.to_string().parse::<Mutant>(), Ok(*bug));
             assert!(
-                bug.name()
+                bug.to_string()
                     .bytes()
                     .all(|byte| byte.is_ascii_lowercase() || byte == b'-'),
                 "{bug}"

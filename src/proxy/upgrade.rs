@@ -3,32 +3,29 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use tokio::io::copy_bidirectional;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::base::wake::poll_on_wake;
 use crate::proxy::admission::Permit;
 use crate::proxy::hop::PeerStream;
 use crate::proxy::long_lived::LongLivedTracker;
 
-/// Buffer size per direction of a tunnel. WebSocket messages are small and there may be many
-/// tunnels, so this is tokio's default of 8 KiB.
-const BUFFER_SIZE: usize = 8 * 1024;
-
 /// All open tunnels. Their number is bounded by `concurrency.connections`.
 #[derive(Debug, Default)]
 pub(crate) struct Tunnels {
-    open: AtomicUsize,
+    open: TaskTracker,
     closing: CancellationToken,
     pub(crate) long_lived: Arc<LongLivedTracker>,
 }
 
 impl Tunnels {
     pub(crate) fn open(&self) -> usize {
-        self.open.load(Ordering::Acquire)
+        self.open.len()
     }
 
     pub(crate) fn close(&self) {
@@ -48,13 +45,7 @@ impl Tunnels {
         let copied = async {
             let mut end = TokioIo::new(end.await.map_err(TunnelError::Upgrade)?);
             let mut stream = tokio::io::join(stream.receive, stream.send);
-            let copied = tokio::io::copy_bidirectional_with_sizes(
-                &mut end,
-                &mut stream,
-                BUFFER_SIZE,
-                BUFFER_SIZE,
-            )
-            .await;
+            let copied = copy_bidirectional(&mut end, &mut stream).await;
             copied.map_err(TunnelError::Copy)
         };
         self.run_copy(copied, permit.as_ref()).await;
@@ -66,8 +57,7 @@ impl Tunnels {
         copied: impl Future<Output = Result<(u64, u64), TunnelError>>,
         permit: Option<&Permit>,
     ) {
-        self.open.fetch_add(1, Ordering::AcqRel);
-        let _open = TunnelGuard(&self.open);
+        let _open = self.open.token();
         let registered = permit.map(|permit| self.long_lived.tunnel(permit.endpoint()));
         let stopping = async {
             match &registered {
@@ -86,14 +76,6 @@ impl Tunnels {
     }
 }
 
-struct TunnelGuard<'a>(&'a AtomicUsize);
-
-impl Drop for TunnelGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
 #[derive(Debug, thiserror::Error)]
 enum TunnelError {
     #[error("the HTTP protocol upgrade failed")]
@@ -105,7 +87,7 @@ enum TunnelError {
 async fn copy(client: OnUpgrade, instance: OnUpgrade) -> Result<(u64, u64), TunnelError> {
     let (client, instance) = tokio::try_join!(client, instance).map_err(TunnelError::Upgrade)?;
     let (mut client, mut instance) = (TokioIo::new(client), TokioIo::new(instance));
-    tokio::io::copy_bidirectional_with_sizes(&mut client, &mut instance, BUFFER_SIZE, BUFFER_SIZE)
+    copy_bidirectional(&mut client, &mut instance)
         .await
         .map_err(TunnelError::Copy)
 }

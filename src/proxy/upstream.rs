@@ -15,7 +15,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::{TrySendError, http1};
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::base::connections::DescriptorClass;
 use crate::base::telemetry;
@@ -109,7 +109,7 @@ pub(crate) struct Upstream {
     sender: http1::SendRequest<Payload>,
     /// `None` once the connection is closed, or if a task drives it.
     driver: Option<ConnectionDriver>,
-    task: Option<AbortOnDrop>,
+    task: Option<AbortOnDropHandle<()>>,
     /// When the head of the last response arrived.
     pub(crate) answered: Mono,
 }
@@ -155,7 +155,7 @@ impl Upstream {
     ) -> Result<Box<Self>, ConnectError> {
         let mut this = Self::open(to, tls, limit).await?;
         if let Some(driver) = this.driver.take() {
-            this.task = Some(AbortOnDrop::spawn(async move {
+            this.task = Some(spawn_driver(async move {
                 // Ignore the connection error here, because it also reaches the task that awaits
                 // the response or its body.
                 driver.with_upgrades().await.ok();
@@ -203,7 +203,7 @@ impl Upstream {
             return UpstreamHandle::Task(task);
         }
         match self.driver.take() {
-            Some(driver) if early => UpstreamHandle::Task(AbortOnDrop::spawn(async move {
+            Some(driver) if early => UpstreamHandle::Task(spawn_driver(async move {
                 driver.await.ok();
             })),
             driver => {
@@ -251,7 +251,7 @@ pub(crate) enum UpstreamHandle {
     /// A background task drives the connection, because it may be upgraded or the response began
     /// before the request was fully sent. In both cases it must make progress even while the
     /// response is not being read.
-    Task(#[expect(dead_code, reason = "held for its drop, which ends the connection")] AbortOnDrop),
+    Task(#[expect(dead_code, reason = "its drop ends the connection")] AbortOnDropHandle<()>),
     /// A stream of a shared HTTP/2 connection.
     Stream,
 }
@@ -289,18 +289,7 @@ impl UpstreamHandle {
     }
 }
 
-/// A task that is aborted when its owner is dropped.
-#[derive(Debug)]
-pub(crate) struct AbortOnDrop(JoinHandle<()>);
-
-impl AbortOnDrop {
-    pub(crate) fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(telemetry::spawn("upstream", work))
-    }
-}
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+/// Drives a connection in a task that ends with its handle.
+fn spawn_driver(work: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(telemetry::spawn("upstream", work))
 }

@@ -391,9 +391,7 @@ impl Runtime for DockerRuntime {
             };
             let mut frozen = instance.frozen.lock().await;
             let container = instance.container().ok_or_else(|| unknown(id))?;
-            thaw(&self.0, container, &mut frozen)
-                .await
-                .map_err(|error| error.at(Phase::Ready))
+            Ok(thaw(&self.0, container, &mut frozen).await?)
         })
     }
 
@@ -600,13 +598,10 @@ impl Shared {
                 }
             }
         }
-        let paused = self
-            .client
-            .call("pause", LONG_TIMEOUT, async |docker| {
-                docker.pause_container(container).await
-            })
-            .await;
-        paused.map_err(|error| error.at(Phase::Ready))?;
+        let call = self.client.call("pause", LONG_TIMEOUT, async |docker| {
+            docker.pause_container(container).await
+        });
+        call.await?;
         *frozen = FreezeState::Paused;
         Ok(())
     }
@@ -624,10 +619,7 @@ impl Shared {
         let found = self.client.inspect(container).await;
         let state = found.ok().and_then(|found| found.state).unwrap_or_default();
         if state.paused == Some(true) {
-            let call = self.client.call("unpause", LONG_TIMEOUT, async |docker| {
-                docker.unpause_container(container).await
-            });
-            drop(call.await);
+            drop(thaw(self, container, &mut FreezeState::Paused).await);
         } else if let Some(freezer) = self.freezer(state.pid.unwrap_or(0), container)
             && freezer.is_frozen()
         {
@@ -646,11 +638,7 @@ async fn thaw(shared: &Shared, container: &str, frozen: &mut FreezeState) -> Res
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => {
                 let message = format!("cannot unpause container {container}: {error}");
-                return Err(CallError {
-                    status: None,
-                    message,
-                    unavailable: false,
-                });
+                return Err(CallError::other(message));
             }
         },
         FreezeState::Paused => {

@@ -120,20 +120,14 @@ impl Freezer {
             }
             Ok(())
         });
-        match settled.await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => {
-                self.thaw()?;
-                Err(error)
-            }
-            Err(_) => {
-                self.thaw()?;
-                Err(io::Error::new(
-                    io::ErrorKind::TimedOut,
-                    "timed out waiting for the cgroup to freeze",
-                ))
-            }
+        let result = settled.await.unwrap_or_else(|_| {
+            let reason = "timed out waiting for the cgroup to freeze";
+            Err(io::Error::new(io::ErrorKind::TimedOut, reason))
+        });
+        if result.is_err() {
+            self.thaw()?;
         }
+        result
     }
 
     /// Lets the cgroup run again. Returns as soon as the kernel has woken its processes. That

@@ -301,19 +301,6 @@ impl LogStore {
         self.catch_up_notify.notified().await;
     }
 
-    /// Returns the current time for lines without a timestamp. Reads the clock directly, because
-    /// lines arrive between ticks.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the stamp of a line decides nothing"
-    )]
-    pub fn stamp() -> Wall {
-        let since = std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)
-            .unwrap_or_default();
-        Wall(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
-    }
-
     /// Writes lines of one component, oldest first. Text that has line feeds or is longer than
     /// [`LINE_MAX`] becomes several lines. A full disk does not stop an instance: lines that cannot
     /// be written are counted, and their number is written as a system line as soon as writing

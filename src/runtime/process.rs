@@ -38,6 +38,7 @@ use super::{
     AdoptedInstance, BlobFetcher, BoxFuture, InstanceOwner, InstanceSpec, Progress,
     ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, listening,
 };
+use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::InstanceId;
 use crate::model::failure::Phase;
@@ -164,7 +165,7 @@ impl Inner {
     }
 
     fn note(&self, id: &InstanceId, text: impl Into<String>) {
-        self.logs.system(LogStore::stamp(), id, text);
+        self.logs.system(Clock::wall(), id, text);
     }
 
     fn tree_of<'a>(&'a self, running: &'a RunningProcess) -> ProcessTree<'a> {

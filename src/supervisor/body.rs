@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use http::HeaderMap;
+use http::{HeaderMap, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -47,6 +47,18 @@ pub(super) async fn collect(
     Ok((length <= max).then_some(whole))
 }
 
+/// The value of a header, if it is text.
+pub(super) fn text_of<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// A response whose whole body is known.
+pub(super) fn full_response(status: StatusCode, body: impl Into<Bytes>) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Full(body.into()));
+    *response.status_mut() = status;
+    response
+}
+
 #[derive(Debug)]
 pub(super) enum BodyChunk {
     Data(Bytes),
@@ -56,9 +68,9 @@ pub(super) enum BodyChunk {
 
 #[derive(Debug)]
 pub(super) enum ResponseBody {
+    /// Empty once the body has ended.
     Full(Bytes),
     Streaming(mpsc::Receiver<BodyChunk>),
-    Ended,
 }
 
 impl ResponseBody {
@@ -78,20 +90,18 @@ impl Body for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, IncompleteBody>>> {
         let frame = match &mut *self {
-            Self::Ended => return Poll::Ready(None),
             Self::Full(bytes) => {
                 let bytes = std::mem::take(bytes);
-                *self = Self::Ended;
                 (!bytes.is_empty()).then(|| Ok(Frame::data(bytes)))
             }
             Self::Streaming(parts) => match std::task::ready!(parts.poll_recv(context)) {
                 Some(BodyChunk::Data(bytes)) => Some(Ok(Frame::data(bytes))),
                 Some(BodyChunk::End(trailers)) => {
-                    *self = Self::Ended;
+                    *self = Self::Full(Bytes::new());
                     (!trailers.is_empty()).then(|| Ok(Frame::trailers(trailers)))
                 }
                 None => {
-                    *self = Self::Ended;
+                    *self = Self::Full(Bytes::new());
                     Some(Err(IncompleteBody))
                 }
             },
@@ -100,18 +110,13 @@ impl Body for ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        match self {
-            Self::Full(bytes) => bytes.is_empty(),
-            Self::Streaming(_) => false,
-            Self::Ended => true,
-        }
+        matches!(self, Self::Full(bytes) if bytes.is_empty())
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
             Self::Streaming(_) => SizeHint::default(),
-            Self::Ended => SizeHint::with_exact(0),
         }
     }
 }

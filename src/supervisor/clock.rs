@@ -18,16 +18,6 @@ pub(super) fn now() -> Instant {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Timestamp(pub(super) u64);
 
-/// A UTC date and time, broken down into calendar fields.
-struct UtcDateTime {
-    year: u64,
-    month: usize,
-    day: u64,
-    hour: u64,
-    minute: u64,
-    second: u64,
-}
-
 impl Timestamp {
     #[expect(
         clippy::disallowed_methods,
@@ -40,24 +30,25 @@ impl Timestamp {
         }))
     }
 
-    fn date(self) -> UtcDateTime {
-        let seconds = self.0 / 1000;
+    /// The year, month and day in UTC.
+    fn date(self) -> (u64, usize, u64) {
         // Years begin in March here, so that a leap day is the last day of its year.
-        let days = seconds / 86_400 + 719_468;
+        let days = self.0 / 1000 / 86_400 + 719_468;
         let (era, day) = (days / 146_097, days % 146_097);
         let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
         let day = day - (365 * year + year / 4 - year / 100);
         let month = (5 * day + 2) / 153;
         let day = day - (153 * month + 2) / 5 + 1;
         let month = if month < 10 { month + 3 } else { month - 9 };
-        UtcDateTime {
-            year: era * 400 + year + u64::from(month <= 2),
-            month: usize::try_from(month).unwrap_or(1),
-            day,
-            hour: seconds / 3600 % 24,
-            minute: seconds / 60 % 60,
-            second: seconds % 60,
-        }
+        let year = era * 400 + year + u64::from(month <= 2);
+        (year, usize::try_from(month).unwrap_or(1), day)
+    }
+
+    /// The time of day in UTC, such as `19:19:06`.
+    fn time(self) -> String {
+        let seconds = self.0 / 1000;
+        let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+        format!("{hour:02}:{minute:02}:{second:02}")
     }
 
     /// Formats as ISO 8601 with milliseconds, such as `2026-07-10T19:19:06.042Z`.
@@ -68,29 +59,15 @@ impl Timestamp {
 
     /// Formats as ISO 8601 with whole seconds, such as `2026-07-10T19:19:06Z`.
     pub(super) fn iso_seconds(self) -> String {
-        let UtcDateTime {
-            year,
-            month,
-            day,
-            hour,
-            minute,
-            second,
-        } = self.date();
-        format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+        let (year, month, day) = self.date();
+        format!("{year:04}-{month:02}-{day:02}T{}Z", self.time())
     }
 
     /// Formats as in the Common Log Format, such as `10/Jul/2026:19:19:06 +0000`.
     pub(super) fn access_log(self) -> String {
-        let UtcDateTime {
-            year,
-            month,
-            day,
-            hour,
-            minute,
-            second,
-        } = self.date();
+        let (year, month, day) = self.date();
         let month = MONTHS[month - 1];
-        format!("{day:02}/{month}/{year:04}:{hour:02}:{minute:02}:{second:02} +0000")
+        format!("{day:02}/{month}/{year:04}:{} +0000", self.time())
     }
 }
 

@@ -1,6 +1,5 @@
 //! Jobs: a command run once per event, with the request body as stdin and stdout as the response.
 
-mod counting_stream;
 mod input;
 mod response;
 
@@ -14,19 +13,18 @@ use std::process::Command;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use rustix::process::Signal;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
+use tokio_util::io::InspectWriter;
 
-use super::body::{IncompleteBody, ResponseBody};
+use super::body::{IncompleteBody, ResponseBody, full_response, text_of};
 use super::log::{self, Stream};
 use super::process::{CHUNK, DRAIN_CHUNKS_MAX, Process, ProcessGroup, Reaper, Signals};
 use super::settings::{self, Settings};
 use super::{SUPERVISOR_ERROR_CODE, SupervisorError, server, start_failure};
-use counting_stream::CountingStream;
 use response::{JobResult, ResponseWriter};
 
 /// Header that marks a status query, used by restarted nodes. In the response it is `yes` or `no`,
@@ -84,8 +82,8 @@ struct EventGate {
     /// Notified when termination is requested.
     end: Notify,
     end_signal: Cell<Signal>,
-    /// Bytes that were sent on all connections.
-    sent: Rc<Cell<usize>>,
+    /// Bytes that were sent on all connections, to distinguish slow readers from stalled ones.
+    sent: Cell<usize>,
 }
 
 /// The kind of request that a connection served.
@@ -115,7 +113,7 @@ pub(super) async fn run(settings: &Settings, command: &[OsString]) -> Result<u8,
         result: RefCell::default(),
         end: Notify::new(),
         end_signal: Cell::new(Signal::TERM),
-        sent: Rc::default(),
+        sent: Cell::new(0),
     });
     let opened = Rc::clone(&gate);
     tokio::task::spawn_local(async move {
@@ -186,7 +184,7 @@ struct TerminationPolicy {
 impl TerminationPolicy {
     /// Reads the job's timeout and disconnect behavior from the event's headers.
     fn of(headers: &HeaderMap) -> Self {
-        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        let text = |name: &str| text_of(headers, name);
         let time = text("maelstrom-deadline-ms").and_then(|time| time.parse().ok());
         let has_id = headers.contains_key(DELIVERY_ID);
         let is_retried = text("maelstrom-delivery") != Some("at-most-once");
@@ -316,8 +314,9 @@ impl EventGate {
     }
 
     async fn connection(self: Rc<Self>, stream: TcpStream) {
-        let sent = Rc::clone(&self.sent);
-        let stream = CountingStream { stream, sent };
+        let stream = InspectWriter::new(stream, |bytes| {
+            self.sent.update(|sent| sent.wrapping_add(bytes.len()));
+        });
         let purpose = Cell::new(RequestKind::StatusQuery);
         server::serve(stream, false, self.secret.as_deref(), |request| {
             self.handle_request(request, &purpose)
@@ -383,7 +382,7 @@ impl EventGate {
         };
         let Ok(arguments) = arguments else {
             let text = format!("the `{ARGUMENTS}` header must be a JSON array of strings\n");
-            return Ok(rejection(StatusCode::BAD_REQUEST, text));
+            return Ok(full_response(StatusCode::BAD_REQUEST, text));
         };
         let Some(sender) = self.event.take() else {
             return Ok(taken(StatusCode::SERVICE_UNAVAILABLE, "yes"));
@@ -403,18 +402,12 @@ impl EventGate {
 }
 
 fn taken(status: StatusCode, is_taken: &'static str) -> Response<ResponseBody> {
-    let mut response = rejection(
+    let mut response = full_response(
         status,
         format!("a job instance accepts only one event (accepted: {is_taken})\n"),
     );
     let value = HeaderValue::from_static(is_taken);
     response.headers_mut().insert(STATUS_QUERY_HEADER, value);
-    response
-}
-
-fn rejection(status: StatusCode, text: String) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Full(Bytes::from(text)));
-    *response.status_mut() = status;
     response
 }
 

@@ -274,7 +274,7 @@ impl RequestHead {
 }
 
 fn get_request_head(buf: &mut Bytes) -> Option<RequestHead> {
-    let flags = get_u8(buf)?;
+    let flags = buf.try_get_u8().ok()?;
     if flags > 31 {
         return None;
     }
@@ -285,9 +285,9 @@ fn get_request_head(buf: &mut Bytes) -> Option<RequestHead> {
         is_tcp: flags & 8 != 0,
         port: match flags & 16 {
             0 => None,
-            _ => Some(get_u16(buf)?),
+            _ => Some(buf.try_get_u16().ok()?),
         },
-        remaining: Duration::from_micros(get_u64(buf)?),
+        remaining: Duration::from_micros(buf.try_get_u64().ok()?),
         component: std::str::from_utf8(&get_bytes(buf)?).ok()?.parse().ok()?,
         instance: match std::str::from_utf8(&get_bytes(buf)?).ok()? {
             "" => None,
@@ -320,7 +320,7 @@ impl ResponseHead {
     pub(crate) fn get(mut bytes: Bytes) -> Result<Result<Self, Failure>, WireError> {
         let buf = &mut bytes;
         check_version(buf)?;
-        match get_u8(buf) {
+        match buf.try_get_u8().ok() {
             Some(0) => {
                 let response_head = get_response_head(buf).filter(|_| buf.is_empty());
                 response_head
@@ -349,14 +349,14 @@ pub(crate) fn put_failure(buf: &mut BytesMut, failure: &Failure) {
 }
 
 fn get_response_head(buf: &mut Bytes) -> Option<ResponseHead> {
-    let status = StatusCode::from_u16(get_u16(buf)?).ok()?;
-    let load = get_u32(buf)?;
+    let status = StatusCode::from_u16(buf.try_get_u16().ok()?).ok()?;
+    let load = buf.try_get_u32().ok()?;
     let timing = Timing {
         instance: std::str::from_utf8(&get_bytes(buf)?).ok()?.parse().ok()?,
-        tries: get_u32(buf)?,
-        wait: Duration::from_micros(get_u64(buf)?),
-        connect: Duration::from_micros(get_u64(buf)?),
-        first_byte: Duration::from_micros(get_u64(buf)?),
+        tries: buf.try_get_u32().ok()?,
+        wait: Duration::from_micros(buf.try_get_u64().ok()?),
+        connect: Duration::from_micros(buf.try_get_u64().ok()?),
+        first_byte: Duration::from_micros(buf.try_get_u64().ok()?),
     };
     Some(ResponseHead {
         status,
@@ -367,7 +367,7 @@ fn get_response_head(buf: &mut Bytes) -> Option<ResponseHead> {
 }
 
 fn check_version(buf: &mut Bytes) -> Result<(), WireError> {
-    match get_u8(buf) {
+    match buf.try_get_u8().ok() {
         Some(VERSION) => Ok(()),
         Some(version) => Err(WireError::Version(version)),
         None => Err(WireError::Malformed("malformed headers")),
@@ -382,13 +382,13 @@ fn put_bytes(buf: &mut BytesMut, bytes: &[u8]) {
 }
 
 fn get_bytes(buf: &mut Bytes) -> Option<Bytes> {
-    let length = usize::try_from(get_u32(buf)?).ok()?;
+    let length = usize::try_from(buf.try_get_u32().ok()?).ok()?;
     (length <= buf.len()).then(|| buf.split_to(length))
 }
 
 /// Parses a field in place, which avoids the reference counting of [`get_bytes`].
 fn get_with<T>(buf: &mut Bytes, parse: impl FnOnce(&[u8]) -> Option<T>) -> Option<T> {
-    let length = usize::try_from(get_u32(buf)?).ok()?;
+    let length = usize::try_from(buf.try_get_u32().ok()?).ok()?;
     let value = parse(buf.get(..length)?);
     buf.advance(length);
     value
@@ -403,7 +403,7 @@ fn put_headers(buf: &mut BytesMut, headers: &HeaderMap) {
 }
 
 fn get_headers(buf: &mut Bytes) -> Option<HeaderMap> {
-    let count = usize::from(get_u16(buf)?);
+    let count = usize::from(buf.try_get_u16().ok()?);
     let mut headers = HeaderMap::with_capacity(count.min(HEADERS_CAPACITY));
     for _ in 0..count {
         let name = get_with(buf, |name| HeaderName::from_bytes(name).ok())?;
@@ -411,22 +411,6 @@ fn get_headers(buf: &mut Bytes) -> Option<HeaderMap> {
         headers.try_append(name, value).ok()?;
     }
     Some(headers)
-}
-
-fn get_u8(buf: &mut Bytes) -> Option<u8> {
-    buf.try_get_u8().ok()
-}
-
-fn get_u16(buf: &mut Bytes) -> Option<u16> {
-    buf.try_get_u16().ok()
-}
-
-fn get_u32(buf: &mut Bytes) -> Option<u32> {
-    buf.try_get_u32().ok()
-}
-
-fn get_u64(buf: &mut Bytes) -> Option<u64> {
-    buf.try_get_u64().ok()
 }
 
 #[cfg(test)]

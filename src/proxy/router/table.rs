@@ -118,7 +118,6 @@ pub struct Table {
     /// lookup.
     wild_labels: usize,
     shadowed: Vec<RouteConflict>,
-    len: usize,
     /// Whether any route has an access policy.
     has_policies: bool,
     /// Disabled sources that restrict access. They keep their route, so that their requests do not
@@ -250,10 +249,7 @@ impl Table {
             }
         }
         losers.retain(|(_, loser)| loser.enabled);
-        let mut table = Self {
-            len: routes.len(),
-            ..Self::default()
-        };
+        let mut table = Self::default();
         table
             .shadowed
             .extend(losers.iter().filter_map(|(key, loser)| {
@@ -428,16 +424,6 @@ impl Table {
     /// The sources shadowed by another one with the same host and path, sorted by name.
     pub fn shadowed(&self) -> &[RouteConflict] {
         &self.shadowed
-    }
-
-    /// The number of routes.
-    pub fn len(&self) -> usize {
-        self.len
-    }
-
-    /// Whether there are no routes.
-    pub fn is_empty(&self) -> bool {
-        self.hosts.is_empty()
     }
 
     fn best_match(&self, at: u32, method: &str, path: &str) -> Option<&Arc<RouteTarget>> {
@@ -736,7 +722,7 @@ mod tests {
     fn disabled_source_neither_matches_nor_conflicts() {
         let mut off = source("off", None, "/");
         off.enabled = false;
-        assert!(table(std::slice::from_ref(&off)).is_empty());
+        assert!(table(std::slice::from_ref(&off)).hosts.is_empty());
         assert_eq!(conflict(&source("on", None, "/"), [&off]), None);
     }
 
@@ -749,7 +735,7 @@ mod tests {
             })
             .collect();
         let table = table(&sources);
-        assert_eq!(table.len(), sources.len());
+        assert!(table.shadowed().is_empty());
         for n in (0..100_000).step_by(7) {
             let (host, path) = match n % 2 {
                 0 => (format!("app-{n}.example.com:80"), "/some/page".to_owned()),

@@ -6,7 +6,7 @@ use bollard::models::{ContainerInspectResponse, ContainerSummary};
 
 use super::client::{CallError, SHORT_TIMEOUT};
 use super::create::{LABEL_CLUSTER, LABEL_NODE, LABEL_PORT, LABEL_VERSION};
-use super::events::{instance_of, is_running, list, list_labelled};
+use super::events::{instance_of, is_running, list};
 use super::instance::{FreezeState, Instance};
 use super::termination::{remove_with_retries, report};
 use super::{Shared, capture, create, parking};
@@ -92,7 +92,8 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
 /// forms a new cluster, and its orphaned containers may share volumes with new ones.
 pub(super) async fn warn_about_foreign(shared: &Shared) {
     let own = shared.owner.cluster.to_string();
-    let Ok(listed) = list_labelled(shared, vec![LABEL_CLUSTER.to_owned()]).await else {
+    let labels = vec![LABEL_CLUSTER.to_owned()];
+    let Ok(listed) = shared.client.list_labelled(labels).await else {
         return;
     };
     let is_foreign = |container: &&ContainerSummary| {
@@ -115,7 +116,7 @@ pub(super) async fn warn_about_foreign(shared: &Shared) {
 pub(super) async fn of_other_nodes(shared: &Shared) -> Result<Vec<String>, CallError> {
     let own = shared.owner.node.to_string();
     let cluster = format!("{LABEL_CLUSTER}={}", shared.owner.cluster);
-    let listed = list_labelled(shared, vec![cluster]).await?;
+    let listed = shared.client.list_labelled(vec![cluster]).await?;
     let is_other = |container: &&ContainerSummary| {
         let labels = container.labels.as_ref();
         is_running(container) && labels.is_some_and(|labels| labels.get(LABEL_NODE) != Some(&own))

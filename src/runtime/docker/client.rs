@@ -4,17 +4,15 @@
 //!
 //! Must not depend on instances or components.
 
-use std::collections::BTreeMap;
 use std::error::Error as StdError;
-use std::fmt;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::errors::Error;
-use bollard::models::ContainerInspectResponse;
-use bollard::query_parameters::StatsOptionsBuilder;
+use bollard::models::{ContainerInspectResponse, ContainerSummary, ImageInspect, Volume};
+use bollard::query_parameters::{ListContainersOptionsBuilder, StatsOptionsBuilder};
 use bollard::{API_DEFAULT_VERSION, BollardRequest, Docker};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
@@ -58,6 +56,15 @@ pub(super) struct CallError {
 }
 
 impl CallError {
+    /// A failure that is neither a response of Docker nor its absence.
+    pub(super) fn other(message: String) -> Self {
+        Self {
+            status: None,
+            message,
+            unavailable: false,
+        }
+    }
+
     /// Whether the container (or image) does not exist.
     pub(super) fn is_missing(&self) -> bool {
         self.status == Some(404)
@@ -72,10 +79,8 @@ impl CallError {
     /// Converts this into a runtime error for the given phase.
     pub(super) fn at(self, phase: Phase) -> RuntimeError {
         RuntimeError {
-            phase,
-            reason: self.message,
             unavailable: self.unavailable,
-            undeclared: BTreeMap::new(),
+            ..RuntimeError::new(phase, self.message)
         }
     }
 }
@@ -87,20 +92,13 @@ impl From<CallError> for RuntimeError {
 }
 
 /// Docker API client that can reconnect after Docker is restarted or upgraded. Cheap to share.
+#[derive(Debug)]
 pub(super) struct Client {
     host: String,
     local: bool,
     docker: Arc<Docker>,
     /// Whether Docker is unreachable. If so, all calls fail fast, including in-flight ones.
     is_lost: watch::Sender<bool>,
-}
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client")
-            .field("host", &self.host)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Client {
@@ -235,6 +233,36 @@ impl Client {
         .await
     }
 
+    pub(super) async fn inspect_image(&self, name: &str) -> Result<ImageInspect, CallError> {
+        let call = self.call("inspect", SHORT_TIMEOUT, async |docker| {
+            docker.inspect_image(name).await
+        });
+        call.await
+    }
+
+    pub(super) async fn inspect_volume(&self, name: &str) -> Result<Volume, CallError> {
+        let call = self.call("inspect volume", LONG_TIMEOUT, async |docker| {
+            docker.inspect_volume(name).await
+        });
+        call.await
+    }
+
+    /// All containers with these labels.
+    pub(super) async fn list_labelled(
+        &self,
+        labels: Vec<String>,
+    ) -> Result<Vec<ContainerSummary>, CallError> {
+        let filters = [("label".to_owned(), labels)].into_iter().collect();
+        let options = ListContainersOptionsBuilder::new()
+            .all(true)
+            .filters(&filters)
+            .build();
+        let call = self.call("list", LONG_TIMEOUT, async |docker| {
+            docker.list_containers(Some(options)).await
+        });
+        call.await
+    }
+
     /// Converts a bollard error into a `CallError` with an actionable message.
     pub(super) fn explain(&self, operation: &str, error: &Error) -> CallError {
         explain(&self.host, operation, error)
@@ -244,13 +272,9 @@ impl Client {
 /// The error for a timed-out call. Docker still counts as available, since only this call may be
 /// stuck.
 fn timeout_error(operation: &str, deadline: Duration) -> CallError {
-    CallError {
-        status: None,
-        message: format!(
-            "Docker operation `{operation}` timed out after {deadline:?}; see `journalctl -u docker`"
-        ),
-        unavailable: false,
-    }
+    CallError::other(format!(
+        "Docker operation `{operation}` timed out after {deadline:?}; see `journalctl -u docker`"
+    ))
 }
 
 async fn ping(host: &str, docker: &Docker) -> Result<(), CallError> {

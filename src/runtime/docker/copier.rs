@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::Stream;
 
-use super::client::{CallError, LONG_TIMEOUT};
+use super::client::CallError;
 use super::{Shared, local_image, pull};
 use crate::model::component::{Image, PullPolicy};
 use crate::runtime::ProgressCallback;
@@ -46,13 +46,7 @@ impl VolumeCopier {
     /// # Errors
     /// Docker is unreachable, or the volume is not a plain local directory.
     pub async fn has(&self, name: &str) -> Result<bool, CopyError> {
-        let call = self
-            .0
-            .client
-            .call("inspect volume", LONG_TIMEOUT, async |docker| {
-                docker.inspect_volume(name).await
-            });
-        match call.await {
+        match self.0.client.inspect_volume(name).await {
             Ok(volume) if volume.driver == "local" && volume.options.is_empty() => Ok(true),
             Ok(_) => Err(CopyError::CustomDriver(name.to_owned())),
             Err(error) if error.is_missing() => Ok(false),

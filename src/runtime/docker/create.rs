@@ -450,11 +450,7 @@ pub(super) fn add_gate(
     body.cmd
         .get_or_insert_default()
         .insert(0, PARKED_ARG.to_owned());
-    body.host_config
-        .get_or_insert_default()
-        .mounts
-        .get_or_insert_default()
-        .extend(mounts);
+    mounts_of(body).extend(mounts);
     body.labels
         .get_or_insert_default()
         .insert(LABEL_PARKED.to_owned(), "true".to_owned());
@@ -463,10 +459,14 @@ pub(super) fn add_gate(
     body.healthcheck.get_or_insert_default().test = Some(vec!["NONE".to_owned()]);
 }
 
+pub(super) fn mounts_of(body: &mut ContainerCreateBody) -> &mut Vec<Mount> {
+    let host_config = body.host_config.get_or_insert_default();
+    host_config.mounts.get_or_insert_default()
+}
+
 /// Mounts the supervisor, unless it is mounted already.
 pub(super) fn mount_supervisor(body: &mut ContainerCreateBody, binary: &Path) {
-    let host_config = body.host_config.get_or_insert_default();
-    let mounts = host_config.mounts.get_or_insert_default();
+    let mounts = mounts_of(body);
     if mounts
         .iter()
         .all(|one| one.target.as_deref() != Some(SUPERVISOR))
@@ -483,12 +483,7 @@ pub(super) fn add_settings(body: &mut ContainerCreateBody, settings_files: &Sett
         .dir
         .iter()
         .map(|dir| read_only(dir, SETTINGS_MOUNT_PATH));
-    let mounts = body
-        .host_config
-        .get_or_insert_default()
-        .mounts
-        .get_or_insert_default();
-    mounts.extend(files.chain(dir));
+    mounts_of(body).extend(files.chain(dir));
     let env = body.env.get_or_insert_default();
     env.extend(
         settings_files

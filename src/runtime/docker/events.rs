@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State, EventMessage};
-use bollard::query_parameters::{EventsOptionsBuilder, ListContainersOptionsBuilder};
+use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use super::client::{CallError, LONG_TIMEOUT, SHORT_TIMEOUT};
+use super::client::{CallError, SHORT_TIMEOUT};
 use super::create::{LABEL_INSTANCE, LABEL_VERSION, container_name, owner_filter};
 use super::instance::{FreezeState, Instance};
 use super::retry::RetryBackoff;
@@ -291,25 +291,7 @@ pub(super) async fn list(
     shared: &Shared,
     owner: &InstanceOwner,
 ) -> Result<Vec<ContainerSummary>, CallError> {
-    list_labelled(shared, owner_filter(owner)).await
-}
-
-/// All containers with these labels.
-pub(super) async fn list_labelled(
-    shared: &Shared,
-    labels: Vec<String>,
-) -> Result<Vec<ContainerSummary>, CallError> {
-    let filters = [("label".to_owned(), labels)].into_iter().collect();
-    let options = ListContainersOptionsBuilder::new()
-        .all(true)
-        .filters(&filters)
-        .build();
-    shared
-        .client
-        .call("list", LONG_TIMEOUT, async |docker| {
-            docker.list_containers(Some(options)).await
-        })
-        .await
+    shared.client.list_labelled(owner_filter(owner)).await
 }
 
 /// The instance that a listed container belongs to. `None` if the container has our labels but

@@ -7,7 +7,7 @@ use bollard::models::ImageInspect;
 use bollard::query_parameters::ListImagesOptions;
 use parking_lot::Mutex;
 
-use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
+use super::client::{CallError, Client, LONG_TIMEOUT};
 use crate::model::component::Image;
 
 /// Image cache capacity, sized for nodes with many components. Only immutable digest references are
@@ -60,12 +60,7 @@ impl ImageCache {
         if is_fixed && let Some(metadata) = known(&self.0.lock()) {
             return Ok(metadata);
         }
-        let found = client
-            .call("inspect", SHORT_TIMEOUT, async |docker| {
-                docker.inspect_image(&name).await
-            })
-            .await?;
-        let metadata = read(&found);
+        let metadata = read(&client.inspect_image(&name).await?);
         if is_fixed {
             let mut cache = self.0.lock();
             if cache.len() >= CACHE_MAX {

@@ -1,7 +1,6 @@
 //! Locally built or loaded images, which have no registry digest. Those in use get a retention tag,
 //! so that they survive rebuilds under the same name and remain available for rollback.
 
-use bollard::models::ImageInspect;
 use bollard::query_parameters::TagImageOptionsBuilder;
 
 use super::client::{Client, SHORT_TIMEOUT};
@@ -12,8 +11,8 @@ use crate::model::image::ImageRef;
 pub(super) async fn find(client: &Client, image: &Image) -> Option<Image> {
     let digest = image.pinned.as_deref()?;
     let kept = kept(image, digest)?.to_string();
-    if inspect(client, &kept).await.is_none() {
-        let named = inspect(client, &image.reference).await?;
+    if client.inspect_image(&kept).await.is_err() {
+        let named = client.inspect_image(&image.reference).await.ok()?;
         named.id.filter(|id| id == digest)?;
         keep(client, image, digest, digest).await;
     }
@@ -22,13 +21,6 @@ pub(super) async fn find(client: &Client, image: &Image) -> Option<Image> {
         pinned: None,
         ..image.clone()
     })
-}
-
-pub(super) async fn inspect(client: &Client, name: &str) -> Option<ImageInspect> {
-    let call = client.call("inspect", SHORT_TIMEOUT, async |docker| {
-        docker.inspect_image(name).await
-    });
-    call.await.ok()
 }
 
 /// Tags the image `found` with a tag derived from `digest`, so that `docker image prune` does not

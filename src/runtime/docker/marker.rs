@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use bollard::models::{MountVolumeOptions, Volume};
 
-use super::client::{CallError, Client, LONG_TIMEOUT};
+use super::client::{CallError, Client};
 use crate::base::disk::on_disk;
 use crate::runtime::VolumeState;
 
@@ -51,10 +51,7 @@ async fn inspect(
     name: &str,
     has_file: fn(&Path) -> bool,
 ) -> Result<VolumeState, CallError> {
-    let call = client.call("inspect volume", LONG_TIMEOUT, async |docker| {
-        docker.inspect_volume(name).await
-    });
-    let volume = match call.await {
+    let volume = match client.inspect_volume(name).await {
         Err(error) if error.is_missing() => return Ok(VolumeState::Absent),
         result => result?,
     };

@@ -114,11 +114,7 @@ impl PrivateNetwork {
             Err(error) => error.to_string(),
         };
         if is_internal {
-            return Err(CallError {
-                status: None,
-                message: why,
-                unavailable: false,
-            });
+            return Err(CallError::other(why));
         }
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
@@ -142,12 +138,10 @@ impl PrivateNetwork {
         }
         let has_ipv6 = self.has_ipv6.load(Ordering::Relaxed);
         let blocked = firewall::block_metadata(&format!("{BRIDGE_PREFIX}+"), has_ipv6).await;
-        blocked.map_err(|error| CallError {
-            status: None,
-            message: format!(
+        blocked.map_err(|error| {
+            CallError::other(format!(
                 "cannot block container access to the cloud metadata service: {error}; install iptables, or allow metadata access with `network: bridge` (in a Compose file, under `x-maelstrom`)"
-            ),
-            unavailable: false,
+            ))
         })
     }
 }

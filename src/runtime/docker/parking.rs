@@ -331,9 +331,8 @@ fn listen(dir: &Path) -> io::Result<UnixListener> {
 }
 
 async fn image_id(shared: &Shared, image: &Image) -> Option<String> {
-    local_image::inspect(&shared.client, &image.resolved_reference())
-        .await?
-        .id
+    let name = image.resolved_reference();
+    shared.client.inspect_image(&name).await.ok()?.id
 }
 
 /// The device and inode of each path. A bind mount does not follow a path that is replaced.

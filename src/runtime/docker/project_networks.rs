@@ -252,13 +252,11 @@ async fn create(
     if shared.client.is_local() {
         taken.extend(host_routes());
     }
-    let subnet = free_subnet(pool, &taken).ok_or_else(|| CallError {
-        status: None,
-        message: format!(
+    let subnet = free_subnet(pool, &taken).ok_or_else(|| {
+        CallError::other(format!(
             "cannot create network {}: every subnet of {pool} is in use or routed elsewhere; set `subnet_pool` in the node's configuration to a free private range",
             owner.name
-        ),
-        unavailable: false,
+        ))
     })?;
     // An interface name has 15 bytes, which leaves three hex digits for the subnet.
     let number = (subnet.network().to_bits() >> 8) % 0x1000;

@@ -216,8 +216,7 @@ async fn add_files(
         })?;
         let mut mount = create::read_only(&path, &volume.target);
         mount.read_only = Some(volume.read_only);
-        let host_config = body.host_config.get_or_insert_default();
-        host_config.mounts.get_or_insert_default().push(mount);
+        create::mounts_of(body).push(mount);
     }
     let volumes = spec.component.volumes.iter();
     for volume in volumes.filter(|volume| volume.kind == VolumeKind::Files) {
@@ -241,12 +240,7 @@ async fn add_files(
         let path = on_disk(move || blobs.store().unpacked(digest)).await;
         let path = path.ok_or_else(super::panicked)?;
         let path = path.map_err(|error| failed(format!("cannot unpack the archive: {error}")))?;
-        let mounts = body
-            .host_config
-            .get_or_insert_default()
-            .mounts
-            .get_or_insert_default();
-        mounts.push(create::read_only(&path, &volume.target));
+        create::mounts_of(body).push(create::read_only(&path, &volume.target));
     }
     Ok(())
 }

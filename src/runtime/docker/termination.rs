@@ -109,17 +109,13 @@ pub(super) async fn stop(
     if let Err(error) = thaw(shared, container, &mut frozen).await
         && error.unavailable
     {
-        return Err(error.at(Phase::Ready));
+        return Err(error.into());
     }
     if !instance.is_ended() {
-        end(shared, Some(&instance), container, signal, grace)
-            .await
-            .map_err(|error| error.at(Phase::Ready))?;
+        end(shared, Some(&instance), container, signal, grace).await?;
     }
     drop(tokio::time::timeout(OUTPUT_TIMEOUT, instance.captured.cancelled()).await);
-    remove_or_retry(shared, container)
-        .await
-        .map_err(|error| error.at(Phase::Ready))?;
+    remove_or_retry(shared, container).await?;
     // The container has exited, whether or not Docker reported it.
     if instance.set_ended(None) {
         report(shared, instance.clone());
@@ -135,20 +131,12 @@ async fn stop_unknown(
     signal: &str,
     grace: Duration,
 ) -> Result<(), RuntimeError> {
-    let Some(container) = find_own(shared, &container_name(id))
-        .await
-        .map_err(|error| error.at(Phase::Ready))?
-    else {
-        return Ok(());
-    };
-    let stopped = async {
+    if let Some(container) = find_own(shared, &container_name(id)).await? {
         shared.thaw_unknown(&container).await;
         end(shared, None, &container, signal, grace).await?;
-        remove_or_retry(shared, &container).await
-    };
-    stopped
-        .await
-        .map_err(|error: CallError| error.at(Phase::Ready))
+        remove_or_retry(shared, &container).await?;
+    }
+    Ok(())
 }
 
 /// Looks a container of this owner up by name and returns its id. `None` if it does not exist or is

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bollard::models::ContainerSummaryStateEnum as State;
+use bollard::models::ContainerSummary;
 use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptions,
 };
@@ -11,7 +11,7 @@ use bollard::query_parameters::{
 use super::client::{CallError, Client, LONG_TIMEOUT};
 use super::copier::LABEL_IMPORT;
 use super::create::LABEL_CLUSTER;
-use super::events::instance_of;
+use super::events::{instance_of, is_running};
 use crate::base::hash::hash64;
 use crate::base::id::{ClusterId, ComponentName};
 use crate::model::Component;
@@ -86,13 +86,6 @@ pub(super) async fn writers(
         let label = |key: &str| container.labels.as_ref()?.get(key);
         let is_foreign =
             label(LABEL_CLUSTER) != Some(&cluster) || instance_of(&container).is_none();
-        // Skip the `/other/alias` names that Docker's legacy container links add.
-        let name = container
-            .names
-            .iter()
-            .flatten()
-            .map(|name| name.trim_start_matches('/'))
-            .find(|name| !name.contains('/'));
         for mount in container.mounts.iter().flatten() {
             if let Some(volume) = &mount.name
                 && names.contains(volume)
@@ -101,7 +94,7 @@ pub(super) async fn writers(
                 writers.push(VolumeWriter {
                     volume: volume.clone(),
                     is_foreign,
-                    container: name.unwrap_or_default().to_owned(),
+                    container: name_of(&container),
                     compose_service: label("com.docker.compose.service").cloned(),
                 });
             }
@@ -119,28 +112,15 @@ pub(super) async fn compose_mounts(
         format!("com.docker.compose.project={project}"),
         "com.docker.compose.oneoff=False".to_owned(),
     ];
-    let filters = [("label".to_owned(), labels)].into_iter().collect();
-    let options = ListContainersOptionsBuilder::new()
-        .all(true)
-        .filters(&filters)
-        .build();
-    let call = client.call("list", LONG_TIMEOUT, async |docker| {
-        docker.list_containers(Some(options)).await
-    });
     let mut found = Vec::new();
-    for container in call.await? {
+    for container in client.list_labelled(labels).await? {
+        let (name, is_running) = (name_of(&container), is_running(&container));
         let labels = container.labels.unwrap_or_default();
         // An instance can carry any label, and must not block another project.
         if labels.contains_key(LABEL_CLUSTER) {
             continue;
         }
         let label = |key: &str| labels.get(key).cloned().unwrap_or_default();
-        let mut names = container
-            .names
-            .iter()
-            .flatten()
-            .map(|name| name.trim_start_matches('/'));
-        let name = names.find(|name| !name.contains('/')).unwrap_or_default();
         for mount in container.mounts.into_iter().flatten() {
             let source = [mount.name, mount.source]
                 .into_iter()
@@ -148,12 +128,9 @@ pub(super) async fn compose_mounts(
                 .find(|one| !one.is_empty());
             if source.is_some() && mount.rw != Some(false) {
                 found.push(ComposeMount {
-                    container: name.to_owned(),
+                    container: name.clone(),
                     service: label("com.docker.compose.service"),
-                    is_running: matches!(
-                        container.state,
-                        Some(State::RUNNING | State::PAUSED | State::RESTARTING)
-                    ),
+                    is_running,
                     directory: label("com.docker.compose.project.working_dir"),
                     source: source.filter(|source| !is_anonymous(source)),
                     target: mount.destination.unwrap_or_default(),
@@ -162,6 +139,14 @@ pub(super) async fn compose_mounts(
         }
     }
     Ok(found)
+}
+
+/// A container's own name, and not one of the `/other/alias` names that Docker's legacy links add.
+fn name_of(container: &ContainerSummary) -> String {
+    let names = container.names.iter().flatten();
+    let mut names = names.map(|name| name.trim_start_matches('/'));
+    let own = names.find(|name| !name.contains('/'));
+    own.unwrap_or_default().to_owned()
 }
 
 /// Removes an unused volume. Idempotent.

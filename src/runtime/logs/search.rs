@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 
 use super::segments::{self, RawLine};
 use super::{LINE_MAX, Line, LogKind, LogName, LogStore, Stream};
+use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Wall;
 
@@ -388,7 +389,7 @@ impl LogStore {
         }
         let oldest = sealed.first().map(|oldest| oldest.times.0);
         let oldest = oldest.or_else(|| segments::decode(&current).next().map(|line| line.at));
-        let oldest = oldest.unwrap_or_else(Self::stamp);
+        let oldest = oldest.unwrap_or_else(Clock::wall);
         let needs_older_lines = match selection.since {
             Some(since) => since < oldest,
             None => selection.until.is_some() && floor < oldest && lines.len() < selection.tail,

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::record::InstanceDir;
+use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, InstanceId};
 use crate::runtime::logs::{LINE_MAX, Line, LogStore, Stream};
 
@@ -133,7 +134,7 @@ impl OutputCapture {
         let before = [self.outputs[0].position, self.outputs[1].position];
         for output in &mut self.outputs {
             let read = output.drain(last, &mut |stream, texts| {
-                let at = LogStore::stamp();
+                let at = Clock::wall();
                 let line = |text| Line {
                     at,
                     instance: self.instance.clone(),

@@ -165,7 +165,6 @@ pub(super) struct ProcessTree<'a> {
 impl ProcessTree<'_> {
     /// All live processes in the tree. Blocks for about 10 µs per process on the host.
     pub(super) fn members(&self) -> Vec<Pid> {
-        let own = rustix::process::getpid();
         let is_member = |pid: i32, stat: Stat| {
             self.group
                 .is_some_and(|group| stat.pgrp == group.as_raw_nonzero().get())
@@ -179,10 +178,7 @@ impl ProcessTree<'_> {
                     && is_member(*pid, stat)
             })
         });
-        living
-            .filter_map(Pid::from_raw)
-            .filter(|pid| *pid != own)
-            .collect()
+        living.filter_map(Pid::from_raw).collect()
     }
 
     /// Kills all members until none is left. Returns those that survived. Blocks.

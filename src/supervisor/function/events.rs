@@ -11,12 +11,13 @@ use hyper::body::Incoming;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
+use tokio_util::io::InspectReader;
 
-use crate::supervisor::body::{IncompleteBody, ResponseBody, collect};
+use crate::supervisor::body::{IncompleteBody, ResponseBody, collect, full_response, text_of};
 use crate::supervisor::clock::{self, Timestamp};
 use crate::supervisor::server;
 
-use super::header_names::{RawHead, RecordingStream};
+use super::header_names::RawHead;
 use super::instance::FunctionInstance;
 use super::invocation::{Invocation, InvocationOutcome, InvocationResponse};
 use super::{environment, http_event, http_response, id};
@@ -26,7 +27,9 @@ pub(super) async fn connection(
     secret: Option<String>,
     stream: TcpStream,
 ) {
-    let (stream, raw_head) = RecordingStream::new(stream);
+    let raw_head = RawHead::default();
+    raw_head.expect_next();
+    let stream = InspectReader::new(stream, |bytes| raw_head.record(bytes));
     let reply = |request| handle_request(&instance, request, &raw_head);
     server::serve(stream, true, secret.as_deref(), reply).await;
 }
@@ -38,11 +41,11 @@ async fn handle_request(
 ) -> Result<Response<ResponseBody>, IncompleteBody> {
     let names = raw_head.names();
     let (head, body) = request.into_parts();
-    let text = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
+    let text = |name: &str| text_of(&head.headers, name);
     let body = collect(body, instance.settings.max_body).await?;
     raw_head.expect_next();
     let Some(body) = body else {
-        return Ok(rejection(
+        return Ok(full_response(
             StatusCode::PAYLOAD_TOO_LARGE,
             "the event is too large\n",
         ));
@@ -74,7 +77,7 @@ async fn handle_request(
     });
     if !is_queued {
         let text = "this function is not accepting invocations\n";
-        return Ok(rejection(StatusCode::SERVICE_UNAVAILABLE, text));
+        return Ok(full_response(StatusCode::SERVICE_UNAVAILABLE, text));
     }
     let InvocationResponse { outcome, log } = reply.await.map_err(|_| IncompleteBody)?;
     if is_http {
@@ -119,12 +122,6 @@ fn plain_response(outcome: InvocationOutcome) -> Response<ResponseBody> {
     response
 }
 
-fn rejection(status: StatusCode, text: &'static str) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Full(Bytes::from_static(text.as_bytes())));
-    *response.status_mut() = status;
-    response
-}
-
 /// Decodes the base64 client context for the function.
 fn client_context(base64: &str) -> Option<HeaderValue> {
     let json = BASE64_STANDARD.decode(base64).ok()?;
@@ -135,18 +132,13 @@ fn client_context(base64: &str) -> Option<HeaderValue> {
 
 /// Builds the default EventBridge "Scheduled Event" payload.
 fn scheduled(headers: &HeaderMap, id: &str) -> Bytes {
-    let text = |name| {
-        headers
-            .get(name)
-            .and_then(|value: &HeaderValue| value.to_str().ok())
-    };
-    let planned = text("maelstrom-planned-at").and_then(|time| time.get(..19));
+    let planned = text_of(headers, "maelstrom-planned-at").and_then(|time| time.get(..19));
     let time = planned.map_or_else(
         || Timestamp::now().iso_seconds(),
         |planned| format!("{planned}Z"),
     );
     let region = environment::region();
-    let rule = text("maelstrom-cron-source").unwrap_or("schedule");
+    let rule = text_of(headers, "maelstrom-cron-source").unwrap_or("schedule");
     let event = json!({
         "version": "0",
         "id": id,

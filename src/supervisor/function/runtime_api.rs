@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::net::TcpStream;
 
-use crate::supervisor::body::{IncompleteBody, ResponseBody, collect};
+use crate::supervisor::body::{IncompleteBody, ResponseBody, collect, full_response, text_of};
 use crate::supervisor::server;
 
 use super::extensions;
@@ -234,13 +234,8 @@ async fn subscribe(
     })
 }
 
-fn text_of<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers.get(name)?.to_str().ok()
-}
-
 fn json_response(status: StatusCode, json: impl Into<Bytes>) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Full(json.into()));
-    *response.status_mut() = status;
+    let mut response = full_response(status, json);
     let kind = HeaderValue::from_static("application/json");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response

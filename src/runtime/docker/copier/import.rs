@@ -27,8 +27,8 @@ use tokio_util::sync::CancellationToken;
 use super::{VolumeCopier, private_dir};
 use crate::base::disk::on_disk;
 use crate::model::blob::VOLUMES;
-use crate::runtime::docker::client::{CallError, LONG_TIMEOUT, SHORT_TIMEOUT};
-use crate::runtime::docker::{events, marker, volumes};
+use crate::runtime::docker::client::{CallError, LONG_TIMEOUT};
+use crate::runtime::docker::{marker, volumes};
 use crate::runtime::volume::extract::{Origin, extract};
 use crate::runtime::volume::writer::{create_private_dir, remove_tree};
 use crate::runtime::volume::{CopyError, blocking, check_canceled, consume};
@@ -193,7 +193,7 @@ impl VolumeCopier {
     pub async fn clear(&self) -> Result<(), CopyError> {
         self.remove_import_dirs().await;
         let filter = vec![format!("{LABEL_IMPORT}={}", self.0.owner.node)];
-        for helper in events::list_labelled(&self.0, filter).await? {
+        for helper in self.0.client.list_labelled(filter).await? {
             // If a concurrent upload already removed the helper, this call fails and the volumes
             // are preserved.
             self.remove_helper(&helper.id.unwrap_or_default()).await?;
@@ -306,10 +306,7 @@ impl VolumeCopier {
         /// A tar archive without files.
         const NOTHING: Bytes = Bytes::from_static(&[0; 1024]);
         let client = &self.0.client;
-        let found = client.call("inspect", SHORT_TIMEOUT, async |docker| {
-            docker.inspect_image(EMPTY_IMAGE).await
-        });
-        if found.await.is_ok() {
+        if client.inspect_image(EMPTY_IMAGE).await.is_ok() {
             return Ok(());
         }
         let options = CreateImageOptionsBuilder::new()
