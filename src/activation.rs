@@ -272,12 +272,12 @@ impl Activation {
 
     /// Observed memory usage of one instance of the current definition, in bytes.
     pub fn used_memory(&self) -> u64 {
-        self.memory.used()
+        self.memory.used
     }
 
     /// Memory reservation of the next start in bytes, if it did not fit.
     pub fn missing_memory(&self) -> Option<u64> {
-        self.memory.missing_reserve()
+        self.memory.missing_reserve
     }
 
     /// Whether the next start is deferred until other starts finish.
@@ -540,7 +540,7 @@ impl Activation {
         self.removed = false;
         if fingerprint != self.fingerprint {
             self.starts.redefined();
-            self.memory.set_used(0);
+            self.memory.used = 0;
             self.bake
                 .begin(self.endpoints.meter(&fingerprint), now.mono);
             if !self.instances.is_empty() {
@@ -619,12 +619,7 @@ impl Activation {
             self.forwarded = self.forwarded.saturating_add(1);
             return out.push(Effect::Forward(waiter.ticket));
         }
-        if self.target.full_elsewhere
-            && !self
-                .instances
-                .values()
-                .any(|instance| !instance.is_terminating())
-        {
+        if self.target.full_elsewhere && self.instances.values().all(Instance::is_terminating) {
             self.forwarded = self.forwarded.saturating_add(1);
             return out.push(Effect::Forward(waiter.ticket));
         }
@@ -667,15 +662,7 @@ impl Activation {
                     .is_some_and(|endpoint| endpoint.close_if_idle()));
         if closed {
             let unused = now.mono.since(instance.last_used());
-            instance.state = State::Stopping;
-            let reason = StopReason::Evicted(unused, by.clone());
-            out.push(Effect::Log(
-                Some(id.clone()),
-                None,
-                format!("stopping: {reason}"),
-            ));
-            instance.stop_reason = Some(reason);
-            out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
+            instance.stop_idle(StopReason::Evicted(unused, by.clone()), out);
             self.start_cooldown_until = now.mono.after(START_COOLDOWN);
         } else if instance.has_only_idle_connections() {
             let reason = StopReason::Unneeded(by.clone());
@@ -723,7 +710,7 @@ impl Activation {
             while let Some(waiter) = self.queue.pop_not_waiting_for_memory() {
                 out.push(Effect::Reject(waiter.ticket, failure.clone()));
             }
-            self.memory.set_memory_failure(Some(failure));
+            self.memory.failure = Some(failure);
         }
     }
 

@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -58,10 +57,6 @@ use crate::base::id::NodeId;
 use crate::base::telemetry;
 use crate::base::time::Wall;
 
-/// The size of a datagram that fits every connection: QUIC's smallest packet (1200 bytes) minus
-/// headers and tag, as quinn reports it right after a handshake.
-pub const DATAGRAM_MIN: usize = 1162;
-
 /// Inbound queue capacity: one second of probes in a 1,000-node cluster.
 const EVENT_QUEUE_CAPACITY: usize = 1024;
 
@@ -100,7 +95,7 @@ struct Inner {
     events: mpsc::Sender<TransportEvent>,
     /// Number of in-flight handshakes that check whether this node's ID is already in use. Until
     /// they complete, this node must not reject another process with the same ID as a duplicate.
-    identity_checks: AtomicUsize,
+    identity_checks: TaskTracker,
     table: Mutex<PeerTable>,
     data_links: Mutex<Vec<DataLink>>,
     data_dials: Mutex<BTreeMap<(NodeId, ConnectionKind), Arc<data::DialState>>>,
@@ -120,22 +115,6 @@ struct Inner {
     port_prober: probe::PortProber,
     watches: Mutex<BTreeMap<NodeId, tokio::task::JoinHandle<()>>>,
     watch_path: &'static str,
-}
-
-/// Guard that counts an in-flight [`Transport::introduce`] call.
-struct IdentityCheckGuard<'a>(&'a AtomicUsize);
-
-impl<'a> IdentityCheckGuard<'a> {
-    fn new(count: &'a AtomicUsize) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self(count)
-    }
-}
-
-impl Drop for IdentityCheckGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 impl Inner {
@@ -233,7 +212,7 @@ impl Transport {
             started_at: tokio::time::Instant::now(),
             clock,
             events,
-            identity_checks: AtomicUsize::new(0),
+            identity_checks: TaskTracker::new(),
             data_links: Mutex::new(Vec::new()),
             data_dials: Mutex::new(BTreeMap::new()),
             data_streams,
@@ -291,7 +270,7 @@ impl Transport {
         address: SocketAddr,
         deadline: Duration,
     ) -> Result<(), DialError> {
-        let _identity_check = IdentityCheckGuard::new(&self.0.identity_checks);
+        let _identity_check = self.0.identity_checks.token();
         let config = self.0.configs.lock().client(ConnectionKind::Data);
         let connected = self.0.connect(config, address, None);
         let connected = tokio::time::timeout(deadline, connected).await;
@@ -418,23 +397,16 @@ impl Transport {
             .unwrap_or(Err(DialError::TimedOut))
     }
 
-    /// Bans a node and closes its connections with the `Banned` close code.
-    pub fn ban(&self, node: NodeId) {
-        self.0.table.lock().banned.insert(node);
-        self.close_banned(node);
-    }
-
+    /// Replaces the banned nodes, and closes their connections with the `Banned` close code.
     pub fn set_banned(&self, banned: BTreeSet<NodeId>) {
         self.0.table.lock().banned.clone_from(&banned);
-        banned.into_iter().for_each(|node| self.close_banned(node));
-    }
-
-    fn close_banned(&self, node: NodeId) {
-        let reason = DialError::BannedByPeer(node).to_string();
-        self.0.each_link(node, |link| {
-            link.end(CloseCode::Banned, CloseReason::Failed(reason.clone()))
-        });
-        self.close_data(node, CloseCode::Banned);
+        for node in banned {
+            let reason = DialError::BannedByPeer(node).to_string();
+            self.0.each_link(node, |link| {
+                link.end(CloseCode::Banned, CloseReason::Failed(reason.clone()))
+            });
+            self.close_data(node, CloseCode::Banned);
+        }
     }
 
     /// Whether the node's host reported, at the last dial, that no daemon listens there.
@@ -502,17 +474,6 @@ impl Transport {
             .lock()
             .current(node)
             .map(|link| link.connection.rtt())
-    }
-
-    /// The largest datagram that fits all open connections, at least [`DATAGRAM_MIN`].
-    #[must_use]
-    pub fn datagram_max(&self) -> usize {
-        let table = self.0.table.lock();
-        let links = table.peers.values().flat_map(|peer| &peer.links);
-        let least = links
-            .filter_map(|link| link.connection.max_datagram_size())
-            .min();
-        least.map_or(DATAGRAM_MIN, |least| least.max(DATAGRAM_MIN))
     }
 
     /// All open connections.

@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Effect;
 use super::stop_reason::StopReason;
 use crate::activation::endpoints::{Endpoint, StartTimings};
 use crate::base::id::InstanceId;
 use crate::base::time::{Mono, Now, Wall};
 use crate::model::Component;
 use crate::model::component::Kind;
+use crate::model::event_kind::EventKind;
 use crate::model::failure::Phase;
 use crate::model::instance::InstanceState;
 
@@ -104,12 +106,7 @@ impl Instance {
             component,
             fingerprint,
             state: State::Starting(Phase::Start),
-            timings: StartTimings {
-                asked: now.mono,
-                pulled: now.mono,
-                started: now.mono,
-                ready: now.mono,
-            },
+            timings: StartTimings::at(now.mono),
             started_at: now.wall,
             address: None,
             handle: String::new(),
@@ -131,6 +128,24 @@ impl Instance {
             preempted_at: None,
             stop_reason: None,
         }
+    }
+
+    /// A log entry about this instance.
+    pub(super) fn log(&self, event: Option<EventKind>, text: impl Into<String>) -> Effect {
+        Effect::Log(Some(self.id.clone()), event, text.into())
+    }
+
+    /// Stops the instance without draining it.
+    pub(super) fn stop(&mut self, out: &mut Vec<Effect>) {
+        self.state = State::Stopping;
+        out.push(Effect::Stop(self.id.clone(), Arc::clone(&self.component)));
+    }
+
+    /// Stops an idle instance, whose endpoint is already closed, and logs why.
+    pub(super) fn stop_idle(&mut self, reason: StopReason, out: &mut Vec<Effect>) {
+        out.push(self.log(None, format!("stopping: {reason}")));
+        self.stop_reason = Some(reason);
+        self.stop(out);
     }
 
     /// Memory usage in bytes, or 0 before the first sample. The minimum of recent samples, which

@@ -165,8 +165,7 @@ impl Activation {
         if problem.phase == Phase::Ready {
             // The instance is running, so stop it. Queued events are rejected without waiting for
             // the stop.
-            instance.state = State::Stopping;
-            out.push(Effect::Stop(id, Arc::clone(&instance.component)));
+            instance.stop(out);
         } else {
             self.instances.remove(&id);
             out.push(Effect::Forget(id));
@@ -277,11 +276,7 @@ impl Activation {
             self.starts.completed(now);
         }
         let text = "completed: exited, and its restart policy does not replace it".to_owned();
-        out.push(Effect::Log(
-            Some(id.clone()),
-            Some(EventKind::Stopped),
-            text,
-        ));
+        out.push(instance.log(Some(EventKind::Stopped), text));
         if matches!(instance.state, State::Starting(_)) {
             out.push(Effect::Abandon(id.clone()));
         } else if instance.state != State::Stopping {
@@ -329,11 +324,7 @@ impl Activation {
             }
             Ok(()) => {
                 instance.state = State::Frozen;
-                out.push(Effect::Log(
-                    Some(id.clone()),
-                    None,
-                    "frozen: idle".to_owned(),
-                ));
+                out.push(instance.log(None, "frozen: idle"));
             }
             Err(reason) => {
                 instance.state = State::Ready;
@@ -341,8 +332,7 @@ impl Activation {
                 if let Some(endpoint) = &instance.endpoint {
                     endpoint.open();
                 }
-                out.push(Effect::Log(
-                    Some(id.clone()),
+                out.push(instance.log(
                     None,
                     format!("cannot freeze (pause) the instance, so it keeps running: {reason}"),
                 ));
@@ -371,19 +361,17 @@ impl Activation {
                 if let Some(endpoint) = &instance.endpoint {
                     endpoint.open();
                 }
-                out.push(Effect::Log(Some(id.clone()), None, "thawed".to_owned()));
+                out.push(instance.log(None, "thawed"));
             }
             Err(reason) => {
-                instance.state = State::Stopping;
-                out.push(Effect::Log(
-                    Some(id.clone()),
+                out.push(instance.log(
                     None,
                     format!(
                         "failed to resume the frozen instance, which will be replaced: {reason}"
                     ),
                 ));
                 instance.stop_reason = Some(StopReason::ThawFailed(reason.0));
-                out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
+                instance.stop(out);
             }
         }
     }
@@ -404,7 +392,7 @@ impl Activation {
         instance.add_memory(usage.memory);
         // A job's usage depends on its event, so it does not predict the next instance's.
         if instance.fingerprint == self.fingerprint && self.component.kind != Kind::Job {
-            self.memory.set_used(instance.used_memory());
+            self.memory.used = instance.used_memory();
         }
         let known = instance.processor.replace((now, time));
         let (since, before) = known.unwrap_or((instance.timings.ready, Duration::ZERO));
@@ -451,11 +439,7 @@ impl Activation {
         match result {
             Ok(()) => {
                 if instance.is_failing() {
-                    out.push(Effect::Log(
-                        Some(id),
-                        None,
-                        "health check is passing again".to_owned(),
-                    ));
+                    out.push(instance.log(None, "health check is passing again"));
                 }
                 instance.failures = 0;
             }
@@ -530,11 +514,7 @@ impl Activation {
             ));
         }
         let text = "adopted: already running when the daemon started".to_owned();
-        out.push(Effect::Log(
-            Some(id.clone()),
-            Some(EventKind::Adopted),
-            text,
-        ));
+        out.push(instance.log(Some(EventKind::Adopted), text));
         self.instances.insert(id, instance);
     }
 }

@@ -8,25 +8,17 @@ use crate::model::units::round_bytes;
 #[derive(Debug, Default)]
 pub(super) struct MemoryAccounting {
     /// Observed memory usage of one instance of the current definition, in bytes.
-    used: u64,
+    pub(super) used: u64,
     /// Memory reservation of the next instance in bytes, if it exceeds the node's unreserved
     /// memory.
-    missing_reserve: Option<u64>,
+    pub(super) missing_reserve: Option<u64>,
     /// Expected memory usage of the next instance in bytes, if it exceeds the node's unused memory.
     missing_size: Option<u64>,
-    /// Error for events that time out while waiting for memory.
-    memory_failure: Option<Failure>,
+    /// Error for events that time out while waiting for memory, until an instance starts.
+    pub(super) failure: Option<Failure>,
 }
 
 impl MemoryAccounting {
-    pub(super) fn used(&self) -> u64 {
-        self.used
-    }
-
-    pub(super) fn set_used(&mut self, bytes: u64) {
-        self.used = bytes;
-    }
-
     /// Whether an instance with reservation `reserve` and expected usage `size` fits. Records any
     /// unmet requirement.
     pub(super) fn fits(&mut self, reserve: u64, size: u64, headroom: Headroom) -> bool {
@@ -40,10 +32,6 @@ impl MemoryAccounting {
         (self.missing_reserve, self.missing_size) = (None, None);
     }
 
-    pub(super) fn missing_reserve(&self) -> Option<u64> {
-        self.missing_reserve
-    }
-
     pub(super) fn is_short(&self) -> bool {
         self.missing_reserve.or(self.missing_size).is_some()
     }
@@ -55,14 +43,5 @@ impl MemoryAccounting {
             None => (self.missing_size?, "a new instance is estimated to need"),
         };
         Some(format!("{} of memory, which {which}", round_bytes(bytes)))
-    }
-
-    pub(super) fn insufficient_memory(&self) -> Option<&Failure> {
-        self.memory_failure.as_ref()
-    }
-
-    /// Sets the insufficient-memory error, or clears it once an instance has started.
-    pub(super) fn set_memory_failure(&mut self, failure: Option<Failure>) {
-        self.memory_failure = failure;
     }
 }

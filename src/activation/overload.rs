@@ -15,7 +15,7 @@ use crate::model::units::format_duration;
 
 impl Activation {
     /// Ready instances of any revision on this node.
-    fn serving(&self) -> u32 {
+    pub(super) fn serving(&self) -> u32 {
         let is_ready = self.instances.values().map(|one| one.state == State::Ready);
         is_ready.map(u32::from).sum()
     }

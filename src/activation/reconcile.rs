@@ -152,7 +152,8 @@ impl Activation {
             };
             let memory_failure = self
                 .memory
-                .insufficient_memory()
+                .failure
+                .as_ref()
                 .filter(|_| waiter.waits_for_memory);
             let failure = memory_failure.cloned().unwrap_or_else(late);
             out.push(Effect::Reject(waiter.ticket, failure));

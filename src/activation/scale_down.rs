@@ -100,14 +100,7 @@ impl Activation {
             return 0;
         }
         let ready = self.count(|instance| instance.state == State::Ready);
-        let serving = self
-            .instances
-            .values()
-            .filter(|instance| instance.state == State::Ready)
-            .count();
-        let serving = u32::try_from(serving)
-            .unwrap_or(u32::MAX)
-            .saturating_add(serving_elsewhere);
+        let serving = self.serving().saturating_add(serving_elsewhere);
         let spare = ready
             .saturating_sub(count)
             .min(serving.saturating_sub(placed));
@@ -193,18 +186,7 @@ impl Activation {
                 }
                 ready -= u32::from(is_ready) * serves;
                 present -= counts;
-                instance.state = State::Stopping;
-                let reason = StopReason::Unused(unused);
-                out.push(Effect::Log(
-                    Some(instance.id.clone()),
-                    None,
-                    format!("stopping: {reason}"),
-                ));
-                instance.stop_reason = Some(reason);
-                out.push(Effect::Stop(
-                    instance.id.clone(),
-                    Arc::clone(&instance.component),
-                ));
+                instance.stop_idle(StopReason::Unused(unused), out);
             } else if is_ready
                 && !instance.unfreezable
                 && component
@@ -239,13 +221,9 @@ impl Activation {
                 {
                     let text =
                         format!("stopping with {held} in-flight requests: drain timeout exceeded");
-                    out.push(Effect::Log(Some(instance.id.clone()), None, text));
+                    out.push(instance.log(None, text));
                 }
-                instance.state = State::Stopping;
-                out.push(Effect::Stop(
-                    instance.id.clone(),
-                    Arc::clone(&instance.component),
-                ));
+                instance.stop(out);
             }
         }
     }
@@ -328,11 +306,7 @@ impl Activation {
                 () if !instance.is_in_use() => None,
                 () => Some(EventKind::Draining),
             };
-            out.push(Effect::Log(
-                Some(instance.id.clone()),
-                what,
-                format!("draining: {reason}"),
-            ));
+            out.push(instance.log(what, format!("draining: {reason}")));
             instance.stop_reason = Some(reason);
             if let State::Starting(_) = instance.state {
                 out.push(Effect::Abandon(instance.id.clone()));

@@ -105,7 +105,7 @@ impl Activation {
             if is_cooling_down && present >= self.min_awake() {
                 return;
             }
-            let size = reserve.max(self.memory.used()).max(self.target.used_memory);
+            let size = reserve.max(self.memory.used).max(self.target.used_memory);
             // The first instance in the cluster only needs its reservation to fit.
             let is_first = present + self.target.serving_elsewhere == 0;
             let needed = if is_first { 0 } else { size };
@@ -158,7 +158,7 @@ impl Activation {
             instance.expected_memory = size;
             instance.is_last_resort = is_served_elsewhere && self.queue.has_unforwardable();
             self.instances.insert(id, instance);
-            self.memory.set_memory_failure(None);
+            self.memory.failure = None;
             headroom.memory -= reserve;
             headroom.unused = headroom.unused.saturating_sub(size);
             headroom.starts -= 1;

@@ -102,11 +102,7 @@ impl Activation {
             None if self.draining => "the node is stopping".to_owned(),
             None => return,
         };
-        out.push(Effect::Log(
-            Some(instance.id.clone()),
-            Some(EventKind::Stopped),
-            format!("stopped: {reason}"),
-        ));
+        out.push(instance.log(Some(EventKind::Stopped), format!("stopped: {reason}")));
     }
 
     /// Logs an instance exit, whether requested or unexpected.
@@ -128,11 +124,7 @@ impl Activation {
         } else {
             (EventKind::Crashed, "")
         };
-        out.push(Effect::Log(
-            Some(instance.id.clone()),
-            Some(what),
-            format!("{exit_status}{when}{last}"),
-        ));
+        out.push(instance.log(Some(what), format!("{exit_status}{when}{last}")));
     }
 
     /// Logs a job's exit if it failed. Successful exits are omitted so frequent jobs do not flood
@@ -146,11 +138,8 @@ impl Activation {
         out: &mut Vec<Effect>,
     ) {
         if !is_success {
-            out.push(Effect::Log(
-                Some(instance.id.clone()),
-                Some(EventKind::Failed),
-                format!("the job {exit_status}{}", last_output(log)),
-            ));
+            let text = format!("the job {exit_status}{}", last_output(log));
+            out.push(instance.log(Some(EventKind::Failed), text));
         }
     }
 }

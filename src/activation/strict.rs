@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::instance::State;
+use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
 use super::{Activation, Effect};
 use crate::base::time::Mono;
@@ -61,11 +61,7 @@ impl Activation {
                 if let Some(endpoint) = &instance.endpoint {
                     endpoint.close();
                 }
-                out.push(Effect::Log(
-                    Some(instance.id.clone()),
-                    None,
-                    format!("stopping: {}", StopReason::NoLease),
-                ));
+                out.push(instance.log(None, format!("stopping: {}", StopReason::NoLease)));
                 instance.stop_reason = Some(StopReason::NoLease);
                 if let State::Starting(_) = instance.state {
                     out.push(Effect::Abandon(instance.id.clone()));
@@ -78,10 +74,7 @@ impl Activation {
         }
         if self.is_strict()
             && self.target.lacks_majority
-            && !self
-                .instances
-                .values()
-                .any(|instance| !instance.is_terminating())
+            && self.instances.values().all(Instance::is_terminating)
         {
             let reason = "this node has no quorum, which a strict singleton requires".to_owned();
             self.reject_all(

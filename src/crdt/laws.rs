@@ -306,8 +306,5 @@ proptest! {
         }
         other.extend(rows.iter().take(3).cloned());
         prop_assert_eq!(owned_of(&rows), owned_of(&other));
-        for pair in rows.windows(2) {
-            prop_assert_eq!(pair[0].2.clone().merge(pair[1].2.clone()), pair[1].2.clone().merge(pair[0].2.clone()));
-        }
     }
 }

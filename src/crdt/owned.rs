@@ -27,14 +27,6 @@ pub struct OwnedRow {
     pub row: Option<Row>,
 }
 
-impl OwnedRow {
-    /// Keeps the greater of two copies: commutative, associative and idempotent.
-    #[must_use]
-    pub fn merge(self, other: Self) -> Self {
-        self.max(other)
-    }
-}
-
 /// The local copy of all nodes' owned rows.
 ///
 /// Invariant: all rows of one owner have the same epoch, the highest seen.
@@ -78,14 +70,5 @@ impl OwnedRows {
     pub fn of(&self, owner: NodeId) -> impl Iterator<Item = (&Key, &Row)> {
         let rows = self.0.get(&owner).into_iter().flat_map(|(_, rows)| rows);
         rows.filter_map(|(key, row)| Some((key, row.row.as_ref()?)))
-    }
-
-    /// All rows by owner and key, without removed ones.
-    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Key, &Row)> {
-        let rows = self
-            .0
-            .iter()
-            .flat_map(|(owner, (_, rows))| rows.iter().map(move |(key, row)| (*owner, key, row)));
-        rows.filter_map(|(owner, key, row)| Some((owner, key, row.row.as_ref()?)))
     }
 }

@@ -68,13 +68,6 @@ pub enum Output {
 /// Replication counters since startup.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Stats {
-    pub frames_in: u64,
-    /// Frames emitted for sending.
-    pub frames_out: u64,
-    pub bytes_in: u64,
-    pub bytes_out: u64,
-    /// Rows queued for sending, counted once per recipient.
-    pub rows_sent: u64,
     /// Received rows that changed local state.
     pub rows_taken: u64,
     /// Number of completed anti-entropy fetches.
@@ -250,7 +243,6 @@ impl Replica {
         if to.is_empty() {
             return;
         }
-        let count = frame::RowIter(&rows).count() as u64;
         let frame = Frame::Push {
             origin: origin.0,
             id,
@@ -259,9 +251,7 @@ impl Replica {
         }
         .encode();
         for to in to {
-            if self.send(*to, frame.clone()) {
-                self.stats.rows_sent += count;
-            }
+            self.send(*to, frame.clone());
         }
     }
 
@@ -274,15 +264,14 @@ impl Replica {
     }
 
     /// Queues a frame. If the queue is full, drops it and relies on anti-entropy.
-    fn send(&mut self, to: NodeId, frame: Bytes) -> bool {
+    fn send(&mut self, to: NodeId, frame: Bytes) {
         if self.out_bytes + frame.len() > self.options.queue {
             self.stats.dropped += 1;
             self.check_soon(to, Duration::from_secs(1));
-            return false;
+            return;
         }
         self.out_bytes += frame.len();
         self.out.push_back((to, frame));
-        true
     }
 
     /// Sets the nodes that are alive, and those that belong to the cluster (alive or down, but
@@ -440,8 +429,6 @@ impl Replica {
         }
         let (to, frame) = self.out.pop_front()?;
         self.out_bytes -= frame.len();
-        self.stats.frames_out += 1;
-        self.stats.bytes_out += frame.len() as u64;
         Some((to, frame))
     }
 }

@@ -209,7 +209,7 @@ impl InstanceCounts {
 }
 
 /// A component's desired instance count, as published by its owner.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DesiredCount {
     /// Cluster-wide instance count.
     pub count: u32,
@@ -265,15 +265,6 @@ struct ScheduledComponent {
     /// The last [`Output::SpreadJob`].
     spread: Targets,
     due: Option<Mono>,
-}
-
-impl Default for DesiredCount {
-    fn default() -> Self {
-        Self {
-            count: 0,
-            because: ScaleReason::Unused,
-        }
-    }
 }
 
 /// Decides the desired counts and the targets of one node.

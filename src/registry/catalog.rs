@@ -321,17 +321,9 @@ impl ComponentLookup for Catalog {
 
     fn setting(&self, component: &ComponentName, name: &CfgName) -> Option<Vec<u8>> {
         let definitions = self.read();
-        let (key, setting) = [Some(component.clone()), None]
-            .into_iter()
-            .find_map(|component| {
-                let key = CfgKey {
-                    component,
-                    name: name.clone(),
-                };
-                definitions.settings.get(&key).map(|setting| (key, setting))
-            })?;
+        let (key, setting) = definitions.settings.effective(component, name);
         let row_key = SettingRows::key(&key.row_name()).ok()?;
-        self.cluster_key.decrypt(&row_key, setting.row()?).ok()
+        self.cluster_key.decrypt(&row_key, setting?.row()?).ok()
     }
 }
 

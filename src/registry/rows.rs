@@ -4,7 +4,7 @@
 //! `overrides` is the smallest example with a custom merge. `put` and `remove` in `settings` show
 //! typical edits with versions and secrets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -308,6 +308,26 @@ fn set<K: Ord, V>(view: &mut BTreeMap<K, V>, name: K, value: Option<V>) -> Optio
     match value {
         Some(value) => view.insert(name, value),
         None => view.remove(&name),
+    }
+}
+
+/// Lists a component under the keys `after` instead of `before`.
+fn reindex<'a, K: Ord + Clone + 'a>(
+    index: &mut BTreeMap<K, BTreeSet<ComponentName>>,
+    name: &ComponentName,
+    before: impl IntoIterator<Item = &'a K>,
+    after: impl IntoIterator<Item = &'a K>,
+) {
+    for key in before {
+        if let Some(names) = index.get_mut(key) {
+            names.remove(name);
+            if names.is_empty() {
+                index.remove(key);
+            }
+        }
+    }
+    for key in after {
+        index.entry(key.clone()).or_default().insert(name.clone());
     }
 }
 

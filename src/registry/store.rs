@@ -372,17 +372,10 @@ impl Store {
 }
 
 /// A point-in-time snapshot of a store.
+#[derive(Debug)]
 pub struct Snapshot {
     path: PathBuf,
     frozen: redb::ReadTransaction,
-}
-
-impl std::fmt::Debug for Snapshot {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Snapshot")
-            .field("path", &self.path)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Snapshot {
@@ -507,13 +500,11 @@ fn create_dir(dir: &Path) -> Result<(), StoreError> {
 }
 
 /// Creates an empty, owner-only file, replacing any existing one.
-fn create_private(path: &Path) -> Result<(), StoreError> {
+fn create_private(path: &Path) -> Result<File, StoreError> {
     remove(path)?;
     let mut options = OpenOptions::new();
     let created = options.write(true).create_new(true).mode(0o600).open(path);
-    created
-        .map(drop)
-        .map_err(|source| StoreError::from_io(path, "create", source))
+    created.map_err(|source| StoreError::from_io(path, "create", source))
 }
 
 fn remove(path: &Path) -> Result<(), StoreError> {
@@ -528,13 +519,7 @@ fn remove(path: &Path) -> Result<(), StoreError> {
 fn copy_private(from: &Path, to: &Path) -> Result<(), StoreError> {
     let mut source =
         File::open(from).map_err(|source| StoreError::from_io(from, "read", source))?;
-    create_private(to)?;
-    let mut target = OpenOptions::new().write(true).open(to);
-    let copied = target
-        .as_mut()
-        .map_err(|error| io::Error::from(error.kind()))
-        .and_then(|target| io::copy(&mut source, target));
-    copied
+    io::copy(&mut source, &mut create_private(to)?)
         .map(drop)
         .map_err(|source| StoreError::from_io(to, "write", source))
 }

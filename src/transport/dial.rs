@@ -3,7 +3,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quinn::crypto::rustls::HandshakeData;
@@ -417,7 +416,7 @@ impl Inner {
         let connection = PeerConnection::authenticate(connection)?;
         let is_banned = |node| self.table.lock().banned.contains(&node);
         let own = self.hello();
-        let is_checking_identity = self.identity_checks.load(Ordering::Relaxed) > 0;
+        let is_checking_identity = !self.identity_checks.is_empty();
         let received = hello::receive_hello(
             &connection,
             &own,
@@ -426,11 +425,11 @@ impl Inner {
             started_at,
             &*self.clock,
         );
-        let (peer, reply) = received.await?;
+        let (peer, mut reply) = received.await?;
         if self.is_taken(&peer).await {
             return Err(hello::reject_duplicate(&connection));
         }
-        hello::welcome(&connection, reply, &own, &*self.clock).await?;
+        hello::write(&connection, &mut reply, &own, (self.clock)()).await?;
         Ok(Some((connection, peer, kind)))
     }
 }

@@ -85,6 +85,15 @@ pub(super) async fn read(
     }))
 }
 
+/// Like [`read`], for a message that shares its budget with no other.
+pub(super) async fn read_unshared(
+    stream: &mut RecvStream,
+    limit: usize,
+    timeout: Duration,
+) -> Result<Bytes, FrameError> {
+    read(stream, limit, &Arc::new(Semaphore::new(limit)), timeout).await
+}
+
 /// Writes a message and ends the stream.
 pub(super) async fn write(stream: &mut SendStream, bytes: &Bytes) -> Result<(), FrameError> {
     let length = u32::try_from(bytes.len()).map_err(|_| FrameError::TooLong(bytes.len()))?;

@@ -5,13 +5,11 @@
 
 use std::net::SocketAddr;
 use std::ops::Deref;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use quinn::{Connection, SendStream};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 
 use super::close::{CloseCode, DialError};
 use super::frame::{self, FrameError, MESSAGE_TIMEOUT};
@@ -77,7 +75,7 @@ impl PeerConnection {
     pub(super) fn authenticate(connection: Connection) -> Result<Self, DialError> {
         let Some(node) = chain(&connection).first().and_then(trust::node_of) else {
             let reason = "the peer's certificate has no node ID";
-            return Err(reject(&connection, CloseCode::ProtocolViolation, reason));
+            return Err(reject(&connection, reason));
         };
         Ok(Self { connection, node })
     }
@@ -133,7 +131,7 @@ pub(super) async fn greet(
     Ok(info(connection, hello, started_at, clock()))
 }
 
-/// Reads the hello on an inbound connection, and returns the reply stream for [`welcome`]. Banned
+/// Reads the hello on an inbound connection, and returns the reply stream for [`write()`]. Banned
 /// nodes get only a close reason. `is_checking_identity` is set while this node is still checking
 /// that its own ID is unique; `started_at` is the time before the TLS handshake.
 pub(super) async fn receive_hello(
@@ -167,16 +165,6 @@ pub(super) async fn receive_hello(
     Ok((info(connection, hello, started_at, received), send))
 }
 
-/// Replies to an inbound hello, admitting the peer.
-pub(super) async fn welcome(
-    connection: &PeerConnection,
-    mut send: SendStream,
-    own: &Hello,
-    clock: &(dyn Fn() -> Wall + Send + Sync),
-) -> Result<(), DialError> {
-    write(connection, &mut send, own, clock()).await
-}
-
 /// Rejects a process whose node ID is held by another live process.
 pub(super) fn reject_duplicate(connection: &Connection) -> DialError {
     let error = DialError::DuplicateNodeId;
@@ -203,14 +191,14 @@ fn check(
             "the peer claims to be node {}, but its certificate is for node {found}",
             hello.node
         );
-        return Err(reject(connection, CloseCode::ProtocolViolation, &reason));
+        return Err(reject(connection, &reason));
     }
     let is_version = (1..=VERSION_MAX).contains(&hello.version.len())
         && hello.version.bytes().all(|b| b.is_ascii_graphic());
     if !is_version {
         let reason =
             format!("invalid peer version: expected 1 to {VERSION_MAX} printable ASCII characters");
-        return Err(reject(connection, CloseCode::ProtocolViolation, &reason));
+        return Err(reject(connection, &reason));
     }
     if hello.node != own.node {
         return Ok(());
@@ -239,7 +227,7 @@ pub(super) fn seen(connection: &Connection) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-async fn write(
+pub(super) async fn write(
     connection: &Connection,
     send: &mut SendStream,
     own: &Hello,
@@ -259,11 +247,9 @@ async fn read(
     connection: &Connection,
     receive: &mut quinn::RecvStream,
 ) -> Result<Hello, DialError> {
-    let budget = Arc::new(Semaphore::new(HELLO_MAX));
-    let bytes = frame::read(receive, HELLO_MAX, &budget, MESSAGE_TIMEOUT).await;
+    let bytes = frame::read_unshared(receive, HELLO_MAX, MESSAGE_TIMEOUT).await;
     let bytes = bytes.map_err(|error| failed(connection, &error))?;
-    wire::decode::<_, HELLO_MAX>(&bytes)
-        .map_err(|error| reject(connection, CloseCode::ProtocolViolation, &error.to_string()))
+    wire::decode::<_, HELLO_MAX>(&bytes).map_err(|error| reject(connection, &error.to_string()))
 }
 
 /// Converts a framing error during the hello exchange to a dial error, preferring the connection's
@@ -271,20 +257,16 @@ async fn read(
 fn failed(connection: &Connection, error: &FrameError) -> DialError {
     match (connection.close_reason(), error) {
         (Some(reason), _) => DialError::of(&reason),
-        (None, FrameError::Ended) => reject(
-            connection,
-            CloseCode::ProtocolViolation,
-            "the connection was lost",
-        ),
+        (None, FrameError::Ended) => reject(connection, "the connection was lost"),
         (None, FrameError::TooSlow | FrameError::Stalled) => DialError::TimedOut,
         (None, FrameError::TooLong(_) | FrameError::Malformed) => {
-            reject(connection, CloseCode::ProtocolViolation, &error.to_string())
+            reject(connection, &error.to_string())
         }
     }
 }
 
-fn reject(connection: &Connection, code: CloseCode, reason: &str) -> DialError {
-    connection.close(code.number(), reason.as_bytes());
+fn reject(connection: &Connection, reason: &str) -> DialError {
+    connection.close(CloseCode::ProtocolViolation.number(), reason.as_bytes());
     DialError::Introduction(reason.to_owned())
 }
 

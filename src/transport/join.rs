@@ -7,12 +7,10 @@
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use ring::hmac;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 use super::close::{CloseCode, DialError};
 use super::frame;
@@ -167,7 +165,7 @@ impl JoinToken {
                 connection.open_bi().await.map_err(|error| failed(&error))?;
             let sent = frame::write(&mut send, &self.ticket.to_bytes().into()).await;
             sent.map_err(|error| failed(&error))?;
-            let response = read(&mut receive, RESPONSE_MAX).await;
+            let response = frame::read_unshared(&mut receive, RESPONSE_MAX, RESPONSE_TIMEOUT).await;
             connection.close(CloseCode::Unused.number(), b"");
             let response = response.map_err(|error| failed(&error))?;
             wire::decode::<Result<[u8; 32], JoinError>, RESPONSE_MAX>(&response)
@@ -236,7 +234,8 @@ pub(super) async fn handle_join(
     requests: &mpsc::Sender<JoinRequest>,
 ) -> Option<()> {
     let (mut send, mut receive) = connection.accept_bi().await.ok()?;
-    let ticket = JoinTicket::from_bytes(&read(&mut receive, TICKET_LEN).await.ok()?)?;
+    let ticket = frame::read_unshared(&mut receive, TICKET_LEN, RESPONSE_TIMEOUT).await;
+    let ticket = JoinTicket::from_bytes(&ticket.ok()?)?;
     let (from, (reply, response)) = (super::hello::seen(connection), oneshot::channel());
     requests
         .try_send(JoinRequest {
@@ -251,14 +250,4 @@ pub(super) async fn handle_join(
         .ok()?;
     connection.closed().await;
     Some(())
-}
-
-async fn read(stream: &mut quinn::RecvStream, limit: usize) -> Result<Bytes, frame::FrameError> {
-    frame::read(
-        stream,
-        limit,
-        &Arc::new(Semaphore::new(limit)),
-        RESPONSE_TIMEOUT,
-    )
-    .await
 }

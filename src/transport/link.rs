@@ -162,8 +162,7 @@ impl Link {
         frame::write(&mut send, bytes).await?;
         // Use a separate memory budget, so that responses to this node's requests do not count
         // against the peer's budget.
-        let capacity = Arc::new(Semaphore::new(MESSAGE_MAX / BUDGET_UNIT));
-        frame::read(&mut receive, MESSAGE_MAX, &capacity, timeout).await
+        frame::read_unshared(&mut receive, MESSAGE_MAX, timeout).await
     }
 
     /// Closes the connection if the peer is at fault.

@@ -16,11 +16,11 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quinn::{RecvStream, SendStream};
-use tokio::sync::{OwnedMutexGuard, Semaphore};
+use tokio::sync::OwnedMutexGuard;
 
 use super::close::CloseCode;
 use super::data::{self, DataStream};
-use super::frame::{self, BUDGET_UNIT, MESSAGE_MAX};
+use super::frame::{self, MESSAGE_MAX};
 use super::link::Reply;
 use super::{ConnectionKind, Inner, TransportEvent};
 use crate::base::id::NodeId;
@@ -216,14 +216,7 @@ async fn begin(
 /// Sends a request and awaits the response.
 async fn exchange(mut stream: DataStream, bytes: &Bytes) -> Option<Bytes> {
     frame::write(&mut stream.send, bytes).await.ok()?;
-    let capacity = Arc::new(Semaphore::new(MESSAGE_MAX / BUDGET_UNIT));
-    let response = frame::read(
-        &mut stream.receive,
-        MESSAGE_MAX,
-        &capacity,
-        RESPONSE_TIMEOUT,
-    )
-    .await;
+    let response = frame::read_unshared(&mut stream.receive, MESSAGE_MAX, RESPONSE_TIMEOUT).await;
     response.ok()
 }
 
@@ -280,14 +273,7 @@ async fn relay_call(
     from: &mut DataStream,
     to: (NodeId, SocketAddr),
 ) -> Option<()> {
-    let call = frame::read(
-        &mut from.receive,
-        MESSAGE_MAX,
-        &inner.relayed,
-        HEADER_TIMEOUT,
-    )
-    .await;
-    let call = call.ok()?;
+    let call = read_call(inner, &mut from.receive).await?;
     let stream = begin(inner, to, &head(RelayStreamKind::CallFrom, caller, to.1)).await?;
     let response = exchange(stream, &call).await?;
     frame::write(&mut from.send, &response).await.ok()
@@ -295,15 +281,9 @@ async fn relay_call(
 
 /// Reads a relayed call and delivers it to the daemon.
 async fn take_call(inner: &Inner, caller: NodeId, mut from: DataStream) {
-    let call = frame::read(
-        &mut from.receive,
-        MESSAGE_MAX,
-        &inner.relayed,
-        HEADER_TIMEOUT,
-    )
-    .await;
+    let call = read_call(inner, &mut from.receive).await;
     let reply = Reply::relayed(from.send, from.usage);
-    if let Ok(bytes) = call {
+    if let Some(bytes) = call {
         let call = TransportEvent::Call {
             from: caller,
             bytes,
@@ -312,6 +292,11 @@ async fn take_call(inner: &Inner, caller: NodeId, mut from: DataStream) {
         // Fails only if the daemon has dropped the receiver.
         let _ = inner.events.send(call).await;
     }
+}
+
+async fn read_call(inner: &Inner, from: &mut RecvStream) -> Option<Bytes> {
+    let call = frame::read(from, MESSAGE_MAX, &inner.relayed, HEADER_TIMEOUT).await;
+    call.ok()
 }
 
 /// Copies one direction, propagating finish, reset and stop.

@@ -80,8 +80,8 @@ pub(super) const DATA_ACCEPT_BACKLOG: usize = 64;
 /// The requested size of the socket buffers; the system may grant less (`net.core.rmem_max`).
 const SOCKET_BUFFER: usize = 4 << 20;
 
-/// The length of a connection id in bytes, the same as quinn's default: [`super::DATAGRAM_MIN`]
-/// depends on it.
+/// The length of a connection id in bytes, the same as quinn's default: the size limit of
+/// gossip packets depends on it.
 const ID_LENGTH: usize = 8;
 
 /// Prefix of the initial connection ID of data and relay connections. The accepting side must choose

@@ -98,22 +98,10 @@ impl PeerTable {
 
     /// Returns the preferred connection to `node`.
     pub(super) fn current(&self, node: NodeId) -> Option<&Arc<Link>> {
-        let open = || {
-            self.peers
-                .get(&node)?
-                .links
-                .iter()
-                .rev()
-                .find(|link| link.is_open())
-        };
-        let by_lower = |link: &&Arc<Link>| link.dialled == (self.me < node) && link.is_open();
-        self.peers
-            .get(&node)?
-            .links
-            .iter()
-            .rev()
-            .find(by_lower)
-            .or_else(open)
+        let links = self.peers.get(&node)?.links.iter().rev();
+        let mut open = links.filter(|link| link.is_open());
+        let by_lower = open.clone().find(|link| link.dialled == (self.me < node));
+        by_lower.or_else(|| open.next())
     }
 
     /// All nodes with an open connection.

@@ -54,10 +54,10 @@ pub(super) async fn keep(inner: Arc<Inner>, node: NodeId) {
             tokio::time::sleep(LINK_POLL_INTERVAL).await;
             continue;
         };
-        if let Ok(Ok(stream)) =
+        if let Ok(Ok(mut stream)) =
             tokio::time::timeout(CONNECT_TIMEOUT, connect(target, inner.watch_path)).await
         {
-            let ended = until_ended(&stream);
+            let ended = until_ended(&mut stream);
             tokio::pin!(ended);
             if tokio::time::timeout(SHORT_LIVED_THRESHOLD, &mut ended)
                 .await
@@ -85,17 +85,8 @@ async fn connect(target: SocketAddr, path: &str) -> std::io::Result<TcpStream> {
     Ok(stream)
 }
 
-async fn until_ended(stream: &TcpStream) {
-    let mut bytes = [0; 256];
-    while stream.readable().await.is_ok() {
-        match stream.try_read(&mut bytes) {
-            // Discard the response.
-            Ok(1..) => {}
-            Ok(0) => return,
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
-            Err(_) => return,
-        }
-    }
+async fn until_ended(stream: &mut TcpStream) {
+    let _ = tokio::io::copy(stream, &mut tokio::io::sink()).await;
 }
 
 /// Probes the peer process and closes its control connection if it is dead.

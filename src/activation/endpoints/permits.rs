@@ -32,6 +32,18 @@ pub struct StartTimings {
     pub ready: Mono,
 }
 
+impl StartTimings {
+    /// Timings whose phases all end at `now`.
+    pub fn at(now: Mono) -> Self {
+        Self {
+            asked: now,
+            pulled: now,
+            started: now,
+            ready: now,
+        }
+    }
+}
+
 /// The bit in the permit counter that marks an instance as closed.
 const CLOSED: u32 = 1 << 31;
 
@@ -90,17 +102,7 @@ pub struct Endpoint {
 impl Endpoint {
     /// The endpoint of an instance that has just become ready.
     pub fn new(instance: InstanceId, address: SocketAddr, limit: u32, now: Mono) -> Self {
-        Self::with_timings(
-            instance,
-            address,
-            limit,
-            StartTimings {
-                asked: now,
-                pulled: now,
-                started: now,
-                ready: now,
-            },
-        )
+        Self::with_timings(instance, address, limit, StartTimings::at(now))
     }
 
     /// Like `new`, with explicit start timings.

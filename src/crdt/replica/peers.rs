@@ -25,10 +25,6 @@ pub struct ReplicationLag {
     pub equal_at: Option<Mono>,
     /// Whether the replicas differed in the last anti-entropy round.
     pub differs: bool,
-    /// Whether rows are being fetched from this peer.
-    pub is_fetching: bool,
-    /// Number of frames queued for this peer.
-    pub queued: usize,
     /// Whether this node has fully caught up with the peer at least once since startup.
     pub is_heard: bool,
 }
@@ -70,9 +66,7 @@ impl Replica {
         ReplicationLag {
             equal_at: state.and_then(|state| state.equal_at),
             differs: state.is_some_and(|state| state.differs),
-            is_fetching: self.pull.as_ref().is_some_and(|pull| pull.peer == peer),
             is_heard: state.is_some_and(|state| state.is_heard),
-            queued: self.out.iter().filter(|(to, _)| *to == peer).count(),
         }
     }
 

@@ -17,14 +17,6 @@ use crate::crdt::tree::TreeKey;
 /// Hop limit of a push. Enough for any cluster, even with a fan-out of two.
 const DEPTH_MAX: u8 = 32;
 
-/// The result of merging one row.
-enum RowOutcome {
-    Changed,
-    Unchanged,
-    /// The row cannot be merged, so this replica is missing data that the sender has.
-    Rejected,
-}
-
 impl Replica {
     /// Handles a frame of a peer.
     ///
@@ -33,8 +25,6 @@ impl Replica {
     /// merged. A row that cannot be decoded is counted and skipped, without an error.
     pub fn handle_frame(&mut self, from: NodeId, frame: &[u8], now: Now) -> Result<(), FrameError> {
         self.now = now;
-        self.stats.frames_in += 1;
-        self.stats.bytes_in += frame.len() as u64;
         let done = Frame::decode(frame).and_then(|frame| self.receive(from, frame));
         if let Err(error) = &done {
             self.reject(from, "replication frame", error);
@@ -93,7 +83,7 @@ impl Replica {
                     self.stats.dropped += 1;
                     return Ok(());
                 }
-                let (frame, count) = responder::rows(
+                let frame = responder::rows(
                     &self.registry,
                     session,
                     seq,
@@ -102,9 +92,7 @@ impl Replica {
                     chunk,
                     self.process,
                 );
-                if self.send(from, frame.encode()) {
-                    self.stats.rows_sent += count;
-                }
+                self.send(from, frame.encode());
                 Ok(())
             }
             Frame::Rows {
@@ -218,10 +206,7 @@ impl Replica {
             if let Some(pull) = &mut self.pull {
                 pull.record_overwritten(&key, self.registry.register(&key), Some(&theirs));
             }
-            is_clean &= !matches!(
-                self.merge_row(from, key, theirs, true),
-                RowOutcome::Rejected
-            );
+            is_clean &= self.merge_row(from, key, theirs, true);
         }
         if let Some(pull) = &mut self.pull {
             pull.is_clean &= is_clean && failed.is_none();
@@ -294,10 +279,11 @@ impl Replica {
             .map(|register| (key, register))
     }
 
-    fn merge_row(&mut self, from: NodeId, key: Key, theirs: Register, by_pull: bool) -> RowOutcome {
+    /// Returns false if the row cannot be merged, so that this replica lacks data of the sender.
+    fn merge_row(&mut self, from: NodeId, key: Key, theirs: Register, by_pull: bool) -> bool {
         // Nodes collect at different times, and would otherwise keep restoring each other's tombstones.
         if self.is_expired(&key, &theirs) && self.registry.register(&key).is_none() {
-            return RowOutcome::Unchanged;
+            return true;
         }
         let name = key.clone();
         if let Some(pull) = self.pull.as_mut().filter(|_| !by_pull) {
@@ -308,18 +294,18 @@ impl Replica {
                 self.stats.rows_taken += 1;
                 self.forgotten.remove(&change.key);
                 if mutants::is(Mutant::MergeNotKept) {
-                    return RowOutcome::Changed;
+                    return true;
                 }
                 self.dirty.insert(change.key.into(), change.encoded);
                 if let Some(pull) = self.pull.as_mut().filter(|_| by_pull) {
                     pull.has_changed = true;
                 }
-                RowOutcome::Changed
+                true
             }
-            MergeOutcome::Unchanged => RowOutcome::Unchanged,
+            MergeOutcome::Unchanged => true,
             MergeOutcome::Rejected(error) => {
                 self.reject(from, &name.to_string(), &error);
-                RowOutcome::Rejected
+                false
             }
         }
     }

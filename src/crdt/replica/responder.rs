@@ -28,8 +28,7 @@ pub(super) fn digests(registry: &Registry, session: u64, groups: &[u64], process
     }
 }
 
-/// Builds a response with up to about `chunk` bytes of the requested rows. Also returns the row
-/// count.
+/// Builds a response with up to about `chunk` bytes of the requested rows.
 pub(super) fn rows(
     registry: &Registry,
     session: u64,
@@ -38,8 +37,8 @@ pub(super) fn rows(
     items: &[(u64, u64)],
     chunk: usize,
     process: u64,
-) -> (Frame, u64) {
-    let (mut rows, mut count, mut next) = (Vec::new(), 0, None);
+) -> Frame {
+    let (mut rows, mut next) = (Vec::new(), None);
     let mut present = Vec::new();
     'ranges: for (first, last) in ranges {
         for (hash, key, register, digest) in registry.range(*first, *last) {
@@ -56,7 +55,6 @@ pub(super) fn rows(
             // will ask for it again.
             if let Ok(register) = register.encode() {
                 add_row(&mut rows, key, &register);
-                count += 1;
             }
         }
     }
@@ -70,13 +68,12 @@ pub(super) fn rows(
         .filter(|hash| answered(*hash) && in_range(*hash) && present.binary_search(hash).is_err())
         .collect();
     absent.dedup();
-    let frame = Frame::Rows {
+    Frame::Rows {
         session,
         seq,
         next,
         absent: pack(absent),
         rows: rows.into(),
         process,
-    };
-    (frame, count)
+    }
 }

@@ -643,7 +643,8 @@ fn a_long_write_is_pushed_in_several_frames_and_a_peer_that_floods_costs_a_bound
             .expect("a frame");
     }
     assert!(cluster.nodes[0].out_bytes <= cluster.nodes[0].options.queue);
-    assert!(cluster.nodes[0].lag(NodeId(2)).queued < 40);
+    let queued = cluster.nodes[0].out.iter();
+    assert!(queued.filter(|(to, _)| *to == NodeId(2)).count() < 40);
 }
 
 #[test]
@@ -725,7 +726,6 @@ proptest! {
         let _ = node.handle_frame(NodeId(2), &frame, at(Mono(1)));
         let _ = node.handle_frame(NodeId(2), &frame[1..], at(Mono(1)));
         while node.poll_output().is_some() {}
-        prop_assert!(node.stats.frames_in == 2);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::placement::view::{
 };
 
 use super::allocations::HARD;
-use super::rank::{NodeRanking, RankedNode};
+use super::rank::RankedNode;
 use super::{ComponentPlan, NodePlan, PlacementPriority, Planner};
 
 /// The reason a node gets no (further) instance of a component.
@@ -257,11 +257,11 @@ impl Planner {
     /// Explains the placement of a component. `None` if the component is unknown.
     pub fn explain(&self, name: &ComponentName) -> Option<Explanation> {
         let entry = &self.entries[*self.entry_of.get(name)? as usize];
-        let ranked = self.rank_all(entry);
-        let verdicts = ranked
-            .iter()
+        let rank = self.rank(entry, None);
+        let verdicts = (0..)
+            .map_while(|position| rank.get(position))
             .enumerate()
-            .map(|(position, ranked)| self.verdict(entry, position + 1, *ranked));
+            .map(|(position, ranked)| self.verdict(entry, position + 1, ranked));
         let placed = u32::try_from(entry.placements.len()).unwrap_or(u32::MAX);
         Some(Explanation {
             component: name.clone(),
@@ -270,15 +270,6 @@ impl Planner {
             unplaced: entry.want.count().saturating_sub(placed),
             nodes: verdicts.collect(),
         })
-    }
-
-    fn rank_all(&self, entry: &ComponentPlan) -> Vec<RankedNode> {
-        let hosts = self.host_of.values().map(|host| {
-            let known = &self.hosts[*host as usize];
-            (known.id, known.inverse_weight, *host)
-        });
-        let rank = NodeRanking::build(&entry.key, hosts, None);
-        (0..).map_while(|position| rank.get(position)).collect()
     }
 
     fn verdict(&self, entry: &ComponentPlan, rank: usize, ranked: RankedNode) -> NodeVerdict {

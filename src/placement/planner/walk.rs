@@ -188,12 +188,16 @@ impl Planner {
     }
 
     fn build_rank(&mut self, entry: u32, keep: Option<usize>) {
+        self.entries[entry as usize].rank = self.rank(&self.entries[entry as usize], keep);
+    }
+
+    /// Ranks the nodes for a component, and keeps the first `keep`.
+    pub(super) fn rank(&self, entry: &ComponentPlan, keep: Option<usize>) -> NodeRanking {
         let hosts = self.host_of.values().map(|host| {
             let known = &self.hosts[*host as usize];
             (known.id, known.inverse_weight, *host)
         });
-        let rank = NodeRanking::build(&self.entries[entry as usize].key, hosts, keep);
-        self.entries[entry as usize].rank = rank;
+        NodeRanking::build(&entry.key, hosts, keep)
     }
 
     /// Whether any node may accept an instance at or after this level and cost. Allows false

@@ -193,7 +193,7 @@ impl NodeBindingRows {
         let before = self.all.remove(&name);
         let before = before.iter().flat_map(|binding| &binding.volumes);
         let after = binding.iter().flat_map(|binding| &binding.volumes);
-        replace(&mut self.having, &name, before.clone(), after.clone());
+        super::reindex(&mut self.having, &name, before.clone(), after.clone());
         let mounting = before.chain(after);
         let mounting = mounting.filter_map(|volume| self.mounting.get(volume));
         let mut affected: BTreeSet<ComponentName> = mounting.flatten().cloned().collect();
@@ -211,7 +211,7 @@ impl NodeBindingRows {
         before: &[String],
         after: &[String],
     ) {
-        replace(&mut self.mounting, component, before, after);
+        super::reindex(&mut self.mounting, component, before, after);
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&ComponentName, &NodeBinding)> {
@@ -303,27 +303,6 @@ impl NodeBindingRows {
         let first = shared.next()?;
         let is_only = shared.all(|other| other.node == first.node);
         is_only.then(|| Arc::clone(first))
-    }
-}
-
-/// Updates a component's entries in a by-volume index.
-fn replace<'a>(
-    components: &mut VolumeIndex,
-    name: &ComponentName,
-    before: impl IntoIterator<Item = &'a String>,
-    after: impl IntoIterator<Item = &'a String>,
-) {
-    for volume in before {
-        if let Some(names) = components.get_mut(volume) {
-            names.remove(name);
-            if names.is_empty() {
-                components.remove(volume);
-            }
-        }
-    }
-    for volume in after {
-        let names = components.entry(volume.clone()).or_default();
-        names.insert(name.clone());
     }
 }
 

@@ -266,20 +266,7 @@ impl SettingRows {
         before: &[CfgName],
         after: &[CfgName],
     ) {
-        for name in before {
-            if let Some(users) = self.users.get_mut(name) {
-                users.remove(component);
-                if users.is_empty() {
-                    self.users.remove(name);
-                }
-            }
-        }
-        for name in after {
-            self.users
-                .entry(name.clone())
-                .or_default()
-                .insert(component.clone());
-        }
+        super::reindex(&mut self.users, component, before, after);
     }
 
     /// Components that reference a setting, including those that override it.
@@ -312,40 +299,34 @@ impl SettingRows {
 
     /// All settings that a component gets.
     pub(crate) fn resolve(&self, component: &Component) -> Vec<ResolvedSetting<'_>> {
-        let own = |name: &CfgName| CfgKey {
-            component: Some(component.name.clone()),
-            name: name.clone(),
+        let look_up = |to: SettingRef| {
+            let (key, setting) = self.effective(&component.name, &to.name);
+            ResolvedSetting { to, key, setting }
         };
-        let mut all: Vec<ResolvedSetting<'_>> = component
-            .cfg
-            .iter()
-            .map(|to| self.look_up(to, own(&to.name)))
-            .collect();
+        let mut all = Vec::from_iter(component.cfg.iter().cloned().map(look_up));
         for name in self.own(&component.name) {
             if !component.cfg.iter().any(|named| named.name == *name) {
-                all.push(self.look_up(&SettingRef::plain(name.clone()), own(name)));
+                all.push(look_up(SettingRef::plain(name.clone())));
             }
         }
         all
     }
 
-    fn look_up(&self, to: &SettingRef, own: CfgKey) -> ResolvedSetting<'_> {
-        let to = to.clone();
-        match self.get(&own) {
-            Some(setting) => ResolvedSetting {
-                to,
-                key: own,
-                setting: Some(setting),
-            },
-            None => {
-                let key = CfgKey {
-                    component: None,
-                    name: own.name,
-                };
-                let setting = self.get(&key);
-                ResolvedSetting { to, key, setting }
-            }
+    /// Looks up the component's own setting of this name or, if it has none, the global one.
+    pub(crate) fn effective(
+        &self,
+        component: &ComponentName,
+        name: &CfgName,
+    ) -> (CfgKey, Option<&Setting>) {
+        let mut key = CfgKey {
+            component: Some(component.clone()),
+            name: name.clone(),
+        };
+        if self.get(&key).is_none() {
+            key.component = None;
         }
+        let setting = self.get(&key);
+        (key, setting)
     }
 
     /// Fingerprints a component's settings without revealing their values. Changes on every write,

@@ -10,7 +10,6 @@ use crate::base::id::{ComponentName, SourceName};
 use crate::base::time::Wall;
 use crate::crdt::{Kind, Register, Write, WritePrecondition};
 use crate::model::Source;
-use crate::model::cfg::CfgKey;
 use crate::model::component::Kind as ComponentKind;
 use crate::model::event_kind::EventKind;
 use crate::model::source::{Http, Sqs, Tcp, Trigger};
@@ -316,16 +315,8 @@ fn check_logins(definitions: &Definitions, source: &Source) -> Result<(), EditEr
     };
     for (name, form) in secrets {
         let Some(name) = name else { continue };
-        let keys = [Some(source.component.clone()), None];
-        let keys = keys.map(|component| CfgKey {
-            component,
-            name: name.clone(),
-        });
-        if source.enabled
-            && keys
-                .iter()
-                .all(|key| definitions.settings.get(key).is_none())
-        {
+        let (_, setting) = definitions.settings.effective(&source.component, name);
+        if source.enabled && setting.is_none() {
             return Err(EditError::Rejected(format!(
                 "setting {name} does not exist; create it with `maelctl cfg put {name}={form} --secret`"
             )));

@@ -414,10 +414,7 @@ fn failure_outcome(failure: &Failure) -> Outcome {
 fn outcome(response: &EventResponse) -> Outcome {
     let problem = response.problem();
     let text = String::from_utf8_lossy(&response.body);
-    let mut from = text.len().saturating_sub(OUTPUT_MAX);
-    while !text.is_char_boundary(from) {
-        from += 1;
-    }
+    let from = text.ceil_char_boundary(text.len().saturating_sub(OUTPUT_MAX));
     let output = text
         .get(from..)
         .filter(|text| !text.is_empty())

@@ -100,7 +100,7 @@ pub struct NodeIncarnation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     planned: Wall,
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_manual: bool,
     /// Attempt number, starting at 1.
     pub attempt: u32,
@@ -113,7 +113,7 @@ pub struct Run {
     pub held: Option<(NodeIncarnation, Wall)>,
     /// Whether the run was adopted: another node sent the request, and the current holder only
     /// awaits the result.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_taken_over: bool,
 }
 
@@ -180,7 +180,7 @@ pub struct Outcome {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
     /// An operator ended the attempt, so the run is not tried again.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopped: bool,
 }
 
@@ -237,7 +237,7 @@ pub enum RunState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishedAttempt {
     planned: Wall,
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_manual: bool,
     /// Attempt number, starting at 1.
     pub attempt: u32,
@@ -283,11 +283,6 @@ impl FinishedAttempt {
     fn is_ok(&self) -> bool {
         self.outcome.status == Status::Ok
     }
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
-fn is_false(flag: &bool) -> bool {
-    !flag
 }
 
 /// The state of one schedule.

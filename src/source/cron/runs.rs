@@ -14,7 +14,7 @@ use super::history::{
 use super::times::FireTimes;
 use crate::base::hash::hash64;
 use crate::base::id::SourceName;
-use crate::base::time::{Backoff, Wall};
+use crate::base::time::{Backoff, Wall, millis};
 use crate::model::component::Kind;
 use crate::model::source::{CatchUpPolicy, Cron, DeliveryGuarantee, OverlapPolicy};
 use crate::model::validation::ValueError;
@@ -65,7 +65,7 @@ impl SchedulePolicy {
     /// # Errors
     /// This version does not support the expression or time zone.
     pub fn new(source: &SourceName, cron: &Cron) -> Result<Self, ValueError> {
-        let spread = u64::try_from(cron.jitter.as_millis()).unwrap_or(u64::MAX);
+        let spread = millis(cron.jitter);
         let shift = (u128::from(hash64(source.as_str().as_bytes())) * u128::from(spread)) >> 64;
         Ok(Self {
             times: FireTimes::new(cron)?,
@@ -467,11 +467,7 @@ fn next_attempt(run: &Run, due: Wall) -> Run {
 }
 
 fn earlier(instant: Wall, time: Duration) -> Wall {
-    Wall(
-        instant
-            .0
-            .saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
-    )
+    Wall(instant.0.saturating_sub(millis(time)))
 }
 
 #[cfg(test)]

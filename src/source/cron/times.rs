@@ -4,7 +4,7 @@
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-use crate::base::time::Wall;
+use crate::base::time::{Wall, millis};
 use crate::model::schedule::{self, CronExpression, ParsedSchedule};
 use crate::model::source::{Cron, DstGapPolicy, DstOverlapPolicy};
 use crate::model::validation::ValueError;
@@ -44,9 +44,7 @@ impl FireTimes {
     pub fn new(cron: &Cron) -> Result<Self, ValueError> {
         let fields = match schedule::read(&cron.expression)? {
             ParsedSchedule::Every(every) => {
-                return Ok(Self(ScheduleKind::Every(
-                    u64::try_from(every.as_millis()).unwrap_or(u64::MAX).max(1),
-                )));
+                return Ok(Self(ScheduleKind::Every(millis(every).max(1))));
             }
             ParsedSchedule::At(at) => return Ok(Self(ScheduleKind::At(at))),
             ParsedSchedule::Fields(fields) => fields,

@@ -156,7 +156,6 @@ pub struct Counters {
     /// Number of messages that failed on the last receive allowed by the redrive policy.
     pub exhausted: u64,
     pub lease_lost: u64,
-    pub received_again: u64,
     pub empty_receives: u64,
     pub calls: u64,
 }
@@ -197,7 +196,7 @@ struct HeldMessage {
 #[derive(Debug)]
 enum PendingCall {
     Delete(Vec<u64>),
-    Extend(Vec<u64>, Mono, Duration),
+    Extend(Vec<u64>, Mono),
     Release(Vec<u64>),
     DeadLetter(u64),
 }
@@ -364,9 +363,9 @@ impl Consumer {
                     self.deleted(now, key, result(index));
                 }
             }
-            Some(PendingCall::Extend(keys, at, length)) => {
+            Some(PendingCall::Extend(keys, at)) => {
                 for (index, key) in keys.into_iter().enumerate() {
-                    self.extended(now, key, result(index), at, length);
+                    self.extended(now, key, result(index), at);
                 }
             }
             Some(PendingCall::Release(keys)) => {
@@ -565,7 +564,6 @@ impl Consumer {
                     return self.add_new(now, ends, message);
                 }
             }
-            self.counters.received_again += 1;
             return;
         }
         self.add_new(now, ends, message);
@@ -667,9 +665,7 @@ impl Consumer {
             MessageState::Handled => self.deletes.push(now, key),
             MessageState::DeadLetter => {
                 let message = Arc::clone(&held.message);
-                let call = self.number();
-                self.calls.insert(call, PendingCall::DeadLetter(key));
-                self.counters.calls += 1;
+                let call = self.call(PendingCall::DeadLetter(key));
                 self.effects
                     .push_back(Effect::SendToDeadLetterQueue { call, message });
             }

@@ -1,7 +1,6 @@
 //! Queue inspection: discovery and depth.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::QueueAttributeName;
@@ -201,7 +200,6 @@ pub async fn attributes(
     Ok(QueueAttributes {
         visible: number(QueueAttributeName::ApproximateNumberOfMessages),
         in_flight: number(QueueAttributeName::ApproximateNumberOfMessagesNotVisible),
-        visibility: Duration::from_secs(number(QueueAttributeName::VisibilityTimeout)),
         redrive: text(QueueAttributeName::RedrivePolicy).and_then(Redrive::parse),
         arn: text(QueueAttributeName::QueueArn)
             .unwrap_or_default()

@@ -292,7 +292,6 @@ async fn two_nodes_talk_by_datagram_push_and_call_on_both_families() {
         let (answered, ()) = tokio::join!(call, response);
         assert_eq!(answered.expect("an answer"), "that");
         assert!(one.transport.rtt(two.id).is_some());
-        assert!(one.transport.datagram_max() >= 1162);
         let views = one.transport.connections();
         assert_eq!(
             (views.len(), views[0].node, views[0].kind),
@@ -305,7 +304,8 @@ async fn two_nodes_talk_by_datagram_push_and_call_on_both_families() {
 async fn the_largest_datagram_arrives_and_a_larger_one_is_refused() {
     let (one, mut two) = (node(1), node(2));
     one.dial(&two).await.expect("connected");
-    let most = one.transport.datagram_max();
+    // QUIC's smallest packet (1200 bytes) minus headers and tag, which gossip relies on.
+    let most = 1162;
     assert!(
         one.transport
             .send_datagram(two.id, two.at, vec![7; most].into())
@@ -488,7 +488,7 @@ async fn a_banned_node_learns_of_it_and_may_come_back_when_the_list_is_cleared()
     let (mut one, mut two) = (node(1), node(2));
     two.dial(&one).await.expect("connected");
     assert_eq!(one.connected().await, two.id);
-    one.transport.ban(two.id);
+    one.transport.set_banned([two.id].into());
     let (_, how) = two.closed().await;
     assert!(
         matches!(&how, CloseReason::Failed(why) if why.contains("was removed from the cluster")),
@@ -811,7 +811,7 @@ async fn data_streams_have_a_connection_of_their_own_and_work_in_both_directions
         .map(|view| view.kind)
         .collect();
     assert_eq!(kinds, [ConnectionKind::Data]);
-    one.transport.ban(two.id);
+    one.transport.set_banned([two.id].into());
     let ended = || one.transport.connections().is_empty() && two.transport.connections().is_empty();
     eventually("the data connection of a banned node ends", ended).await;
     assert_eq!(

@@ -1,7 +1,5 @@
 //! SQS queue identity and attributes.
 
-use std::time::Duration;
-
 /// Number of in-flight messages at which receiving stops: 90% of the SQS limit. A FIFO queue at the
 /// limit returns no messages instead of an error.
 const IN_FLIGHT_MAX: u64 = 120_000 * 9 / 10;
@@ -20,8 +18,6 @@ pub struct QueueAttributes {
     pub visible: u64,
     /// Messages that were received and not deleted yet; approximate.
     pub in_flight: u64,
-    /// The default visibility timeout.
-    pub visibility: Duration,
     /// The dead-letter queue, if there is one.
     pub redrive: Option<Redrive>,
     pub arn: String,

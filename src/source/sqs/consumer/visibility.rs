@@ -101,20 +101,13 @@ impl Consumer {
                 }
             }
             if !keys.is_empty() {
-                let call = self.call(PendingCall::Extend(keys, now, self.options.visibility));
+                let call = self.call(PendingCall::Extend(keys, now));
                 self.effects.push_back(Effect::Change { call, changes });
             }
         }
     }
 
-    pub(super) fn extended(
-        &mut self,
-        now: Mono,
-        key: u64,
-        result: EntryResult,
-        at: Mono,
-        length: Duration,
-    ) {
+    pub(super) fn extended(&mut self, now: Mono, key: u64, result: EntryResult, at: Mono) {
         let Some(held) = self.held.get_mut(&key) else {
             return;
         };
@@ -129,7 +122,8 @@ impl Consumer {
         }
         match result {
             EntryResult::Done => {
-                let length = length.min(held.since.after(HOLD_MAX).since(at));
+                let left = held.since.after(HOLD_MAX).since(at);
+                let length = self.options.visibility.min(left);
                 held.tries = 0;
                 self.counters.extended += 1;
                 self.renew(key, at, at.after(length), None);
