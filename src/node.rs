@@ -529,7 +529,12 @@ impl Node {
         self.outputs.push_back(Output::SaveKnown(known));
     }
 
-    fn call(&mut self, to: Peer, pending: PendingRpc, request: Request, timeout: Duration) {
+    fn call(&mut self, to: Peer, request: Request, timeout: Duration) {
+        let pending = match &request {
+            Request::StatusDelta(_) => PendingRpc::Delta,
+            Request::RefreshStatus => PendingRpc::Refresh,
+            Request::LeaseVotes(votes) => PendingRpc::Votes(votes.number.1),
+        };
         self.last_call += 1;
         let number = self.last_call;
         self.calls.insert(number, (to.node, pending));
@@ -754,8 +759,7 @@ impl Node {
         let mut view = self.view.status_mut();
         for key in keys {
             let row = self.status_sync.get(owner, key);
-            // An undecodable row comes from a newer version and is treated as removed.
-            let _ = view.apply(owner, key, row);
+            view.apply(owner, key, row);
             match key.kind() {
                 Kind::NODE_INFO => self.changes.nodes = true,
                 Kind::PARTITIONS => self.changes.claims = true,

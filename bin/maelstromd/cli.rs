@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use maelstrom::base::id::{ClusterId, InstanceId, NodeId};
+use maelstrom::base::id::InstanceId;
 use maelstrom::daemon::config::{RawConfig, default_dir, host_port};
+use maelstrom::daemon::fencing::WatchdogConfig;
 use maelstrom::model::units::parse_duration;
 
 /// Run a Maelstrom node, which starts containers and processes on demand for HTTP, cron and SQS
@@ -70,7 +71,11 @@ pub(crate) enum Command {
     },
     /// Run the fencing watchdog, which kills a strict singleton when its lease expires
     #[command(hide = true)]
-    Guard(WatchdogArgs),
+    Guard {
+        #[command(flatten)]
+        config: WatchdogConfig,
+        instance: InstanceId,
+    },
     /// Run the watchdog that thaws containers if the daemon dies during a snapshot
     #[command(hide = true)]
     Thaw {
@@ -79,17 +84,6 @@ pub(crate) enum Command {
         /// Control files of the frozen cgroups
         controls: Vec<PathBuf>,
     },
-}
-
-/// The arguments of the fencing watchdog, in the order in which the daemon passes them.
-#[derive(Debug, Args)]
-pub(crate) struct WatchdogArgs {
-    pub(crate) data_dir: PathBuf,
-    pub(crate) runtime: String,
-    pub(crate) docker_host: String,
-    pub(crate) node: NodeId,
-    pub(crate) cluster: ClusterId,
-    pub(crate) instance: InstanceId,
 }
 
 #[derive(Debug, Args)]

@@ -7,13 +7,15 @@
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use maelstrom::admin::api::VersionPrecondition;
 use maelstrom::admin::client::{Client, DefinitionKind, Target};
+use maelstrom::base::atomic_file;
 use maelstrom::daemon;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::cli::Demo;
@@ -66,17 +68,14 @@ impl Node {
     }
 
     fn end(&mut self) {
-        if let Some(id) =
-            rustix::process::Pid::from_raw(i32::try_from(self.child.id()).unwrap_or_default())
-            && matches!(self.child.try_wait(), Ok(None))
-        {
+        if matches!(self.child.try_wait(), Ok(None)) {
             // Fails harmlessly if the process has already exited.
-            let _ = rustix::process::kill_process(id, rustix::process::Signal::TERM);
+            let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         }
     }
 }
 
-pub(crate) fn run(flags: &Demo) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(flags: &Demo) -> anyhow::Result<()> {
     let dir = std::env::temp_dir().join(format!("maelstrom-demo-{}", std::process::id()));
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let scratch = ScratchDir(dir);
@@ -94,7 +93,7 @@ pub(crate) fn run(flags: &Demo) -> anyhow::Result<ExitCode> {
         };
         println!("\nStopping the demo nodes and instances, and deleting the demo data.");
         let stopped = stop(&mut nodes, flags, &scratch.0).await;
-        done.and(stopped).map(|()| ExitCode::SUCCESS)
+        done.and(stopped)
     })
 }
 
@@ -112,12 +111,7 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
         seeds.push(place(flags.api, index)?.to_string());
     }
     let token = daemon::new_token(seeds)?;
-    let mut file = std::fs::OpenOptions::new();
-    std::os::unix::fs::OpenOptionsExt::mode(file.write(true).create_new(true), 0o600);
-    std::io::Write::write_all(
-        &mut file.open(dir.join("token"))?,
-        token.to_string().as_bytes(),
-    )?;
+    atomic_file::create_new(&dir.join("token"), token.to_string().as_bytes())?;
     for index in 0..flags.nodes {
         let name = format!("demo{}", index + 1);
         let (http, api, dir) = (

@@ -81,16 +81,15 @@ fn main() -> ExitCode {
             } else {
                 daemon::serve(config)
             };
-            done.map(|()| ExitCode::SUCCESS)
-                .map_err(anyhow::Error::from)
+            done.map_err(anyhow::Error::from)
         }
         Command::StartDetached { words } => daemon::start_detached(&words)
-            .map(|id| {
-                println!("{id}");
-                ExitCode::SUCCESS
-            })
+            .map(|id| println!("{id}"))
             .context("cannot execute the new maelstromd binary"),
-        Command::Guard(flags) => guard(flags),
+        Command::Guard { config, instance } => {
+            daemon::fencing::run_watchdog(&config, &instance, std::io::stdin())
+                .map_err(anyhow::Error::from)
+        }
         Command::Thaw { budget, controls } => {
             run_thaw_watchdog(Duration::from_millis(budget), &controls);
             return ExitCode::SUCCESS;
@@ -101,7 +100,7 @@ fn main() -> ExitCode {
         Command::Join(flags) => join(&flags),
     };
     match result {
-        Ok(code) => code,
+        Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {}", format_error_chain(&error));
             let is_clone = matches!(
@@ -133,29 +132,8 @@ fn format_error_chain(error: &anyhow::Error) -> String {
     text
 }
 
-/// Runs the fencing watchdog, which kills a strict singleton instance when its lease expires.
-fn guard(flags: cli::WatchdogArgs) -> anyhow::Result<ExitCode> {
-    let cli::WatchdogArgs {
-        data_dir,
-        runtime,
-        docker_host,
-        node,
-        cluster,
-        instance,
-    } = flags;
-    let config = daemon::fencing::WatchdogConfig {
-        data_dir,
-        runtime,
-        docker_host,
-        node,
-        cluster,
-    };
-    daemon::fencing::run_watchdog(&config, &instance, std::io::stdin())?;
-    Ok(ExitCode::SUCCESS)
-}
-
 /// Restores a backup as a new node.
-fn restore(flags: &cli::Restore) -> anyhow::Result<ExitCode> {
+fn restore(flags: &cli::Restore) -> anyhow::Result<()> {
     let cli::Restore {
         file,
         key_file,
@@ -177,7 +155,7 @@ Next steps:
             restored.sources,
             data_dir.display()
         );
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     if url.contains(':') && !file.exists() {
         anyhow::bail!(
@@ -194,11 +172,11 @@ Next steps:
         restored.sources,
         dir = data_dir.display()
     );
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Joins a cluster with the token on standard input.
-fn join(flags: &cli::Join) -> anyhow::Result<ExitCode> {
+fn join(flags: &cli::Join) -> anyhow::Result<()> {
     if std::io::stdin().is_terminal() {
         eprint!("Paste a join token (run `maelstromd token` on an existing node): ");
     }
@@ -214,14 +192,14 @@ fn join(flags: &cli::Join) -> anyhow::Result<ExitCode> {
             flags.data_dir.display()
         )
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Prints a join token.
-fn token(flags: &cli::Token) -> anyhow::Result<ExitCode> {
+fn token(flags: &cli::Token) -> anyhow::Result<()> {
     if flags.new {
         println!("{}", daemon::new_token(flags.seeds.clone())?);
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let mut token = match daemon::token(&flags.data_dir, flags.life, flags.once) {
         Err(DaemonError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
@@ -237,7 +215,7 @@ fn token(flags: &cli::Token) -> anyhow::Result<ExitCode> {
         token.seeds.clone_from(&flags.seeds);
     }
     println!("{token}");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Requests SIGTERM from the kernel when the parent exits.

@@ -22,7 +22,7 @@ pub(crate) mod warm_up;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, mpsc, oneshot};
 
 use self::admission::AdmissionHandle;
 use self::deliveries::JobSearch;
@@ -31,7 +31,7 @@ use self::host_ports::HostPorts;
 use self::parking::RecentlyUsed;
 use self::runtime_events::OpenRuntime;
 use self::source_logs::SourceLogs;
-use self::task::{INBOX_CAPACITY, Inbox, Message, NodeInfoUpdate};
+use self::task::{ComponentStatus, INBOX_CAPACITY, Inbox, Message};
 use self::volume_guard::VolumeGuard;
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
@@ -157,8 +157,22 @@ impl Agent {
 
     /// Updates this node's published info.
     pub(crate) async fn update_info(&self, change: impl FnOnce(&mut NodeInfo) + Send + 'static) {
-        let update = NodeInfoUpdate(Box::new(change));
-        self.send(Message::UpdateInfo(update)).await;
+        self.send(Message::UpdateInfo(Box::new(change))).await;
+    }
+
+    /// Sends a message to the node task and waits for the reply. `None` once the task has exited.
+    pub(crate) async fn ask<T>(
+        &self,
+        query: impl FnOnce(oneshot::Sender<T>) -> Message,
+    ) -> Option<T> {
+        let (reply, response) = oneshot::channel();
+        self.messages.send(query(reply)).await.ok()?;
+        response.await.ok()
+    }
+
+    /// The status of one component, or of all. `None` once the node task has exited.
+    pub(crate) async fn statuses(&self, of: Option<ComponentName>) -> Option<Vec<ComponentStatus>> {
+        self.ask(|reply| Message::GetStatus(of, reply)).await
     }
 }
 

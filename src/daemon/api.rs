@@ -12,8 +12,8 @@ use axum::extract::State;
 use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter};
 use axum::{Router, middleware};
+use http::Uri;
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Uri};
 use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 use utoipa_axum::PathItemExt;
@@ -80,16 +80,17 @@ pub(crate) struct Features {
     pub(crate) stopping: CancellationToken,
 }
 
-/// Shared handler state: the [`Features`], and the API's own. Dereferences to [`Context`].
+impl Deref for Features {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.agent.context
+    }
+}
+
+/// Shared handler state: the [`Features`], to which it dereferences, and the API's own.
 struct ApiContext {
-    agent: Arc<Agent>,
-    sessions: Arc<ExecSessions>,
-    volumes: Arc<VolumeManager>,
-    sources: Arc<Sources>,
-    monitor: Arc<Monitor>,
-    tcp_problems: Arc<BindErrors>,
-    deploys: Arc<RwLock<()>>,
-    stopping: CancellationToken,
+    features: Features,
     /// The node's data directory. Mounting this path, `socket` or `engine` (the container engine's
     /// socket) into a container would compromise the cluster.
     data_dir: PathBuf,
@@ -104,10 +105,10 @@ struct ApiContext {
 }
 
 impl Deref for ApiContext {
-    type Target = Context;
+    type Target = Features;
 
-    fn deref(&self) -> &Context {
-        &self.agent.context
+    fn deref(&self) -> &Features {
+        &self.features
     }
 }
 
@@ -132,14 +133,7 @@ pub(crate) fn routers(config: &Config, features: Features) -> Routers {
         plain_http_port: config.redirect().unwrap_or(config.http).port(),
         backup_file: tokio::sync::Mutex::new(config.data_dir.join("backup.tmp")),
         queues: SqsClientCache::new(features.agent.event_sender.clone()),
-        agent: features.agent,
-        sessions: features.sessions,
-        volumes: features.volumes,
-        sources: features.sources,
-        monitor: features.monitor,
-        tcp_problems: features.tcp_problems,
-        deploys: features.deploys,
-        stopping: features.stopping,
+        features,
     });
     Routers {
         admin_tls: remote_api.map(|_| access::server_config(Arc::clone(&context.catalog))),
@@ -379,11 +373,8 @@ async fn get_version(State(context): ApiState, _: Query<()>) -> Json<VersionView
 /// Returns the OpenAPI document.
 #[utoipa::path(get, path = "/v1/openapi.json", responses((status = 200, body = Object)))]
 async fn get_openapi(_: Query<()>) -> impl IntoResponse {
-    const KIND: HeaderValue = HeaderValue::from_static("application/json");
-    (
-        [(CONTENT_TYPE, KIND)],
-        include_str!("../../docs/openapi.json"),
-    )
+    let document = include_str!("../../docs/openapi.json");
+    ([(CONTENT_TYPE, "application/json")], document)
 }
 
 impl ApiContext {
@@ -392,8 +383,7 @@ impl ApiContext {
         &self,
         component: Option<ComponentName>,
     ) -> Result<Vec<ComponentStatus>, ApiError> {
-        let statuses = ComponentStatus::query(&self.agent.messages, component).await;
-        statuses.ok_or_else(stopping)
+        self.agent.statuses(component).await.ok_or_else(stopping)
     }
 
     /// Builds a list response, annotated with how long this node has been partitioned from

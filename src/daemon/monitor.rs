@@ -177,9 +177,7 @@ async fn store(monitor: Arc<Monitor>, mut minutes: mpsc::Receiver<MetricsBlock>)
 impl Monitor {
     /// Drains all meters into the recorder and publishes locally detected problems.
     async fn measure(&self) -> Vec<ComponentStatus> {
-        let statuses = ComponentStatus::query(&self.agent.messages, None)
-            .await
-            .unwrap_or_default();
+        let statuses = self.agent.statuses(None).await.unwrap_or_default();
         self.record(&statuses);
         self.report_local_problems();
         statuses
@@ -274,6 +272,16 @@ impl Monitor {
                 Some((status.queue, summary))
             });
         queues.collect()
+    }
+
+    /// Combines the pollers of each queue, keyed by source name and queue name.
+    fn merged_queues(&self) -> BTreeMap<(String, String), QueueSummary> {
+        let mut merged: BTreeMap<_, QueueSummary> = BTreeMap::new();
+        for (name, queue) in self.own_queues() {
+            let key = (queue.source.clone(), name);
+            merged.entry(key).or_default().add(queue);
+        }
+        merged
     }
 
     /// Returns this node's metrics history for a time range, omitting empty steps.

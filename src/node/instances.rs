@@ -15,7 +15,6 @@ use crate::activation::{Activation, ActivationInput, Effect, Headroom, START_SLO
 use crate::base::id::{ComponentName, InstanceId};
 use crate::base::rng::Rng;
 use crate::base::time::{Mono, Now};
-use crate::model::Component;
 use memory::MemoryClaim;
 use steps::WorkItem;
 
@@ -30,12 +29,11 @@ pub struct ResourceTotals {
 }
 
 impl ResourceTotals {
-    fn of(activation: Option<&Activation>) -> Self {
-        let instances = activation.map_or(0, Activation::instance_count);
+    fn of(activation: &Activation) -> Self {
         Self {
-            instances,
-            reserved: activation.map_or(0, Activation::reserved_memory),
-            used: activation.map_or(0, Activation::size),
+            instances: activation.instance_count(),
+            reserved: activation.reserved_memory(),
+            used: activation.size(),
         }
     }
 
@@ -111,24 +109,6 @@ impl InstanceManager {
         Self { starts_max, ..self }
     }
 
-    /// Total allocatable memory, in bytes.
-    pub fn capacity(&self) -> u64 {
-        self.capacity
-    }
-
-    /// Registers a component without reconciling it, for loading the registry at startup.
-    pub fn define(&mut self, component: Arc<Component>, fingerprint: String) {
-        let endpoints = self.endpoint_sets.get(&component.name);
-        let before = self.activations.insert(
-            component.name.clone(),
-            Activation::new(component, fingerprint, endpoints),
-        );
-        self.totals.replace(
-            ResourceTotals::of(before.as_ref()),
-            ResourceTotals::default(),
-        );
-    }
-
     /// Returns resource totals across all instances.
     pub fn totals(&self) -> ResourceTotals {
         self.totals
@@ -151,7 +131,9 @@ impl InstanceManager {
         if let ActivationInput::Define(component, fingerprint) = &input
             && !self.activations.contains_key(&name)
         {
-            self.define(Arc::clone(component), fingerprint.clone());
+            let endpoints = self.endpoint_sets.get(&name);
+            let activation = Activation::new(Arc::clone(component), fingerprint.clone(), endpoints);
+            self.activations.insert(name.clone(), activation);
             if self.draining {
                 self.run(name.clone(), ActivationInput::Drain, now);
             }
@@ -166,10 +148,9 @@ impl InstanceManager {
         let name = id.component();
         match self.activations.get_mut(&name) {
             Some(activation) => {
-                let before = ResourceTotals::of(Some(activation));
+                let before = ResourceTotals::of(activation);
                 activation.load(input, now, &mut self.rng, &mut self.scratch);
-                self.totals
-                    .replace(before, ResourceTotals::of(Some(activation)));
+                self.totals.replace(before, ResourceTotals::of(activation));
                 self.collect(&name);
             }
             // The instance's component was removed while the daemon was down.
@@ -189,10 +170,7 @@ impl InstanceManager {
 
     /// Fires all due timers.
     pub fn handle_timeout(&mut self, now: Now) {
-        while let Some((moment, name)) = self.timers.first().cloned() {
-            if moment > now.mono {
-                break;
-            }
+        while let Some(name) = self.timers.pop_due(now.mono) {
             self.run(name, ActivationInput::Tick, now);
         }
     }
@@ -221,11 +199,11 @@ impl InstanceManager {
         self.timers.first().map(|&(moment, _)| moment)
     }
 
-    /// Applies an input event to one component, and returns follow-up steps for the others.
     pub(super) fn endpoint_sets(&self) -> &EndpointSets {
         &self.endpoint_sets
     }
 
+    /// Applies an input event to one component, and returns follow-up steps for the others.
     fn apply(&mut self, name: ComponentName, input: ActivationInput, now: Now) -> Vec<WorkItem> {
         let memory = self.available_memory(&name, now.mono);
         let Some(activation) = self.activations.get_mut(&name) else {
@@ -268,12 +246,9 @@ impl InstanceManager {
             memory,
             starts: self.starts_max.saturating_sub(self.starting.len()),
         };
-        let before = ResourceTotals::of(Some(activation));
+        let before = ResourceTotals::of(activation);
         activation.handle(input, now, headroom, &mut self.rng, &mut self.scratch);
-        let (after, short) = (
-            ResourceTotals::of(Some(activation)),
-            activation.missing_memory(),
-        );
+        let (after, short) = (ResourceTotals::of(activation), activation.missing_memory());
         self.totals.replace(before, after);
         self.record(&name, now);
         if after.reserved < before.reserved || has_exited {
@@ -355,6 +330,7 @@ mod tests {
     )]
 
     use super::*;
+    use crate::model::Component;
     use crate::model::node_target::NodeTarget;
 
     #[test]
@@ -370,9 +346,7 @@ mod tests {
             wall: crate::base::time::Wall(0),
         };
         let walked = |node: &InstanceManager| {
-            let totals = node
-                .iter()
-                .map(|activation| ResourceTotals::of(Some(activation)));
+            let totals = node.iter().map(ResourceTotals::of);
             totals.fold(ResourceTotals::default(), |mut all, one| {
                 all.replace(ResourceTotals::default(), one);
                 all
@@ -406,8 +380,6 @@ mod tests {
             (node.totals(), node.totals().reserved),
             (walked(&node), first.reserved / 2)
         );
-        node.define(component("32MiB"), "two".into());
-        assert_eq!(node.totals(), ResourceTotals::default());
         node.handle(name, ActivationInput::Remove, now);
         assert_eq!(node.totals(), walked(&node));
     }
@@ -515,10 +487,10 @@ mod tests {
             ),
             (vec![one.clone()], 0)
         );
-        assert!(node.totals().reserved <= node.capacity());
+        assert!(node.totals().reserved <= node.capacity);
         node.handle(one, ActivationInput::Stopped(stops[0].clone(), Ok(())), now);
         assert_eq!(starts(&mut node).len(), 1);
-        assert!(node.totals().reserved <= node.capacity());
+        assert!(node.totals().reserved <= node.capacity);
     }
 
     #[test]

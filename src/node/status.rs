@@ -319,54 +319,41 @@ pub struct StatusView {
 impl StatusView {
     /// Applies a row that another node has changed, or removed if `None`.
     ///
-    /// # Errors
-    /// If the row cannot be read. It then counts as removed.
-    pub fn apply(
-        &mut self,
-        owner: NodeId,
-        key: &Key,
-        row: Option<&Row>,
-    ) -> Result<(), serde_json::Error> {
-        let mut result = Ok(());
+    /// An undecodable row comes from a newer version and is treated as removed.
+    pub fn apply(&mut self, owner: NodeId, key: &Key, row: Option<&Row>) {
         match key.kind() {
-            Kind::NODE_INFO => match value(row, &mut result) {
+            Kind::NODE_INFO => match value(row) {
                 Some(node_info) => drop(self.nodes.insert(owner, node_info)),
                 None => drop(self.nodes.remove(&owner)),
             },
             Kind::LOAD => {
                 if let Ok(component) = key.name().parse() {
-                    self.set_load(&component, owner, value(row, &mut result));
+                    self.set_load(&component, owner, value(row));
                 }
             }
             Kind::DEMAND => {
                 if let Some(component) = component_of(key) {
-                    put(&mut self.demand, &component, owner, value(row, &mut result));
+                    put(&mut self.demand, &component, owner, value(row));
                 }
             }
             Kind::BAKE => {
                 if let Some(component) = component_of(key) {
-                    put(
-                        &mut self.bake_reports,
-                        &component,
-                        owner,
-                        value(row, &mut result),
-                    );
+                    put(&mut self.bake_reports, &component, owner, value(row));
                 }
             }
             Kind::DESIRED_COUNT => {
                 if let Ok(component) = key.name().parse() {
-                    self.set_desired(&component, owner, value(row, &mut result));
+                    self.set_desired(&component, owner, value(row));
                 }
             }
             Kind::PARTITIONS => {
                 if let Ok(source) = key.name().parse() {
-                    self.set_partitions(&source, owner, value(row, &mut result));
+                    self.set_partitions(&source, owner, value(row));
                 }
             }
             // Ignore other row kinds, which newer versions may send.
             _ => {}
         }
-        result
     }
 
     pub fn set_load(&mut self, component: &ComponentName, of: NodeId, load: Option<ComponentLoad>) {
@@ -777,14 +764,9 @@ pub fn row<T: Serialize>(value: &T) -> Option<Row> {
     })
 }
 
-fn value<'a, T: Deserialize<'a>>(
-    row: Option<&'a Row>,
-    result: &mut Result<(), serde_json::Error>,
-) -> Option<T> {
+fn value<'a, T: Deserialize<'a>>(row: Option<&'a Row>) -> Option<T> {
     let row = row.filter(|row| row.format == FORMAT)?;
-    serde_json::from_slice(&row.bytes)
-        .map_err(|error| *result = Err(error))
-        .ok()
+    serde_json::from_slice(&row.bytes).ok()
 }
 
 fn put<K: Ord + Clone, T>(

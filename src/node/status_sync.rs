@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::Request;
 use super::timers::TimerQueue;
 use crate::base::id::NodeId;
 use crate::base::rng::Rng;
@@ -52,7 +53,7 @@ struct PeerState {
     /// Another delta must follow the pending one.
     is_dirty: bool,
     failures: u32,
-    /// The number of the pending [`StatusRequest::Refresh`].
+    /// The number of the pending [`Request::RefreshStatus`].
     pending_refresh: Option<u64>,
     refresh_failures: u32,
 }
@@ -66,13 +67,6 @@ impl PeerState {
             deltas.set(&self.peer.node, Some(now.after(BATCH_TIME)));
         }
     }
-}
-
-/// A status replication request for a peer.
-#[derive(Debug)]
-pub(super) enum StatusRequest {
-    Delta(StatusDelta),
-    Refresh,
 }
 
 impl StatusSync {
@@ -193,7 +187,7 @@ impl StatusSync {
     }
 
     /// Returns the next request that is due. `number` correlates its response.
-    pub(super) fn poll_request(&mut self, now: Mono, number: u64) -> Option<(Peer, StatusRequest)> {
+    pub(super) fn poll_request(&mut self, now: Mono, number: u64) -> Option<(Peer, Request)> {
         if std::mem::take(&mut self.has_broadcast) {
             for state in self.peers.values_mut() {
                 state.notify(&mut self.deltas, now);
@@ -202,14 +196,14 @@ impl StatusSync {
         if let Some(node) = self.refreshes.pop_due(now) {
             let state = self.peers.get_mut(&node)?;
             state.pending_refresh = Some(number);
-            return Some((state.peer, StatusRequest::Refresh));
+            return Some((state.peer, Request::RefreshStatus));
         }
         let node = self.deltas.pop_due(now)?;
         let state = self.peers.get_mut(&node)?;
         let (delta, cursor) = self.replica.delta(node, state.cursor);
         state.pending = Some((number, cursor));
         state.is_dirty = !cursor.is_all(self.replica.head());
-        Some((state.peer, StatusRequest::Delta(delta)))
+        Some((state.peer, Request::StatusDelta(delta)))
     }
 
     /// Handles the response to delta `number`, or `None` if the call failed.
@@ -247,7 +241,7 @@ impl StatusSync {
         }
     }
 
-    /// Handles the response to the [`StatusRequest::Refresh`] with this number.
+    /// Handles the response to the [`Request::RefreshStatus`] with this number.
     pub(super) fn handle_refresh(
         &mut self,
         node: NodeId,

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use super::status_sync::StatusRequest;
 use super::view::STALL_THRESHOLD;
-use super::{Node, Output, PendingRpc, Request, status};
+use super::{Node, Output, Request, status};
 use crate::activation::{Activation, ActivationInput, Effect};
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Mono, Now};
@@ -407,11 +406,7 @@ impl Node {
             let members = members.filter(|member| member.state != State::Left);
             let peers: Vec<_> = members.map(|member| member.peer).collect();
             for peer in peers {
-                let (pending, request) = (
-                    PendingRpc::Votes(request.number.1),
-                    Request::LeaseVotes(request.clone()),
-                );
-                self.call(peer, pending, request, VOTE_TIMEOUT);
+                self.call(peer, Request::LeaseVotes(request.clone()), VOTE_TIMEOUT);
             }
         }
         while let Some((name, until)) = self.leases.poll_lease() {
@@ -429,11 +424,7 @@ impl Node {
         while let Some((peer, request)) =
             self.status_sync.poll_request(now.mono, self.last_call + 1)
         {
-            let (pending, request) = match request {
-                StatusRequest::Delta(delta) => (PendingRpc::Delta, Request::StatusDelta(delta)),
-                StatusRequest::Refresh => (PendingRpc::Refresh, Request::RefreshStatus),
-            };
-            self.call(peer, pending, request, STATUS_TIMEOUT);
+            self.call(peer, request, STATUS_TIMEOUT);
         }
     }
 }

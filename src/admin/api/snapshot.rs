@@ -91,7 +91,7 @@ pub enum NodeOutage {
 }
 
 /// The status of a volume operation. It runs on one node and is aborted if that node's daemon stops.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationView {
     pub id: String,
     /// The name of the node that runs the operation.
@@ -114,9 +114,10 @@ pub struct OperationView {
 }
 
 /// The state of a volume operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
+    #[default]
     Running,
     Succeeded,
     Failed,

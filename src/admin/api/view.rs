@@ -71,7 +71,7 @@ pub struct PutResponse {
 }
 
 /// The result of a deletion. The change is durable; instances stop asynchronously.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeleteResponse {
     /// The name of the component.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -227,9 +227,6 @@ pub struct StartFailureView {
     pub at: String,
     /// The last lines that the instance wrote, oldest first.
     pub log: Vec<String>,
-    /// Time until the next attempt.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry_in_ms: Option<u64>,
 }
 
 /// An event source and its state.

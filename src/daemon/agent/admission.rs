@@ -167,26 +167,16 @@ impl Admission for AdmissionHandle {
             let component = &request.endpoints.component;
             self.check_can_run(&request.component)?;
             let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
-            let PermitRequest {
-                deadline,
-                bytes,
-                must_not_forward,
-                waits_for_memory,
-                is_internal,
-                instance,
-                client,
-                ..
-            } = request;
             let waiter = Waiter {
                 ticket,
                 since: self.clock.mono(),
-                deadline,
-                bytes,
-                must_not_forward,
-                waits_for_memory,
-                is_internal,
-                instance,
-                client,
+                deadline: request.deadline,
+                bytes: request.bytes,
+                must_not_forward: request.must_not_forward,
+                waits_for_memory: request.waits_for_memory,
+                is_internal: request.is_internal,
+                instance: request.instance,
+                client: request.client,
             };
             let (reply, response) = oneshot::channel();
             let message = Message::Wait {

@@ -30,8 +30,8 @@ use crate::runtime::{InstanceOwner, Runtime as _, RuntimeEvent};
 /// The `maelstromd` subcommand that runs a fencing watchdog.
 pub const COMMAND: &str = "guard";
 
-/// The watchdog's positional arguments, in order.
-#[derive(Debug, Clone)]
+/// The watchdog's positional arguments, in order. The instance ID follows them.
+#[derive(Debug, Clone, clap::Args)]
 pub struct WatchdogConfig {
     pub data_dir: PathBuf,
     /// The instance's runtime: `docker` or `process`.
@@ -41,15 +41,6 @@ pub struct WatchdogConfig {
     /// The node that owns the instance.
     pub node: NodeId,
     pub cluster: ClusterId,
-}
-
-impl WatchdogConfig {
-    fn owner(&self) -> InstanceOwner {
-        InstanceOwner {
-            node: self.node,
-            cluster: self.cluster,
-        }
-    }
 }
 
 /// Attempt count and retry delay for the kill, in case Docker is restarting.
@@ -224,19 +215,20 @@ pub fn run_watchdog(
 async fn kill(config: &WatchdogConfig, id: &InstanceId) -> std::io::Result<()> {
     let logs = Arc::new(LogStore::open(&config.data_dir)?);
     let (events, _receiver) = tokio::sync::mpsc::channel::<RuntimeEvent>(EVENT_CHANNEL_CAPACITY);
+    let (node, cluster) = (config.node, config.cluster);
+    let owner = InstanceOwner { node, cluster };
     if config.runtime != "docker" {
-        let opened = ProcessRuntime::open(&config.data_dir, config.owner(), logs, events)
+        let opened = ProcessRuntime::open(&config.data_dir, owner, logs, events)
             .map_err(std::io::Error::other)?;
         return opened.kill(id).await.map_err(std::io::Error::other);
     }
     // Kill the processes directly, in case Docker hangs. Still call Docker afterwards, because only
     // root sees all processes.
-    let (owner, instance) = (config.owner(), id.clone());
+    let instance = id.clone();
     let killed = tokio::task::spawn_blocking(move || process::kill(&instance, &owner));
     killed.await?;
     let host = Some(&*config.docker_host).filter(|host| !host.is_empty());
-    let connected =
-        DockerRuntime::connect(host, &config.data_dir, config.owner(), logs, events).await;
+    let connected = DockerRuntime::connect(host, &config.data_dir, owner, logs, events).await;
     let docker = connected.map_err(std::io::Error::other)?;
     docker
         .stop(id, "SIGKILL", Duration::ZERO)

@@ -4,6 +4,7 @@
 mod health;
 mod readiness;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -63,14 +64,10 @@ const PORT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A command to the worker of an instance.
 #[derive(Debug)]
 pub(super) enum WorkerCommand {
-    Start {
-        component: Arc<Component>,
-        fingerprint: String,
-    },
-    Watch {
-        component: Arc<Component>,
-        address: SocketAddr,
-    },
+    /// Starts the instance from this definition, which has this fingerprint.
+    Start(Arc<Component>, String),
+    /// Waits until an adopted instance is ready at this address.
+    Watch(Arc<Component>, SocketAddr),
     Freeze,
     Thaw,
     /// Stops the instance, using the stop settings of its definition if that still exists.
@@ -93,13 +90,11 @@ impl Agent {
         moves.iter().all(is_open)
     }
 
-    fn ready_nodes(&self, name: &ComponentName) -> Vec<NodeId> {
+    fn ready_nodes(&self, name: &ComponentName) -> BTreeSet<NodeId> {
         let status = self.context.view.status();
-        let loads = status.loads.get(name).into_iter().flatten();
-        let ready = loads.filter(|(_, load)| {
-            (load.instances.iter()).any(|instance| instance.state == InstanceState::Ready)
-        });
-        ready.map(|(node, _)| *node).collect()
+        let all = status.instance_reports(name);
+        let ready = all.filter(|instance| instance.state == InstanceState::Ready);
+        ready.map(|instance| instance.node).collect()
     }
 
     pub(super) fn note(
@@ -205,25 +200,23 @@ impl InstanceTask {
     async fn run(mut self, mut commands: mpsc::Receiver<WorkerCommand>) {
         while let Some(command) = commands.recv().await {
             match command {
-                WorkerCommand::Start {
-                    component,
-                    fingerprint,
-                } => self.start(component, fingerprint).await,
+                WorkerCommand::Start(component, fingerprint) => {
+                    self.start(component, fingerprint).await;
+                }
                 // An adopted job may already be handling an event, so report it ready only if it is
                 // still waiting.
-                WorkerCommand::Watch { component, address } if component.kind == Kind::Job => {
+                WorkerCommand::Watch(component, address) if component.kind == Kind::Job => {
                     let secret = self.runtime().supervisor_secret(&self.id);
                     if probe::waits_for_event(address, &secret).await {
                         self.report(ActivationInput::Ready(self.id.clone())).await;
                     }
                 }
-                WorkerCommand::Watch { component, .. } if component.kind == Kind::Worker => {
+                WorkerCommand::Watch(component, _) if component.kind == Kind::Worker => {
                     self.report(ActivationInput::Ready(self.id.clone())).await;
                 }
-                WorkerCommand::Watch { component, address } => {
+                WorkerCommand::Watch(component, address) => {
                     self.is_adopted = true;
-                    self.watch(&component, address, component.start_timeout)
-                        .await
+                    self.watch(&component, address).await;
                 }
                 WorkerCommand::Freeze => {
                     let result = self
@@ -407,8 +400,7 @@ impl InstanceTask {
         // first request.
         let claim = self.agent.volume_guard.claim(component.writable_volumes());
         self.abandoned.run_until_cancelled(claim).await;
-        self.watch(&component, started.address, component.start_timeout)
-            .await;
+        self.watch(&component, started.address).await;
     }
 
     /// Removes the instance, even if it is still being created. A later stop command finds nothing,

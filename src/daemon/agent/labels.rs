@@ -1,13 +1,12 @@
 //! Applies the name and labels that operators have set to this node's status.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
 use super::Agent;
 use crate::admin::api::NodeChange;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::context::controller::{BoxError, LocalController};
 
 pub(crate) struct LabelController {
     agent: Arc<Agent>,
@@ -25,16 +24,10 @@ impl LabelController {
     }
 }
 
-impl Controller for LabelController {
+impl LocalController for LabelController {
     const NAME: &str = "labels";
-    type Key = SingletonKey;
-    type State = ();
 
-    fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        [SingletonKey].into()
-    }
-
-    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self) -> Result<(), BoxError> {
         let context = &self.agent.context;
         let change = context
             .catalog

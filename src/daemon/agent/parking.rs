@@ -3,7 +3,7 @@
 //!
 //! Correctness does not depend on this loop: the runtime validates a container when it is claimed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::base::id::{ComponentName, InstanceId};
 use crate::base::time::Mono;
 use crate::daemon::config::Config;
 use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::context::controller::{BoxError, LocalController};
 use crate::model::component::Kind;
 use crate::placement::forwarding::Destination;
 use crate::proxy::components::ComponentLookup as _;
@@ -171,17 +171,11 @@ impl ParkingController {
     }
 }
 
-impl Controller for ParkingController {
+impl LocalController for ParkingController {
     const NAME: &str = "parking";
-    type Key = SingletonKey;
-    type State = ();
-
-    fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        [SingletonKey].into()
-    }
 
     /// Parks one container at a time, to leave Docker to the starts that events wait for.
-    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self) -> Result<(), BoxError> {
         loop {
             self.prune().await;
             let missing = self

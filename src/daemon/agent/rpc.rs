@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Agent;
 use super::deliveries::{JobLocation, JobSearch};
-use super::task::{ComponentStatus, Message};
+use super::task::Message;
 use crate::activation::{self, ActivationInput};
 use crate::admin::api::{InstanceView, rfc3339};
 use crate::base::id::{ComponentName, InstanceId};
@@ -27,8 +27,7 @@ impl Rpc for ListInstances {
     type State = Agent;
 
     async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
-        let statuses = ComponentStatus::query(&agent.messages, self.0).await;
-        let statuses = statuses.ok_or(RpcError::Stopping)?;
+        let statuses = agent.statuses(self.0).await.ok_or(RpcError::Stopping)?;
         let context = &agent.context;
         let now = context.clock.mono();
         let node = context.view.status().node_name(context.me.node);

@@ -13,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::Agent;
-use super::task::ComponentStatus;
 use super::volume_guard::MountError;
 use crate::activation::InstanceView;
 use crate::base::id::{ComponentName, InstanceId};
@@ -294,7 +293,7 @@ impl ExecSessions {
     }
 
     async fn instance_view(&self, id: &InstanceId) -> Option<InstanceView> {
-        let statuses = ComponentStatus::query(&self.agent.messages, Some(id.component())).await?;
+        let statuses = self.agent.statuses(Some(id.component())).await?;
         let mut instances = statuses.into_iter().flat_map(|status| status.instances);
         instances.find(|instance| instance.id == *id)
     }

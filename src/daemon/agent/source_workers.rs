@@ -82,12 +82,8 @@ impl SourceWorkers {
     }
 
     /// The next report of a source worker.
-    pub(crate) async fn next_report(&mut self) -> WorkerReport {
-        match self.reports.1.recv().await {
-            Some(report) => report,
-            // Unreachable, because `self` holds a sender.
-            None => std::future::pending().await,
-        }
+    pub(crate) async fn next_report(&mut self) -> Option<WorkerReport> {
+        self.reports.1.recv().await
     }
 
     /// Reloads the event sources from the catalog, notifies running workers of changes, and returns

@@ -8,7 +8,6 @@ mod metadata;
 mod peers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,7 +61,6 @@ const SOURCE_BATCH_TIME: Duration = Duration::from_millis(20);
 const REGISTRY_RETRY: Duration = Duration::from_millis(10);
 
 /// A message to the node task.
-#[derive(Debug)]
 pub(crate) enum Message {
     /// An input for a component's activation.
     Input(ComponentName, ActivationInput),
@@ -79,36 +77,25 @@ pub(crate) enum Message {
     /// Adopts instances found after a daemon restart or a runtime outage.
     Adopt(Vec<(InstanceId, ActivationInput)>),
     /// Updates this node's published info.
-    UpdateInfo(NodeInfoUpdate),
+    UpdateInfo(Box<dyn FnOnce(&mut NodeInfo) + Send>),
     /// Begins or ends the automatic drain of a node whose disk is full.
     DiskPressure(bool),
     /// Counts these peers towards the majority that opens the boot gate.
     Synced(BTreeSet<NodeId>),
     /// Opens the boot gate without a majority.
-    Unfence { done: oneshot::Sender<()> },
+    Unfence(oneshot::Sender<()>),
     /// Queries the status of one or all components.
-    GetStatus {
-        component: Option<ComponentName>,
-        reply: oneshot::Sender<Vec<ComponentStatus>>,
-    },
+    GetStatus(Option<ComponentName>, oneshot::Sender<Vec<ComponentStatus>>),
     /// Queries the node's resource totals.
-    Total {
-        reply: oneshot::Sender<ResourceTotals>,
-    },
+    Total(oneshot::Sender<ResourceTotals>),
     /// Queries a component's placement explanation.
-    Explain {
-        component: ComponentName,
-        reply: oneshot::Sender<Option<PlacementPlan>>,
-    },
+    Explain(ComponentName, oneshot::Sender<Option<PlacementPlan>>),
     /// Leaves instances untouched from now on, for handover to a successor daemon.
     KeepInstances,
     /// Stops starting instances and rejects all events.
     Drain,
-    /// Stops instances for shutdown. Signals `done` once all have exited.
-    Stop {
-        done: oneshot::Sender<()>,
-        scope: StopScope,
-    },
+    /// Stops instances for shutdown. Replies once all have exited.
+    Stop(StopScope, oneshot::Sender<()>),
     /// Leaves the cluster and exits the task, abandoning in-progress instance operations.
     Leave,
 }
@@ -119,15 +106,6 @@ pub(crate) enum StopScope {
     All,
     StrictSingletons,
     Component(ComponentName),
-}
-
-/// An update to this node's published info.
-pub(crate) struct NodeInfoUpdate(pub(crate) Box<dyn FnOnce(&mut NodeInfo) + Send>);
-
-impl fmt::Debug for NodeInfoUpdate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("InfoChange")
-    }
 }
 
 /// The state of one component.
@@ -142,17 +120,6 @@ pub(crate) struct ComponentStatus {
 }
 
 impl ComponentStatus {
-    /// Queries the node task for one component, or for all. `None` once the task has exited.
-    pub(crate) async fn query(
-        messages: &mpsc::Sender<Message>,
-        component: Option<ComponentName>,
-    ) -> Option<Vec<Self>> {
-        let (reply, response) = oneshot::channel();
-        let query = Message::GetStatus { component, reply };
-        messages.send(query).await.ok()?;
-        response.await.ok()
-    }
-
     fn of(activation: &Activation) -> Self {
         Self {
             component: activation.component().name.clone(),
@@ -318,7 +285,7 @@ impl NodeTask {
                 None => return false,
             },
             () = self.context.catalog.has_changed() => {}
-            report = self.source_workers.next_report() => self.handle_report(report),
+            Some(report) = self.source_workers.next_report() => self.handle_report(report),
             () = self.context.event_log.has_rows() => {}
             Ok(()) = registry_watch.definitions.changed() => {
                 let due = self.context.clock.mono().after(SOURCE_BATCH_TIME);
@@ -435,10 +402,10 @@ impl NodeTask {
             }
             Message::KnownSaved(known) => self.node.handle_known_saved(known),
             Message::Adopt(found) => self.node.adopt(found, now),
-            Message::UpdateInfo(NodeInfoUpdate(change)) => self.node.update_info(change),
+            Message::UpdateInfo(change) => self.node.update_info(change),
             // Ignore send errors on query replies: they only mean that the caller is no longer
             // waiting.
-            Message::GetStatus { component, reply } => {
+            Message::GetStatus(component, reply) => {
                 let instances = self.node.instances();
                 let _ = reply.send(match &component {
                     Some(name) => instances
@@ -449,17 +416,17 @@ impl NodeTask {
                     None => instances.iter().map(ComponentStatus::of).collect(),
                 });
             }
-            Message::Total { reply } => {
+            Message::Total(reply) => {
                 let _ = reply.send(self.node.instances().totals());
             }
-            Message::Explain { component, reply } => {
+            Message::Explain(component, reply) => {
                 let explanation = self.node.explain(&component);
                 let owner = self.node.owner(&component);
                 let _ =
                     reply.send(explanation.map(|explanation| PlacementPlan { explanation, owner }));
             }
             Message::Synced(peers) => self.node.handle_synced(peers),
-            Message::Unfence { done } => {
+            Message::Unfence(done) => {
                 self.node.unfence(now);
                 let _ = done.send(());
             }
@@ -469,7 +436,7 @@ impl NodeTask {
                 self.set_mode();
             }
             Message::Drain => self.node.drain(now),
-            Message::Stop { done, scope } => self.stop_instances(done, &scope),
+            Message::Stop(scope, done) => self.stop_instances(done, &scope),
             Message::Leave => return false,
         }
         true

@@ -6,7 +6,7 @@ use axum::extract::State;
 
 use super::{ApiContext, ApiResult, ApiState, change};
 use crate::admin::api::{
-    AlertSpec, AlertTestResult, AlertView, ApiError, ErrorCode, List, PutOutcome, PutResponse,
+    AlertSpec, AlertTestResult, AlertView, ApiError, ErrorCode, List, PutResponse,
     VersionPrecondition, rfc3339,
 };
 use crate::admin::server::{Json, JsonBody, Name, Query};
@@ -20,6 +20,7 @@ use crate::model::alert::{Alert, AlertFormat};
 use crate::model::units::format_duration;
 use crate::observe::alerts::AlertMessage;
 use crate::registry::catalog::Catalog;
+use crate::registry::edit::EditOutcome;
 use crate::registry::rows::alerts::{self, AlertRows};
 use crate::registry::rows::{Entry, Rows as _};
 
@@ -58,24 +59,18 @@ pub(super) async fn put_alert(
     checked.map_err(|error| ApiError::invalid(error.to_string()))?;
     let current = find_alert(&context.catalog, &name).ok();
     if let Some((entry, _)) = current.filter(|(_, current)| *current == definition) {
-        return Ok(PutResponse {
-            name: name.to_string(),
-            version: entry.version.to_string(),
-            changed: PutOutcome::Unchanged,
-            warnings: Vec::new(),
-            notes: Vec::new(),
-            unresolved: false,
-        });
+        let unchanged = EditOutcome {
+            version: Some(entry.version),
+            ..EditOutcome::default()
+        };
+        return Ok(change::put_response(name.as_str(), unchanged));
     }
     let key = AlertRows::key(&name)?;
     let plain = serde_json::json!(definition).to_string();
     let row = context.catalog.cluster_key.encrypt(&key, plain.as_bytes());
     let row = row.map_err(|error| ApiError::internal(format!("alert {name} {error}")))?;
     let edit = alerts::put(name.clone(), row, change::expected(precondition)?);
-    Ok(change::put_response(
-        name.as_str(),
-        context.edit(edit).await?,
-    ))
+    context.put(name.as_str(), edit).await
 }
 
 /// Deletes an alert and returns it.

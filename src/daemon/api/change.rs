@@ -44,6 +44,11 @@ impl ApiContext {
         self.try_edit(edit).await.map_err(ApiError::from)
     }
 
+    /// Applies an edit of the resource `name`, and builds the response.
+    pub(super) async fn put(&self, name: &str, edit: Edit) -> Result<PutResponse, ApiError> {
+        Ok(put_response(name, self.edit(edit).await?))
+    }
+
     /// Like `edit`, for an authorized request that has no principal: a cleanup task or a
     /// certificate upload.
     pub(super) async fn edit_as_node(&self, edit: Edit) -> Result<EditOutcome, ApiError> {

@@ -131,7 +131,8 @@ pub(super) async fn stop_component(
     Name(name): Name<ComponentName>,
     _: Query<()>,
 ) -> Result<PutResponse, ApiError> {
-    context.set_stopped(name, true).await
+    let edit = overrides::stop(name.clone(), true);
+    context.put(name.as_str(), edit).await
 }
 
 /// Resumes a stopped component.
@@ -145,7 +146,8 @@ pub(super) async fn unstop_component(
     Name(name): Name<ComponentName>,
     _: Query<()>,
 ) -> Result<PutResponse, ApiError> {
-    context.set_stopped(name, false).await
+    let edit = overrides::stop(name.clone(), false);
+    context.put(name.as_str(), edit).await
 }
 
 /// Removes a component, its event sources and its configuration values.
@@ -320,15 +322,6 @@ async fn update(
 }
 
 impl ApiContext {
-    async fn set_stopped(
-        &self,
-        name: ComponentName,
-        is_stopped: bool,
-    ) -> Result<PutResponse, ApiError> {
-        let edit = overrides::stop(name.clone(), is_stopped);
-        Ok(change::put_response(name.as_str(), self.edit(edit).await?))
-    }
-
     fn current(&self, name: &ComponentName) -> Option<Arc<Entry<Component>>> {
         self.catalog.read().component(name).cloned()
     }
@@ -397,7 +390,6 @@ impl ApiContext {
             phase: problem.phase,
             at: rfc3339(problem.at),
             log: problem.log.clone(),
-            retry_in_ms: None,
         });
         let cluster = self.view.status();
         let loads = cluster.loads.get(name).into_iter().flatten();
@@ -415,7 +407,6 @@ impl ApiContext {
                     phase: failure.phase,
                     at: rfc3339(Wall(failure.at)),
                     log: Vec::new(),
-                    retry_in_ms: None,
                 });
             }
         }
@@ -509,6 +500,5 @@ fn fencing_problem(status: &StatusView, component: &Component) -> Option<StartFa
         phase: Phase::Start,
         at: rfc3339(fenced.since),
         log: Vec::new(),
-        retry_in_ms: None,
     })
 }

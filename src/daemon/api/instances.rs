@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use axum::extract::State;
-use tokio::sync::oneshot;
 
 use super::{ApiContext, ApiResult, ApiState, stopping};
 use crate::admin::api::{
@@ -122,14 +121,8 @@ pub(super) async fn get_plan(
     Name(component): Name<ComponentName>,
     _: Query<()>,
 ) -> ApiResult<PlacementPlanView> {
-    let (reply, response) = oneshot::channel();
-    let query = Message::Explain {
-        component: component.clone(),
-        reply,
-    };
-    let sent = context.agent.messages.send(query).await;
-    sent.map_err(|_| stopping())?;
-    let plan = response.await.map_err(|_| stopping())?;
+    let query = |reply| Message::Explain(component.clone(), reply);
+    let plan = context.agent.ask(query).await.ok_or_else(stopping)?;
     let PlacementPlan { explanation, owner } =
         plan.ok_or_else(|| context.unknown_component(&component))?;
     let (instances, counters) = tokio::join!(

@@ -45,17 +45,6 @@ pub(super) async fn rotate(
             "the grace period must be between 5s and 30d",
         ));
     }
-    let nodes = all_nodes(&context).await?;
-    if let Some(old) = nodes
-        .iter()
-        .find(|node| node.answered && node.secret.is_none())
-    {
-        let message = format!(
-            "node {} runs a version that does not support key rotation",
-            old.name
-        );
-        return Err(ApiError::new(ErrorCode::Conflict, message).hint("upgrade that node first"));
-    }
     if !force {
         require_quorum(&context).await?;
     }

@@ -91,9 +91,8 @@ pub(super) async fn put_setting(
         context.preflight(|change| _ = change.settings.insert(key.clone(), true))?;
         check_setting(&context.catalog, &key, &row, &precondition)?
     } else {
-        let (name, precondition) = (key.name.clone(), change::expected(precondition)?);
-        let edited = context.edit(settings::put(key, row, precondition)).await?;
-        change::put_response(name.as_str(), edited)
+        let edit = settings::put(key.clone(), row, change::expected(precondition)?);
+        context.put(key.name.as_str(), edit).await?
     };
     response.warnings.extend(warning);
     response.notes.push(note);
@@ -138,10 +137,8 @@ pub(super) async fn delete_setting(
     );
     context.edit(edit).await?;
     Ok(Json(DeleteResponse {
-        component: None,
-        sources: Vec::new(),
         settings,
-        queued_events: None,
+        ..DeleteResponse::default()
     }))
 }
 

@@ -98,11 +98,8 @@ pub(super) async fn put_source(
         let old = definitions.sources.get(&name);
         change::dry_run(name.as_str(), &new, old, &precondition)?
     } else {
-        let precondition = change::expected(precondition)?;
-        let edited = context
-            .edit(sources::put(new.clone(), precondition))
-            .await?;
-        change::put_response(new.name.as_str(), edited)
+        let edit = sources::put(new.clone(), change::expected(precondition)?);
+        context.put(new.name.as_str(), edit).await?
     };
     response.notes = schedules::notes(&new);
     let (warnings, notes) = queue_advice(&context.queues, &new).await;
@@ -136,10 +133,8 @@ pub(super) async fn delete_source(
     let precondition = change::expected(precondition)?;
     context.edit(sources::remove(name, precondition)).await?;
     Ok(Json(DeleteResponse {
-        component: None,
         sources,
-        settings: Vec::new(),
-        queued_events: None,
+        ..DeleteResponse::default()
     }))
 }
 
@@ -154,7 +149,8 @@ pub(super) async fn enable_source(
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> Result<PutResponse, ApiError> {
-    set_enabled(&context, name, true).await
+    let edit = sources::enable(name.clone(), true);
+    context.put(name.as_str(), edit).await
 }
 
 /// Disables an event source and keeps its definition.
@@ -168,7 +164,8 @@ pub(super) async fn disable_source(
     Name(name): Name<SourceName>,
     _: Query<()>,
 ) -> Result<PutResponse, ApiError> {
-    set_enabled(&context, name, false).await
+    let edit = sources::enable(name.clone(), false);
+    context.put(name.as_str(), edit).await
 }
 
 /// The definition of an event source.
@@ -196,18 +193,6 @@ fn path_lost(catalog: &Catalog, source: &Source) -> Option<String> {
             "component {name} is a function and receives only the request body, not the path {path}"
         )
     })
-}
-
-async fn set_enabled(
-    context: &ApiContext,
-    name: SourceName,
-    enabled: bool,
-) -> Result<PutResponse, ApiError> {
-    let edit = sources::enable(name.clone(), enabled);
-    Ok(change::put_response(
-        name.as_str(),
-        context.edit(edit).await?,
-    ))
 }
 
 fn source_view(

@@ -182,20 +182,12 @@ async fn dial(
     fatal: &watch::Sender<Option<String>>,
 ) -> Option<NodeId> {
     let found = match tokio::time::timeout(DIAL_TIMEOUT, tokio::net::lookup_host(text)).await {
-        Ok(Ok(found)) => found.collect::<Vec<_>>(),
-        Ok(Err(error)) => {
-            log_failure(given, text, &error.to_string());
-            return None;
-        }
-        Err(_) => {
-            log_failure(
-                given,
-                text,
-                &format!("DNS lookup timed out after {DIAL_TIMEOUT:?}"),
-            );
-            return None;
-        }
+        Ok(found) => found.map(Vec::from_iter).map_err(|error| error.to_string()),
+        Err(_) => Err(format!("DNS lookup timed out after {DIAL_TIMEOUT:?}")),
     };
+    let found: Vec<SocketAddr> = found
+        .inspect_err(|why| log_failure(given, text, why))
+        .ok()?;
     if found.is_empty() {
         log_failure(given, text, "DNS lookup returned no addresses");
     }

@@ -1,9 +1,9 @@
 //! Control loops that reconcile observed state with the registry.
 //!
-//! To add one, implement [`Controller`] in the folder of its feature and register it in
-//! `lifecycle/controllers.rs`. The runner provides election, backoff, supervision, a tracing span and
-//! the last error in `maelctl node show`. `agent/gc/orphans.rs` is a small node-local example,
-//! `volumes/binding.rs` an elected one.
+//! To add one, implement [`Controller`] or [`LocalController`] in the folder of its feature and
+//! register it in `lifecycle/controllers.rs`. The runner provides election, backoff, supervision, a
+//! tracing span and the last error in `maelctl node show`. `agent/gc/orphans.rs` is a small
+//! node-local example, `volumes/binding.rs` an elected one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -68,6 +68,33 @@ pub(crate) struct SingletonKey;
 impl fmt::Display for SingletonKey {
     fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
         Ok(())
+    }
+}
+
+/// A [`Controller`] that runs on every node and reconciles a single resource.
+pub(crate) trait LocalController: Send + 'static {
+    const NAME: &str;
+
+    fn reconcile(&mut self) -> impl Future<Output = Result<(), BoxError>> + Send;
+
+    fn wait(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+impl<C: LocalController> Controller for C {
+    const NAME: &'static str = <C as LocalController>::NAME;
+    type Key = SingletonKey;
+    type State = ();
+
+    fn keys(&mut self) -> BTreeSet<SingletonKey> {
+        [SingletonKey].into()
+    }
+
+    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+        LocalController::reconcile(self).await
+    }
+
+    async fn wait(&mut self) {
+        LocalController::wait(self).await;
     }
 }
 

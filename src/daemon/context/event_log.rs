@@ -142,10 +142,6 @@ impl EventLog {
         }
     }
 
-    fn write(&self, entry: Entry) {
-        self.record(entry, PublishMode::Now);
-    }
-
     /// Records an entry and queues its row for replication.
     fn record(&self, mut entry: Entry, publish: PublishMode) {
         entry.by = AUTHOR.try_with(Clone::clone).ok();
@@ -189,9 +185,6 @@ impl EventLog {
     /// Merges blocks published by a peer. Skips undecodable blocks, which come from a newer
     /// version.
     pub(crate) fn take(&self, owner: NodeId, rows: &[Row]) {
-        if rows.is_empty() {
-            return;
-        }
         let rows = rows.iter().filter(|row| row.format == FORMAT);
         let mut blocks: Vec<EventBlock> = rows
             .filter_map(|row| EventBlock::parse(&row.bytes))
@@ -257,13 +250,9 @@ impl EventLog {
         component: Option<&ComponentName>,
         text: &str,
     ) {
-        self.write(Entry::new(
-            Clock::wall(),
-            what,
-            subject,
-            component.map(ComponentName::as_str),
-            text,
-        ));
+        let component = component.map(ComponentName::as_str);
+        let entry = Entry::new(Clock::wall(), what, subject, component, text);
+        self.record(entry, PublishMode::Now);
     }
 
     /// Records an event of an instance on this node.
@@ -273,15 +262,12 @@ impl EventLog {
             .then(|| self.takes_over(&component, now))
             .flatten();
         let subject = Subject::Instance(instance.to_string());
-        let entry =
-            |what, text: &str| Entry::new(now, what, subject, Some(component.as_str()), text);
-        match lost {
-            Some(node) => self.write(entry(
-                EventKind::Moved,
-                &format!("rescheduled from unavailable node {node}"),
-            )),
-            None => self.write(entry(what, text)),
-        }
+        let moved = lost.map(|node| format!("rescheduled from unavailable node {node}"));
+        let (what, text) = match &moved {
+            Some(text) => (EventKind::Moved, text.as_str()),
+            None => (what, text),
+        };
+        self.note(what, subject, Some(&component), text);
     }
 
     /// Records an event about a peer, deduplicated across the nodes that observe it.
@@ -293,13 +279,8 @@ impl EventLog {
         text: &str,
         publish: PublishMode,
     ) {
-        let entry = Entry::new(
-            Clock::wall(),
-            what,
-            Subject::Node(name.to_owned()),
-            None,
-            text,
-        );
+        let subject = Subject::Node(name.to_owned());
+        let entry = Entry::new(Clock::wall(), what, subject, None, text);
         let key = format!("{what}:{}:{}:{}", peer.node, peer.start, peer.incarnation);
         self.record(entry.once(key), publish);
     }

@@ -111,7 +111,7 @@ impl Daemon {
         let peer_requests = context.cluster.transport.peer_streams();
         let serve = streams::serve(Arc::new(features.clone()), peer_requests.clone());
         telemetry::spawn_critical("peer requests", serve);
-        systemd::start_watchdog(agent.messages.clone());
+        systemd::start_watchdog(Arc::clone(&agent));
         let errors = controllers::start(&config, &features, &shutdown);
         let local = LocalNode::new(&config, &features.monitor, &errors, http);
         telemetry::spawn_critical("rpc server", rpc::router(&features, local).serve(requests));

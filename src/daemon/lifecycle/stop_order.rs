@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::base::id::ComponentName;
 use crate::daemon::agent::Agent;
-use crate::daemon::agent::task::{ComponentStatus, Message, StopScope};
+use crate::daemon::agent::task::{Message, StopScope};
 use crate::model::component::Kind;
 use crate::registry::rows::Definitions;
 
@@ -20,12 +19,9 @@ const ORDERING_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Stops each running component once its clients have exited. Until then it serves as usual.
 pub(crate) async fn stop_in_order(agent: &Agent) {
-    let all = ComponentStatus::query(&agent.messages, None).await;
-    let running = all
-        .into_iter()
-        .flatten()
-        .filter(|status| !status.instances.is_empty());
-    let running = Vec::from_iter(running.map(|status| status.component));
+    let mut running = agent.statuses(None).await.unwrap_or_default();
+    running.retain(|status| !status.instances.is_empty());
+    let running = Vec::from_iter(running.into_iter().map(|status| status.component));
     let clients = clients_in(&agent.context.catalog.read(), &running);
     let stopped = &Vec::from_iter(running.iter().map(|_| CancellationToken::new()));
     let stops = running.into_iter().zip(clients).enumerate();
@@ -49,10 +45,7 @@ pub(crate) async fn stop_in_order(agent: &Agent) {
 
 /// Stops instances and waits until they have exited.
 pub(crate) async fn stop(agent: &Agent, scope: StopScope) {
-    let (done, stopped) = oneshot::channel();
-    agent.send(Message::Stop { done, scope }).await;
-    // Fails only once the node task has exited.
-    let _ = stopped.await;
+    agent.ask(|done| Message::Stop(scope, done)).await;
 }
 
 fn clients_in(definitions: &Definitions, running: &[ComponentName]) -> Vec<Vec<usize>> {

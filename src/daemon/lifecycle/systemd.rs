@@ -1,9 +1,11 @@
 //! Notifications to systemd, and the keep-alive pings for its watchdog.
 
+use std::sync::Arc;
+
 use sd_notify::NotifyState;
-use tokio::sync::{mpsc, oneshot};
 
 use crate::base::telemetry;
+use crate::daemon::agent::Agent;
 use crate::daemon::agent::task::Message;
 
 /// Watchdog pings per timeout. systemd recommends two; more leave a margin on an overloaded
@@ -12,16 +14,12 @@ const PINGS_PER_TIMEOUT: u32 = 4;
 
 /// Pings the watchdog as long as the node task is responsive, including during the drain. The node
 /// task does not ping by itself, because the socket blocks while systemd is busy.
-pub(crate) fn start_watchdog(node: mpsc::Sender<Message>) {
+pub(crate) fn start_watchdog(agent: Arc<Agent>) {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;
     };
     telemetry::spawn_critical("watchdog", async move {
-        loop {
-            let (reply, response) = oneshot::channel();
-            if node.send(Message::Total { reply }).await.is_err() || response.await.is_err() {
-                return;
-            }
+        while agent.ask(Message::Total).await.is_some() {
             let _ = tokio::task::spawn_blocking(|| notify_systemd(NotifyState::Watchdog)).await;
             tokio::time::sleep(timeout / PINGS_PER_TIMEOUT).await;
         }

@@ -3,7 +3,6 @@
 //! Such a node can neither replicate new definitions nor start instances, so it would block every
 //! rollout that includes it. Instances that cannot run elsewhere keep running.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -12,7 +11,7 @@ use super::Monitor;
 use super::disks::Disks;
 use crate::daemon::agent::Agent;
 use crate::daemon::agent::task::Message;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::context::controller::{BoxError, LocalController};
 use crate::model::alert::ProblemKind;
 use crate::model::node_mode::NodeMode;
 
@@ -52,16 +51,10 @@ impl DiskPressureController {
     }
 }
 
-impl Controller for DiskPressureController {
+impl LocalController for DiskPressureController {
     const NAME: &str = "disk-pressure";
-    type Key = SingletonKey;
-    type State = ();
 
-    fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        [SingletonKey].into()
-    }
-
-    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self) -> Result<(), BoxError> {
         let Some(disk) = self.disks.borrow().data else {
             return Ok(());
         };
@@ -78,11 +71,7 @@ impl Controller for DiskPressureController {
                     "the disk that holds the data directory is full; moving instances to other nodes"
                 );
             }
-            let _ = self
-                .agent
-                .messages
-                .send(Message::DiskPressure(should_drain))
-                .await;
+            self.agent.send(Message::DiskPressure(should_drain)).await;
         }
         Ok(())
     }

@@ -9,12 +9,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::Monitor;
 use super::disks::Disks;
+use super::problems::problem;
 use super::rpc::GetTime;
 use crate::admin::api::QueueSummary;
 use crate::base::clock::Clock;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Mono, Now};
-use crate::daemon::agent::task::{Message, NodeInfoUpdate};
+use crate::daemon::agent::task::Message;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::model::volume_restore::BootGate;
@@ -119,43 +120,25 @@ impl LocalProblems {
     fn find(
         &mut self,
         node: &str,
-        queues: Vec<(String, QueueSummary)>,
+        queues: BTreeMap<(String, String), QueueSummary>,
         disks: Disks,
         now: Now,
     ) -> Vec<LocalProblem> {
-        let problem = |kind, subject: &str, text| LocalProblem {
-            kind,
-            subject: subject.to_owned(),
-            since: now.wall,
-            text,
-        };
         let (mut found, mut known) = (Vec::new(), std::mem::take(&mut self.queues));
-        let mut merged: BTreeMap<(String, String), QueueSummary> = BTreeMap::new();
-        for (name, queue) in queues {
-            merged
-                .entry((queue.source.clone(), name))
-                .or_default()
-                .add(queue);
-        }
-        for (key, queue) in merged {
+        for (key, queue) in queues {
             let mut watch = known.remove(&key).unwrap_or_default();
             let problems = watch.observe(&key.1, &queue, now.mono).into_iter();
-            found.extend(problems.map(|(kind, text)| problem(kind, &key.0, text)));
+            found.extend(problems.map(|(kind, text)| problem(kind, &key.0, now.wall, text)));
             self.queues.insert(key, watch);
         }
         if let Some(text) = disks.warning() {
-            found.push(problem(ProblemKind::Disk, node, text));
+            found.push(problem(ProblemKind::Disk, node, now.wall, text));
         }
         if let Some(offset) = self.clock_ms {
-            let (seconds, way) = (
-                offset.abs() / 1000,
-                if offset > 0 { "ahead of" } else { "behind" },
-            );
-            found.push(problem(
-                ProblemKind::Clock,
-                node,
-                format!("The node's clock is {seconds} s {way} its peers."),
-            ));
+            let seconds = offset.abs() / 1000;
+            let way = if offset > 0 { "ahead of" } else { "behind" };
+            let text = format!("The node's clock is {seconds} s {way} its peers.");
+            found.push(problem(ProblemKind::Clock, node, now.wall, text));
         }
         found
     }
@@ -185,62 +168,40 @@ impl Monitor {
 
     /// Publishes this node's problems if they have changed.
     pub(super) fn report_local_problems(&self) {
-        let (queues, disks) = (self.own_queues(), self.disks());
+        let (queues, disks) = (self.merged_queues(), self.disks());
         let outliers = self.outlier_problems();
         let fencing = self.fencing_problems();
         let unreadable = Vec::from_iter(self.context.catalog.read().unreadable().cloned());
         let mut local = self.local.lock();
-        let mut found = local.find(
-            self.context.name.as_str(),
-            queues,
-            disks,
-            self.context.clock.now(),
-        );
+        let (node, now) = (self.context.name.as_str(), self.context.clock.now());
+        let mut found = local.find(node, queues, disks, now);
         for (name, detector) in &local.outages {
-            let problem = detector.problem(self.context.name.as_str());
-            found.extend(problem.map(|(kind, since, text)| LocalProblem {
-                kind,
-                subject: name.to_string(),
-                since,
-                text,
-            }));
+            if let Some((kind, since, text)) = detector.problem(node) {
+                found.push(problem(kind, name.as_str(), since, text));
+            }
         }
         found.extend(fencing);
-        found.extend(
-            self.tcp_problems
-                .lock()
-                .iter()
-                .map(|(source, reason)| LocalProblem {
-                    kind: ProblemKind::Listener,
-                    subject: source.to_string(),
-                    since: Clock::wall(),
-                    text: format!("Node {}: {reason}.", self.context.name),
-                }),
-        );
+        for (source, reason) in self.tcp_problems.lock().iter() {
+            let (kind, text) = (ProblemKind::Listener, format!("Node {node}: {reason}."));
+            found.push(problem(kind, source.as_str(), now.wall, text));
+        }
         found.extend(outliers);
-        let node = &self.context.name;
-        found.extend(unreadable.into_iter().map(|name| LocalProblem {
-            kind: ProblemKind::Unavailable,
-            subject: name.to_string(),
-            since: Clock::wall(),
-            text: format!("Node {node}: {}.", EditError::Unreadable(name)),
-        }));
+        for name in unreadable {
+            let text = format!("Node {node}: {}.", EditError::Unreadable(name.clone()));
+            let kind = ProblemKind::Unavailable;
+            found.push(problem(kind, name.as_str(), now.wall, text));
+        }
         self.context.catalog.endpoint_sets.for_each(|set| {
-            found.extend(set.failed_check.lock().as_ref().map(|reason| LocalProblem {
-                kind: ProblemKind::Unhealthy,
-                subject: set.component.to_string(),
-                since: Clock::wall(),
-                text: format!(
-                    "An instance on node {} keeps running: {reason}.",
-                    self.context.name
-                ),
-            }));
+            if let Some(reason) = set.failed_check.lock().as_ref() {
+                let text = format!("An instance on node {node} keeps running: {reason}.");
+                let name = set.component.as_str();
+                found.push(problem(ProblemKind::Unhealthy, name, now.wall, text));
+            }
         });
         // A source has one problem of a kind, however many of its queues have it.
         let mut keys = BTreeSet::new();
         found.retain(|problem| keys.insert((problem.kind, problem.subject.clone())));
-        let now = self.context.clock.mono();
-        let is_refresh_due = now.since(local.reported_at) >= TEXT_REFRESH_INTERVAL;
+        let is_refresh_due = now.mono.since(local.reported_at) >= TEXT_REFRESH_INTERVAL;
         found.truncate(PROBLEMS_MAX);
         let mut opened = Vec::new();
         for problem in &mut found {
@@ -260,19 +221,12 @@ impl Monitor {
             return;
         }
         let problems = found.clone();
-        let change = NodeInfoUpdate(Box::new(move |info: &mut NodeInfo| {
-            info.problems = problems
-        }));
+        let change = Box::new(move |info: &mut NodeInfo| info.problems = problems);
+        let message = Message::UpdateInfo(change);
         // If the node task is too busy, the next call tries again.
-        if self
-            .agent
-            .messages
-            .try_send(Message::UpdateInfo(change))
-            .is_ok()
-        {
-            (local.reported, local.reported_at) = (found, now);
-            opened.iter().for_each(|problem| self.log_outage(problem));
-            opened.iter().for_each(|problem| self.log_fencing(problem));
+        if self.agent.messages.try_send(message).is_ok() {
+            (local.reported, local.reported_at) = (found, now.mono);
+            opened.iter().for_each(|problem| self.log_opened(problem));
         }
     }
 
@@ -292,39 +246,17 @@ impl Monitor {
                 .or_default()
                 .push(text);
         }
-        let problem = |(name, texts): (ComponentName, Vec<String>)| LocalProblem {
-            kind: ProblemKind::Outlier,
-            subject: name.to_string(),
-            since: Clock::wall(),
-            text: texts.join(" "),
-        };
-        texts.into_iter().map(problem).collect()
-    }
-
-    fn log_outage(&self, problem: &LocalProblem) {
-        if problem.kind == ProblemKind::Errors {
-            let (subject, component) = (
-                Subject::Component(problem.subject.clone()),
-                problem.subject.parse().ok(),
-            );
-            self.context.event_log.note(
-                EventKind::Errors,
-                subject,
-                component.as_ref(),
-                problem.text.trim_end_matches('.'),
-            );
-        }
+        let (kind, now) = (ProblemKind::Outlier, Clock::wall());
+        texts
+            .iter()
+            .map(|(name, texts)| problem(kind, name.as_str(), now, texts.join(" ")))
+            .collect()
     }
 
     /// Reports this node's closed boot gate and its diverged volume copies.
     fn fencing_problems(&self) -> Vec<LocalProblem> {
         let (me, node) = (self.context.view.me(), &self.context.name);
-        let problem = |kind, text| LocalProblem {
-            kind,
-            subject: node.to_string(),
-            since: Clock::wall(),
-            text,
-        };
+        let own = |kind, text| problem(kind, node.as_str(), Clock::wall(), text);
         let volumes = self
             .context
             .view
@@ -342,7 +274,7 @@ impl Monitor {
                  nodes, because its volumes may have been restored elsewhere. Start the other nodes. \
                  If they are permanently lost and no volume was restored, run `maelctl node unfence {node}`."
             );
-            problems.push(problem(ProblemKind::Fenced, text));
+            problems.push(own(ProblemKind::Fenced, text));
         }
         let diverged = Vec::from_iter(volumes.into_iter().flatten().filter(|volume| {
             let last = definitions.volume_moves.get(volume);
@@ -355,25 +287,22 @@ impl Monitor {
                  directory. Copy what you need, then delete it with `maelctl volume rm {first} --on {node}`.",
                 diverged.join(", ")
             );
-            problems.push(problem(ProblemKind::DivergedVolume, text));
+            problems.push(own(ProblemKind::DivergedVolume, text));
         }
         problems
     }
 
-    /// Logs a newly opened problem if it concerns fencing.
-    fn log_fencing(&self, problem: &LocalProblem) {
-        if matches!(
-            problem.kind,
-            ProblemKind::Fenced | ProblemKind::DivergedVolume
-        ) {
-            tracing::warn!(kind = %problem.kind, detail = problem.text, "this node is fenced or its copy of a volume has diverged from the active copy");
-            let (subject, text) = (
-                Subject::Node(problem.subject.clone()),
-                problem.text.trim_end_matches('.'),
-            );
-            self.context
-                .event_log
-                .note(EventKind::Fenced, subject, None, text);
+    /// Logs a newly opened problem if it concerns an outage or fencing.
+    fn log_opened(&self, problem: &LocalProblem) {
+        let (kind, name) = (problem.kind, problem.subject.clone());
+        let (log, text) = (&self.context.event_log, problem.text.trim_end_matches('.'));
+        if kind == ProblemKind::Errors {
+            let component = name.parse().ok();
+            let subject = Subject::Component(name);
+            log.note(EventKind::Errors, subject, component.as_ref(), text);
+        } else if matches!(kind, ProblemKind::Fenced | ProblemKind::DivergedVolume) {
+            tracing::warn!(%kind, detail = problem.text, "this node is fenced or its copy of a volume has diverged from the active copy");
+            log.note(EventKind::Fenced, Subject::Node(name), None, text);
         }
     }
 
@@ -481,7 +410,7 @@ mod tests {
                 docker: None,
             };
             !LocalProblems::default()
-                .find("n1", Vec::new(), disks, Now::default())
+                .find("n1", BTreeMap::new(), disks, Now::default())
                 .is_empty()
         };
         assert_eq!(

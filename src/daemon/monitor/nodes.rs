@@ -4,14 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 
 use super::{Monitor, load};
 use crate::admin::api::{NodeState, NodeView};
 use crate::base::clock::Clock;
 use crate::daemon::agent::Agent;
 use crate::daemon::agent::memory::memory;
-use crate::daemon::agent::task::{ComponentStatus, Message};
+use crate::daemon::agent::task::Message;
 use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
 use crate::daemon::config::Config;
 use crate::daemon::context::controller::ControllerErrors;
@@ -61,13 +60,7 @@ impl Rpc for DescribeNode {
 
     async fn handle(self, node: Arc<LocalNode>) -> RpcResult<Self> {
         let Monitor { context, agent, .. } = &*node.monitor;
-        let (reply, response) = oneshot::channel();
-        agent
-            .messages
-            .send(Message::Total { reply })
-            .await
-            .map_err(|_| RpcError::Stopping)?;
-        let totals = response.await.map_err(|_| RpcError::Stopping)?;
+        let totals = agent.ask(Message::Total).await.ok_or(RpcError::Stopping)?;
         let components = context.catalog.read().names().len();
         let age_ms = Clock::wall().0.saturating_sub(node.monitor.started.0);
         let (bound, leaving) = drain_progress(agent).await?;
@@ -134,8 +127,7 @@ async fn drain_progress(agent: &Agent) -> Result<(Vec<String>, Option<u32>), Rpc
     }
     // The statuses reflect the drain, because the node task replans for the new mode before it
     // responds to this query.
-    let statuses = ComponentStatus::query(&agent.messages, None).await;
-    let statuses = statuses.ok_or(RpcError::Stopping)?;
+    let statuses = agent.statuses(None).await.ok_or(RpcError::Stopping)?;
     let (definitions, placement) = (context.catalog.read(), context.view.placement());
     let (kept, others): (Vec<_>, Vec<_>) = statuses.iter().partition(|status| {
         // A direct service is placed here until its project's node has been changed.

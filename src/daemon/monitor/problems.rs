@@ -48,7 +48,7 @@ const REDETECTION_TIME: Duration = Duration::from_secs(30);
 /// Grace period after startup for receiving the peers' status.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
+pub(super) fn problem(kind: ProblemKind, subject: &str, since: Wall, text: String) -> LocalProblem {
     let subject = subject.to_owned();
     LocalProblem {
         kind,

@@ -16,7 +16,6 @@ use http::header::CONTENT_TYPE;
 use strum::VariantArray as _;
 
 use super::Monitor;
-use crate::admin::api::QueueSummary;
 use crate::base::clock::Clock;
 use crate::base::id::ComponentName;
 use crate::daemon::volumes::status;
@@ -265,15 +264,8 @@ impl Monitor {
     /// Writes queue metrics per event source to bound cardinality, since a prefix source may have
     /// any number of queues.
     fn write_queues(&self, text: &mut TextEncoder) {
-        let mut queues: BTreeMap<(String, String), QueueSummary> = BTreeMap::new();
-        for (name, queue) in self.own_queues() {
-            queues
-                .entry((queue.source.clone(), name))
-                .or_default()
-                .add(queue);
-        }
         let mut sources: BTreeMap<String, [u64; 2]> = BTreeMap::new();
-        for ((source, _), queue) in queues {
+        for ((source, _), queue) in self.merged_queues() {
             let [waiting, dead] = sources.entry(source).or_default();
             (*waiting, *dead) = (*waiting + queue.waiting, *dead + queue.dead);
         }

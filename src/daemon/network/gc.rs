@@ -1,13 +1,12 @@
 //! Removes the Docker networks of projects that have left this node.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
 use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::context::controller::{BoxError, LocalController};
 use crate::runtime::docker::{NetworkOwner, ProjectNetworks};
 
 /// Minimum time between two passes, which bounds the load on Docker while definitions change.
@@ -48,16 +47,10 @@ impl NetworkController {
     }
 }
 
-impl Controller for NetworkController {
+impl LocalController for NetworkController {
     const NAME: &str = "networks";
-    type Key = SingletonKey;
-    type State = ();
 
-    fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        [SingletonKey].into()
-    }
-
-    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self) -> Result<(), BoxError> {
         let is_done = self.networks.retain(|owner| self.is_needed(owner)).await;
         self.is_pending = !is_done;
         Ok(())

@@ -15,7 +15,7 @@ use crate::daemon::agent::Agent;
 use crate::daemon::cluster::{identity, join_token};
 use crate::daemon::config::Config;
 use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::context::controller::{BoxError, Controller, LocalController, SingletonKey};
 use crate::pki::keyring::Keyring;
 use crate::registry::rows::keyring;
 use crate::transport::token::Secret;
@@ -44,16 +44,10 @@ impl KeyringController {
     }
 }
 
-impl Controller for KeyringController {
+impl LocalController for KeyringController {
     const NAME: &str = "keyring";
-    type Key = SingletonKey;
-    type State = ();
 
-    fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        [SingletonKey].into()
-    }
-
-    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self) -> Result<(), BoxError> {
         let context = &self.agent.context;
         let keyring = self.keyring.borrow_and_update().clone();
         let trust = identity::trust(

@@ -59,91 +59,57 @@ pub(crate) fn router(sources: Arc<Sources>) -> Router {
         .route("/2016-08-19/account-settings", get(get_account_settings))
         .fallback(async || {
             let message = "this endpoint only supports invoking, getting and listing functions";
-            LambdaError::new(StatusCode::NOT_FOUND, "UnknownOperationException", message)
+            LambdaError::UnknownOperation(message.to_owned())
         })
         .with_state(sources)
 }
 
 /// An error response in AWS format.
 #[derive(Debug)]
-struct LambdaError {
-    status: StatusCode,
-    kind: &'static str,
-    message: String,
-}
-
-impl LambdaError {
-    fn new(status: StatusCode, kind: &'static str, message: impl Into<String>) -> Self {
-        Self {
-            status,
-            kind,
-            message: message.into(),
-        }
-    }
-
-    fn too_large(message: impl Into<String>) -> Self {
-        Self::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "RequestTooLargeException",
-            message,
-        )
-    }
-
+enum LambdaError {
+    UnknownOperation(String),
+    NotFound(String),
+    Denied(String),
+    InvalidParameter(String),
+    Invalid(String),
+    TooLarge(String),
     /// A throttling error, which SDKs retry.
-    fn busy(message: impl Into<String>) -> Self {
-        Self::new(
-            StatusCode::TOO_MANY_REQUESTS,
-            "TooManyRequestsException",
-            message,
-        )
-    }
-
-    fn invalid(message: impl Into<String>) -> Self {
-        Self::new(
-            StatusCode::BAD_REQUEST,
-            "InvalidRequestContentException",
-            message,
-        )
-    }
-
-    fn service(message: impl Into<String>) -> Self {
-        Self::new(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "ServiceException",
-            message,
-        )
-    }
+    Busy(String),
+    Service(String),
 }
 
 impl IntoResponse for LambdaError {
     fn into_response(self) -> Response {
-        let at = if self.status.is_server_error() {
-            "Service"
-        } else {
-            "User"
+        let (status, kind, message) = match self {
+            Self::UnknownOperation(text) => (404, "UnknownOperationException", text),
+            Self::NotFound(text) => (404, "ResourceNotFoundException", text),
+            Self::Denied(text) => (403, "AccessDeniedException", text),
+            Self::InvalidParameter(text) => (400, "InvalidParameterValueException", text),
+            Self::Invalid(text) => (400, "InvalidRequestContentException", text),
+            Self::TooLarge(text) => (413, "RequestTooLargeException", text),
+            Self::Busy(text) => (429, "TooManyRequestsException", text),
+            Self::Service(text) => (500, "ServiceException", text),
         };
-        let body = Json(json!({"Type": at, "Message": self.message}));
-        (self.status, [(ERROR_TYPE, self.kind)], body).into_response()
+        let at = if status >= 500 { "Service" } else { "User" };
+        let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let body = Json(json!({"Type": at, "Message": message}));
+        (status, [(ERROR_TYPE, kind)], body).into_response()
     }
 }
 
 impl From<ApiError> for LambdaError {
     fn from(error: ApiError) -> Self {
         if error.code == ErrorCode::TooLarge {
-            Self::too_large(error.message)
+            Self::TooLarge(error.message)
         } else {
-            Self::invalid(error.message)
+            Self::Invalid(error.message)
         }
     }
 }
 
 impl From<Denied> for LambdaError {
     fn from(denied: Denied) -> Self {
-        Self::new(
-            StatusCode::FORBIDDEN,
-            "AccessDeniedException",
-            denied.to_string(),
-        )
+        Self::Denied(denied.to_string())
     }
 }
 
@@ -162,10 +128,11 @@ async fn invoke(
         body
     };
     let Ok(text) = std::str::from_utf8(&body) else {
-        return Err(LambdaError::invalid("the payload is not valid UTF-8"));
+        let message = "the payload is not valid UTF-8";
+        return Err(LambdaError::Invalid(message.to_owned()));
     };
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
-        return Err(LambdaError::invalid(format!(
+        return Err(LambdaError::Invalid(format!(
             "the payload is not valid JSON: {error}"
         )));
     }
@@ -185,8 +152,7 @@ async fn invoke(
             let message = format!(
                 "invalid invocation type {other:?}; use `RequestResponse`, `Event` or `DryRun`"
             );
-            let kind = "InvalidParameterValueException";
-            return Err(LambdaError::new(StatusCode::BAD_REQUEST, kind, message));
+            return Err(LambdaError::InvalidParameter(message));
         }
     };
     Ok(([(REQUEST_ID, id)], response).into_response())
@@ -265,10 +231,6 @@ fn function_name(text: &str) -> String {
 impl Sources {
     /// Finds a function that the caller may use.
     fn function(&self, caller: &Caller, name: &str) -> Result<Arc<Component>, LambdaError> {
-        let unknown = |message| {
-            let kind = "ResourceNotFoundException";
-            LambdaError::new(StatusCode::NOT_FOUND, kind, message)
-        };
         let catalog = &self.context.catalog;
         let found = function_name(name).parse().ok();
         let found = found.and_then(|name| catalog.live(&name));
@@ -277,8 +239,10 @@ impl Sources {
                 caller.authorize(&catalog.read(), &component)?;
                 Ok(component)
             }
-            Some(_) => Err(unknown(format!("component {name} is not a function"))),
-            None => Err(unknown(format!("function {name} not found"))),
+            Some(_) => Err(LambdaError::NotFound(format!(
+                "component {name} is not a function"
+            ))),
+            None => Err(LambdaError::NotFound(format!("function {name} not found"))),
         }
     }
 
@@ -299,7 +263,7 @@ impl Sources {
         let event = Event {
             source: "invoke"
                 .parse()
-                .map_err(|_| LambdaError::service("invalid event source name"))?,
+                .map_err(|_| LambdaError::Service("invalid event source name".to_owned()))?,
             component: function.name.clone(),
             method: Method::POST,
             path: "/".to_owned(),
@@ -341,10 +305,10 @@ impl Sources {
         };
         let stored = self.event_queue.enqueue(&function.name, request).await;
         stored.map_err(|error| match error {
-            EnqueueError::TooLarge => LambdaError::too_large(error.to_string()),
-            EnqueueError::Full | EnqueueError::Throttled => LambdaError::busy(error.to_string()),
+            EnqueueError::TooLarge => LambdaError::TooLarge(error.to_string()),
+            EnqueueError::Full | EnqueueError::Throttled => LambdaError::Busy(error.to_string()),
             EnqueueError::Unavailable | EnqueueError::Unreplicated => {
-                LambdaError::service(error.to_string())
+                LambdaError::Service(error.to_string())
             }
         })
     }
@@ -357,12 +321,12 @@ fn result(response: http::Response<proxy::Body>) -> Result<Response, LambdaError
         StatusCode::OK => false,
         StatusCode::INTERNAL_SERVER_ERROR => true,
         StatusCode::PAYLOAD_TOO_LARGE => {
-            return Err(LambdaError::too_large(
-                "the payload exceeds the `max_body` limit",
+            return Err(LambdaError::TooLarge(
+                "the payload exceeds the `max_body` limit".to_owned(),
             ));
         }
         status => {
-            return Err(LambdaError::busy(format!(
+            return Err(LambdaError::Busy(format!(
                 "the function returned HTTP {status}"
             )));
         }
@@ -402,21 +366,18 @@ fn failure_response(failure: &Failure, wants_log: bool) -> Result<Response, Lamb
             phase: Phase::Handler,
             ..
         } => "Sandbox.Timedout",
-        Failure::NoRoute | Failure::NoComponent(_) => {
-            let kind = "ResourceNotFoundException";
-            return Err(LambdaError::new(StatusCode::NOT_FOUND, kind, text));
-        }
+        Failure::NoRoute | Failure::NoComponent(_) => return Err(LambdaError::NotFound(text)),
         Failure::QueueFull { .. }
         | Failure::NoRoom { .. }
         | Failure::Nowhere { .. }
         | Failure::Deadline { .. }
         | Failure::Stopped(_)
-        | Failure::Draining => return Err(LambdaError::busy(text)),
+        | Failure::Draining => return Err(LambdaError::Busy(text)),
         Failure::Upstream { .. } | Failure::NodeLost { .. } | Failure::Ended(_) => {
-            return Err(LambdaError::service(text));
+            return Err(LambdaError::Service(text));
         }
-        Failure::BodyTooLarge { .. } => return Err(LambdaError::too_large(text)),
-        Failure::BrokenBody(_) => return Err(LambdaError::invalid(text)),
+        Failure::BodyTooLarge { .. } => return Err(LambdaError::TooLarge(text)),
+        Failure::BrokenBody(_) => return Err(LambdaError::Invalid(text)),
     };
     // As on AWS, a function error is returned with a successful status.
     let headers = [

@@ -20,7 +20,7 @@ use crate::registry::edit::EditError;
 use crate::registry::rows::offsite::{self, Lineage};
 use crate::registry::rows::{Definitions, node_bindings, overrides, runs};
 use crate::registry::secrets::ClusterKey;
-use crate::registry::store::{LoadedState, SYNC_WATERMARK_KEY, Snapshot, Store, StoreError};
+use crate::registry::store::{SYNC_WATERMARK_KEY, Snapshot, Store, StoreError};
 
 /// Metadata keys that are cluster-wide rather than node-specific.
 const CLUSTER_METADATA_KEYS: [&str; 2] = [SYNC_WATERMARK_KEY, SECRET_METADATA_KEY];
@@ -78,14 +78,8 @@ pub(crate) fn restore_as(
         node,
         &CLUSTER_METADATA_KEYS,
         |store, loaded| {
-            let LoadedState {
-                node,
-                cluster,
-                hlc,
-                registers,
-                ..
-            } = loaded;
-            let mut registry = Registry::restore(node, hlc, registers);
+            let (node, cluster) = (loaded.node, loaded.cluster);
+            let mut registry = Registry::restore(node, loaded.hlc, loaded.registers);
             let definitions = Definitions::of(&registry);
             restored = RestoreSummary {
                 components: definitions.names().count(),

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::base::id::NodeId;
 use crate::daemon::agent::Agent;
 use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::context::controller::{BoxError, LocalController};
 use crate::node::binding::infer_former_ids;
 
 /// Volume listing interval, absent definition changes and node removals. A listing takes Docker a
@@ -41,16 +41,10 @@ impl VolumeController {
     }
 }
 
-impl Controller for VolumeController {
+impl LocalController for VolumeController {
     const NAME: &str = "volumes";
-    type Key = SingletonKey;
-    type State = ();
 
-    fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        [SingletonKey].into()
-    }
-
-    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self) -> Result<(), BoxError> {
         let (agent, context) = (&self.agent, &self.agent.context);
         let Some(volumes) = context.runtime.volumes().await else {
             return Ok(());

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 
 use crate::daemon::agent::Agent;
 use crate::daemon::agent::task::Message;
@@ -84,10 +83,7 @@ impl Rpc for Unfence {
     type State = Agent;
 
     async fn handle(self, agent: Arc<Agent>) -> RpcResult<Self> {
-        let (done, opened) = oneshot::channel();
-        // Ignore a send error: if the node task has exited, awaiting the reply fails.
-        let _ = agent.messages.send(Message::Unfence { done }).await;
-        opened.await.map_err(|_| RpcError::Stopping)
+        agent.ask(Message::Unfence).await.ok_or(RpcError::Stopping)
     }
 }
 
@@ -131,12 +127,8 @@ impl Controller for BootGateController {
             .await
             .responses;
         digests.retain(|_, digest| *digest == own);
-        // Ignore a send error: the node task's channel closes only on daemon shutdown.
-        let _ = self
-            .0
-            .messages
-            .send(Message::Synced(digests.into_keys().collect()))
-            .await;
+        let peers = digests.into_keys().collect();
+        self.0.send(Message::Synced(peers)).await;
         Ok(())
     }
 

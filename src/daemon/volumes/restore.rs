@@ -308,8 +308,7 @@ async fn execute(
     takeover.commit().await?;
     for component in components {
         let reset = Message::Input(component.name.clone(), ActivationInput::ResetBackoff);
-        // A send error means that the node is stopping.
-        let _ = manager.agent.messages.send(reset).await;
+        manager.agent.send(reset).await;
     }
     Ok(())
 }

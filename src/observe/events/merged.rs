@@ -109,31 +109,23 @@ impl MergedEventLog {
     }
 
     fn drop_oldest(&mut self) {
-        while self.departed.len() > DEPARTED_MAX {
-            let Some(node) = self.departed.pop_front() else {
-                return;
-            };
+        while self.departed.len() > DEPARTED_MAX
+            && let Some(node) = self.departed.pop_front()
+        {
             self.reported.remove(&node);
             for record in self.nodes.remove(&node).unwrap_or_default().into_values() {
-                record
-                    .entry
-                    .once
-                    .as_ref()
-                    .map(|key| self.once_keys.remove(key));
+                if let Some(key) = &record.entry.once {
+                    self.once_keys.remove(key);
+                }
             }
         }
     }
 
     fn put(&mut self, node: NodeId, block: EventBlock) -> Vec<Arc<EventRecord>> {
-        let EventBlock {
-            incarnation,
-            name,
-            first,
-            entries,
-        } = block;
+        let incarnation = block.incarnation;
         let known = self.nodes.entry(node).or_default();
         let mut added = Vec::new();
-        for (number, entry) in (first..).zip(entries) {
+        for (number, entry) in (block.first..).zip(block.entries) {
             let is_old = known.len() >= ENTRIES_PER_NODE
                 && known
                     .first_key_value()
@@ -151,7 +143,7 @@ impl MergedEventLog {
             }
             let record = Arc::new(EventRecord {
                 node,
-                name: name.clone(),
+                name: block.name.clone(),
                 incarnation,
                 number,
                 entry,
@@ -159,15 +151,12 @@ impl MergedEventLog {
             known.insert((incarnation, number), Arc::clone(&record));
             added.push(record);
         }
-        while known.len() > ENTRIES_PER_NODE {
-            let Some((_, record)) = known.pop_first() else {
-                break;
-            };
-            record
-                .entry
-                .once
-                .as_ref()
-                .map(|key| self.once_keys.remove(key));
+        while known.len() > ENTRIES_PER_NODE
+            && let Some((_, record)) = known.pop_first()
+        {
+            if let Some(key) = &record.entry.once {
+                self.once_keys.remove(key);
+            }
         }
         added
     }
@@ -202,29 +191,19 @@ impl MergedEventLog {
                 .reported
                 .get(node)
                 .filter(|_| *node != requester && !self.departed.contains(node));
-            let mut block: Option<EventBlock> = None;
-            for record in entries.values().filter(|record| {
-                now.is_none_or(|(incarnation, _)| record.incarnation < *incarnation)
-            }) {
-                let fits = |block: &EventBlock| {
-                    block.incarnation == record.incarnation
-                        && block.first + block.entries.len() as u64 == record.number
+            let mut past = Vec::from_iter(entries.values());
+            past.retain(|one| now.is_none_or(|(incarnation, _)| one.incarnation < *incarnation));
+            let runs =
+                past.chunk_by(|a, b| (a.incarnation, a.number + 1) == (b.incarnation, b.number));
+            for run in runs {
+                let block = EventBlock {
+                    incarnation: run[0].incarnation,
+                    name: run[0].name.clone(),
+                    first: run[0].number,
+                    entries: run.iter().map(|record| record.entry.clone()).collect(),
                 };
-                if !block.as_ref().is_some_and(fits) {
-                    blocks.extend(block.take().map(|block| (*node, block)));
-                }
-                let new = || EventBlock {
-                    incarnation: record.incarnation,
-                    name: record.name.clone(),
-                    first: record.number,
-                    entries: Vec::new(),
-                };
-                block
-                    .get_or_insert_with(new)
-                    .entries
-                    .push(record.entry.clone());
+                blocks.push((*node, block));
             }
-            blocks.extend(block.map(|block| (*node, block)));
         }
         blocks
     }

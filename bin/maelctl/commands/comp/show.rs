@@ -11,7 +11,7 @@ use crate::commands::{events, targets};
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::names;
-use crate::output::{DetailView, age, optional};
+use crate::output::{DetailView, optional};
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -118,10 +118,8 @@ pub(crate) async fn run(mut args: Args, context: &Context) -> Result<(), Failure
             ),
         );
     if let Some(problem) = &component.problem {
-        let retry = problem.retry_in_ms.map(age);
-        let retry = optional(retry.map(|age| format!("; retrying in {age}")));
         let (phase, at) = (&problem.phase, context.ago(&problem.at));
-        let text = format!("{} (phase {phase}, {at} ago{retry})", problem.message);
+        let text = format!("{} (phase {phase}, {at} ago)", problem.message);
         details.field("problem", text);
         details.field("last output", problem.log.join("\n"));
     }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::base::id::ComponentName;
 use crate::base::time::Mono;
 use crate::daemon::agent::Agent;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::context::controller::{BoxError, LocalController};
 use crate::model::component::Workload;
 use crate::model::image::ImageRef;
 use crate::node::status::image_hash;
@@ -54,16 +54,10 @@ impl ImageController {
     }
 }
 
-impl Controller for ImageController {
+impl LocalController for ImageController {
     const NAME: &str = "images";
-    type Key = SingletonKey;
-    type State = ();
 
-    fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        [SingletonKey].into()
-    }
-
-    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self) -> Result<(), BoxError> {
         let context = &self.agent.context;
         let Some(names) = context.runtime.images().await else {
             return Ok(());

@@ -1,7 +1,6 @@
 //! Enforces log retention, and recreates the ballast file that reserves disk space if it was
 //! released.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use crate::base::disk::on_disk;
 use crate::base::time::Mono;
 use crate::daemon::agent::Agent;
 use crate::daemon::config::Config;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::context::controller::{BoxError, LocalController};
 use crate::model::event_kind::EventKind;
 use crate::model::units::round_bytes;
 use crate::runtime::ballast::BallastFile;
@@ -58,16 +57,10 @@ impl LogController {
     }
 }
 
-impl Controller for LogController {
+impl LocalController for LogController {
     const NAME: &str = "logs";
-    type Key = SingletonKey;
-    type State = ();
 
-    fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        [SingletonKey].into()
-    }
-
-    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self) -> Result<(), BoxError> {
         let logs = Arc::clone(&self.agent.logs);
         let disk_space = on_disk(move || logs.disk_space()).await.flatten();
         let (now, period) = (

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::base::id::NodeId;
 use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
+use crate::daemon::context::controller::{BoxError, LocalController};
 
 pub(crate) struct OrphanController {
     context: Arc<Context>,
@@ -26,16 +26,10 @@ impl OrphanController {
     }
 }
 
-impl Controller for OrphanController {
+impl LocalController for OrphanController {
     const NAME: &str = "orphans";
-    type Key = SingletonKey;
-    type State = ();
 
-    fn keys(&mut self) -> BTreeSet<SingletonKey> {
-        [SingletonKey].into()
-    }
-
-    async fn reconcile(&mut self, _: &SingletonKey, (): &mut ()) -> Result<(), BoxError> {
+    async fn reconcile(&mut self) -> Result<(), BoxError> {
         let removed = self.removed.borrow_and_update().clone();
         Ok(self.context.runtime.remove_left_by(&removed).await?)
     }

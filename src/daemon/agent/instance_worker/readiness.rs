@@ -69,13 +69,8 @@ impl Agent {
 impl InstanceTask {
     /// Waits until the instance is ready, and reports that or the failure. Stops the instance if it
     /// is abandoned.
-    pub(super) async fn watch(
-        &self,
-        component: &Arc<Component>,
-        address: SocketAddr,
-        limit: Duration,
-    ) {
-        let ready = self.until_ready(component, address, limit);
+    pub(super) async fn watch(&self, component: &Arc<Component>, address: SocketAddr) {
+        let ready = self.until_ready(component, address, component.start_timeout);
         match self.abandoned.run_until_cancelled(ready).await {
             Some(Ok(())) => {
                 self.agent

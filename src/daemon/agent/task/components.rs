@@ -21,15 +21,11 @@ impl NodeTask {
     pub(super) fn execute_effect(&mut self, component: &ComponentName, effect: Effect) {
         let agent = &self.agent;
         match effect {
-            Effect::Start(id, component, fingerprint) => self.send_command(
-                &id,
-                WorkerCommand::Start {
-                    component,
-                    fingerprint,
-                },
-            ),
+            Effect::Start(id, component, fingerprint) => {
+                self.send_command(&id, WorkerCommand::Start(component, fingerprint))
+            }
             Effect::Watch(id, component, address) => {
-                self.send_command(&id, WorkerCommand::Watch { component, address })
+                self.send_command(&id, WorkerCommand::Watch(component, address))
             }
             Effect::Abandon(id) => {
                 if let Some(worker) = self.workers.get(&id) {

@@ -22,6 +22,7 @@ use crate::daemon::config::AcmeConfig;
 use crate::daemon::context::Context;
 use crate::daemon::context::http_client::{self, cause};
 use crate::model::terminal::sanitized;
+use crate::pki::certificates::OrderErrorKind::{ForcedRejected, OrderLost, Rejected, Transient};
 use crate::pki::certificates::{AcmeOutcome, OrderErrorKind};
 use crate::proxy::ingress::CHALLENGE;
 use crate::registry::rows::certificates::{seal, unseal};
@@ -48,8 +49,13 @@ pub(super) struct AcmeError {
 }
 
 impl AcmeError {
-    fn transient(error: impl std::error::Error) -> Self {
-        error.to_string().into()
+    fn new(fault: OrderErrorKind, reason: impl ToString) -> Self {
+        let reason = reason.to_string();
+        Self { fault, reason }
+    }
+
+    fn transient(reason: impl ToString) -> Self {
+        Self::new(Transient, reason)
     }
 }
 
@@ -84,7 +90,7 @@ pub(super) async fn order(
     if let SelfCheck::Failed(reason) = &self_check
         && !may_force
     {
-        return Err(reason.clone().into());
+        return Err(AcmeError::transient(reason));
     }
     let key = KeyPair::generate().map_err(AcmeError::transient)?;
     let identifiers = [Identifier::Dns(name.to_owned())];
@@ -108,31 +114,21 @@ pub(super) async fn complete(
     name: &str,
     order: &str,
 ) -> Result<AcmeOutcome, AcmeError> {
-    let failed = |fault| move |reason| AcmeError { fault, reason };
     let plain = unseal(&context.catalog.cluster_key, name, order)
-        .map_err(|error| failed(OrderErrorKind::OrderLost)(error.to_string()))?;
-    let placed =
-        serde_json::from_slice(&plain).map_err(|_| "cannot parse the stored ACME order".to_owned());
-    let PendingOrder {
-        url,
-        key,
-        self_check,
-    } = placed.map_err(failed(OrderErrorKind::OrderLost))?;
+        .map_err(|error| AcmeError::new(OrderLost, error))?;
+    let placed: PendingOrder = serde_json::from_slice(&plain)
+        .map_err(|_| AcmeError::new(OrderLost, "cannot parse the stored ACME order"))?;
     let origin = |url: &str| Url::parse(url).map(|url| url.origin());
-    if origin(&url) != origin(&authority.directory) {
-        return Err(failed(OrderErrorKind::OrderLost)(
-            "the stored ACME order belongs to a different CA".to_owned(),
-        ));
+    if origin(&placed.url) != origin(&authority.directory) {
+        let reason = "the stored ACME order belongs to a different CA";
+        return Err(AcmeError::new(OrderLost, reason));
     }
-    let order = account(context, authority).await?.order(url).await;
+    let order = account(context, authority).await?.order(placed.url).await;
     let mut order = order.map_err(|error| match AcmeError::from(error) {
-        AcmeError {
-            fault: OrderErrorKind::Rejected,
-            reason,
-        } => failed(OrderErrorKind::OrderLost)(reason),
+        error if error.fault == Rejected => AcmeError::new(OrderLost, error.reason),
         transient => transient,
     })?;
-    if self_check == SelfCheck::Redirected {
+    if placed.self_check == SelfCheck::Redirected {
         // A node serves the temporary certificate only once it has received the order.
         tokio::time::sleep(PROPAGATION_DELAY).await;
     }
@@ -142,12 +138,11 @@ pub(super) async fn complete(
             OrderStatus::Pending if polls == 0 => begin_check(&mut order).await?,
             OrderStatus::Pending | OrderStatus::Processing => {}
             OrderStatus::Ready => {
-                order
-                    .finalize_csr(&request(name, &key).map_err(AcmeError::transient)?)
-                    .await?
+                let csr = request(name, &placed.key).map_err(AcmeError::transient)?;
+                order.finalize_csr(&csr).await?;
             }
             OrderStatus::Valid => break order.certificate().await?.unwrap_or_default(),
-            OrderStatus::Invalid => return Err(order_error(&mut order, &self_check).await),
+            OrderStatus::Invalid => return Err(order_error(&mut order, &placed.self_check).await),
         }
         polls += 1;
         tokio::time::sleep(ORDER_POLL_BACKOFF.pause(polls, fastrand::u64(..))).await;
@@ -157,12 +152,12 @@ pub(super) async fn complete(
         &context.catalog,
         name,
         &chain,
-        PrivatePkcs8KeyDer::from(key).into(),
+        PrivatePkcs8KeyDer::from(placed.key).into(),
         Some(authority.id),
     );
     certificate
         .map(AcmeOutcome::Issued)
-        .map_err(|error| failed(OrderErrorKind::Rejected)(error.to_string()))
+        .map_err(|error| AcmeError::new(Rejected, error))
 }
 
 /// Marks the HTTP-01 challenge as ready, unless a previous controller already did.
@@ -172,9 +167,8 @@ async fn begin_check(order: &mut Order) -> Result<(), AcmeError> {
         let mut authorization = authorization?;
         let mut challenge = authorization
             .challenge(ChallengeType::Http01)
-            .ok_or_else(|| AcmeError {
-                fault: OrderErrorKind::Rejected,
-                reason: "the CA does not offer the http-01 challenge".to_owned(),
+            .ok_or_else(|| {
+                AcmeError::new(Rejected, "the CA does not offer the http-01 challenge")
             })?;
         if challenge.status == ChallengeStatus::Pending {
             challenge.set_ready().await?;
@@ -201,14 +195,14 @@ async fn order_error(order: &mut Order, self_check: &SelfCheck) -> AcmeError {
         describe_problem,
     );
     let (fault, reason) = match self_check {
-        SelfCheck::Passed => (OrderErrorKind::Rejected, reason),
+        SelfCheck::Passed => (Rejected, reason),
         SelfCheck::Redirected => (
-            OrderErrorKind::Rejected,
+            Rejected,
             format!(
                 "another server redirects the ACME challenge path {CHALLENGE} (exclude that path from the redirect); {reason}"
             ),
         ),
-        SelfCheck::Failed(cause) => (OrderErrorKind::ForcedRejected, format!("{cause}; {reason}")),
+        SelfCheck::Failed(cause) => (ForcedRejected, format!("{cause}; {reason}")),
     };
     AcmeError { fault, reason }
 }
@@ -242,7 +236,8 @@ async fn account(context: &Context, authority: &AcmeConfig) -> Result<Account, A
     let thumbprint = account.key_thumbprint().to_owned();
     let edit = AccountKey { key, thumbprint }.put(&context.catalog);
     let saved = context.audited_edit(edit).await;
-    saved.map_err(|error| format!("cannot save the ACME account: {error}"))?;
+    saved
+        .map_err(|error| AcmeError::transient(format!("cannot save the ACME account: {error}")))?;
     Ok(account)
 }
 
@@ -295,17 +290,10 @@ fn describe_problem(problem: &Problem) -> String {
     )
 }
 
-impl From<String> for AcmeError {
-    fn from(reason: String) -> Self {
-        let fault = OrderErrorKind::Transient;
-        Self { fault, reason }
-    }
-}
-
 impl From<Error> for AcmeError {
     fn from(error: Error) -> Self {
         let Error::Api(problem) = &error else {
-            return format!("the request to the CA failed: {}", cause(&error)).into();
+            return Self::transient(format!("the request to the CA failed: {}", cause(&error)));
         };
         // Treat `orderNotReady` as transient too: it occurs when another node completes the order
         // concurrently.
@@ -316,13 +304,7 @@ impl From<Error> for AcmeError {
                 .is_some_and(|found| found.ends_with(kind))
         };
         let is_transient = is(":badNonce") || is(":orderNotReady") || problem.status >= Some(500);
-        Self {
-            fault: if is_transient {
-                OrderErrorKind::Transient
-            } else {
-                OrderErrorKind::Rejected
-            },
-            reason: describe_problem(problem),
-        }
+        let fault = if is_transient { Transient } else { Rejected };
+        Self::new(fault, describe_problem(problem))
     }
 }

@@ -14,7 +14,6 @@ use super::{MoveError, POLL_INTERVAL, read_frame, repair, write_frame};
 use crate::base::id::ComponentName;
 use crate::base::telemetry;
 use crate::daemon::agent::Agent;
-use crate::daemon::agent::task::Message;
 use crate::daemon::cluster::rpc::frames::{FRAME_MAX, FrameReader, FrameStream};
 use crate::daemon::cluster::rpc::stream::{StreamRequest, VolumeOffer};
 use crate::daemon::context::Context;
@@ -254,21 +253,13 @@ pub(crate) async fn check_no_foreign_writer(
 }
 
 async fn count_instances(agent: &Agent, name: ComponentName) -> Result<usize, MoveError> {
-    let (component, (reply, response)) = (Some(name), oneshot::channel());
-    // Ignore a send error: if the node task has exited, awaiting the reply fails below.
-    let _ = agent
-        .messages
-        .send(Message::GetStatus { component, reply })
-        .await;
-    let statuses = response.await.map_err(|_| MoveError::SourceStopping)?;
+    let statuses = agent.statuses(Some(name)).await;
+    let statuses = statuses.ok_or(MoveError::SourceStopping)?;
     Ok(statuses.iter().map(|status| status.instances.len()).sum())
 }
 
-fn in_use(
-    VolumeWriter {
-        volume, container, ..
-    }: VolumeWriter,
-) -> MoveError {
+fn in_use(writer: VolumeWriter) -> MoveError {
+    let (volume, container) = (writer.volume, writer.container);
     CopyError::InUse { volume, container }.into()
 }
 

@@ -85,6 +85,11 @@ pub(crate) async fn create(
     progress: &Progress,
 ) -> Result<String, SnapshotError> {
     let context = &manager.context;
+    let note = |kind: EventKind, text: &str| {
+        for volume in &lock.volumes {
+            volumes::note(context, volume, kind, text);
+        }
+    };
     let attempt = async {
         let mut captured = match recent(context, lock).filter(|_| trigger == Trigger::Scheduled) {
             Some(recent) => recent,
@@ -105,12 +110,7 @@ pub(crate) async fn create(
     let (captured, replication) = match result {
         Ok(stored) => stored,
         Err(error) => {
-            note(
-                context,
-                lock,
-                EventKind::Failed,
-                &format!("snapshot failed: {error}"),
-            );
+            note(EventKind::Failed, &format!("snapshot failed: {error}"));
             // Recording the failure of a pre-release snapshot would let a plain retry of the release
             // proceed without one, since its plan would show the volume as unprotected.
             if matches!(trigger, Trigger::Scheduled | Trigger::Manual) {
@@ -134,12 +134,8 @@ pub(crate) async fn create(
         .await;
     }
     if trigger != Trigger::Scheduled {
-        note(
-            context,
-            lock,
-            EventKind::Action,
-            &format!("snapshot {id} taken ({trigger})"),
-        );
+        let text = format!("snapshot {id} taken ({trigger})");
+        note(EventKind::Action, &text);
     }
     match replication.warning {
         Some(causes) if trigger == Trigger::Manual && !replication.is_remote => {
@@ -474,11 +470,5 @@ async fn record_attempt(
     });
     if let Err(error) = context.registry_writer.edit(edit).await {
         tracing::warn!(%error, "cannot record the result of a snapshot");
-    }
-}
-
-fn note(context: &Context, lock: &VolumeLock, kind: EventKind, text: &str) {
-    for volume in &lock.volumes {
-        volumes::note(context, volume, kind, text);
     }
 }

@@ -26,8 +26,9 @@ use super::session::{self, FileRequest, PAYLOAD_MAX, RepositoryFile, StoreError}
 use crate::base::id::NodeId;
 use crate::base::telemetry;
 use crate::daemon::cluster::rpc::frames::FrameStream;
-use crate::daemon::cluster::rpc::stream::{SessionRequest, StreamRequest};
+use crate::daemon::cluster::rpc::stream::{Mode, SessionRequest, StreamRequest};
 use crate::daemon::volumes::VolumeManager;
+use crate::model::snapshot::Snapshot;
 use crate::proxy::PeerStream;
 use crate::registry::rows::snapshot_keys;
 use crate::transport::token::Secret;
@@ -57,9 +58,13 @@ impl Gateway {
     pub(super) async fn open(
         manager: &VolumeManager,
         node: NodeId,
-        request: SessionRequest,
+        volume: &str,
+        snapshot: &Snapshot,
+        mode: Mode,
     ) -> Result<Self, SnapshotError> {
         let context = &manager.context;
+        let (volume, key) = (volume.to_owned(), snapshot.key.clone());
+        let request = SessionRequest { volume, key, mode };
         let password = snapshot_keys::password(&context.catalog, &request.key);
         let password = password.ok_or(SnapshotError::Key)?;
         let stream = if node == context.me.node {

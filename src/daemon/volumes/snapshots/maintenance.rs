@@ -189,10 +189,8 @@ async fn verify(
     parent: &Path,
     local: LocalRepository,
 ) -> Result<(), SnapshotError> {
-    let (restic, repository) = (
-        manager.snapshots.restic().await?,
-        local.open(&manager.context)?,
-    );
+    let restic = manager.snapshots.restic().await?;
+    let repository = local.open(&manager.context)?;
     let args = ["check", "--read-data", "--no-lock", "--quiet"];
     let dir = local.dir;
     let cause = match restic.run(&repository, &args).await {
@@ -299,10 +297,8 @@ async fn prune(
     spare: u64,
     lock: &File,
 ) -> Result<(), SnapshotError> {
-    let (restic, repository) = (
-        manager.snapshots.restic().await?,
-        local.open(&manager.context)?,
-    );
+    let restic = manager.snapshots.restic().await?;
+    let repository = local.open(&manager.context)?;
     // Equivalent to `restic unlock --remove-all` and `restic forget`, but needs no free space.
     try_on_disk(move || {
         for dir in ["locks", TEMP_DIR].map(|name| local.dir.join(name)) {

@@ -32,17 +32,8 @@ pub(crate) struct Progress {
 impl Default for Progress {
     fn default() -> Self {
         let view = OperationView {
-            id: String::new(),
-            node: String::new(),
-            volumes: Vec::new(),
-            state: OperationState::Running,
             phase: "waiting".to_owned(),
-            bytes: 0,
-            total: None,
-            snapshot: None,
-            warnings: Vec::new(),
-            error: None,
-            interrupted: false,
+            ..OperationView::default()
         };
         Self {
             view: Arc::new(Mutex::new(view)),

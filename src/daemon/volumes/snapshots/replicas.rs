@@ -10,7 +10,7 @@ use super::operation::Progress;
 use super::restic::{Repository, ResticError};
 use crate::base::disk::try_on_disk;
 use crate::base::id::NodeId;
-use crate::daemon::cluster::rpc::stream::{Mode, SessionRequest};
+use crate::daemon::cluster::rpc::stream::Mode;
 use crate::daemon::context::Context;
 use crate::daemon::volumes::{VolumeManager, offsite};
 use crate::model::snapshot::{Location, REPLICAS, Replica, Snapshot};
@@ -110,14 +110,9 @@ pub(super) async fn upload(
     let restic_id = if let Some((node, id)) = copy_source(context, snapshot) {
         progress.phase(phase, None);
         let copy = async {
-            let request = session(
-                volume,
-                snapshot,
-                Mode::Restore {
-                    restic_id: id.clone(),
-                },
-            );
-            let mut source = Gateway::open(manager, node, request).await?;
+            let restic_id = id.clone();
+            let mode = Mode::Restore { restic_id };
+            let mut source = Gateway::open(manager, node, volume, snapshot, mode).await?;
             let (from, restic, id, tags) = (&source.repository.clone(), &restic, &id, &tags);
             let copy = |to| async move { restic.copy(from, id, &to, tags).await };
             source
@@ -162,8 +157,8 @@ async fn write<F: Future<Output = Result<String, ResticError>> + Send>(
     };
     let (restic, epoch) = (manager.snapshots.restic().await?, snapshot.epoch);
     let write = async {
-        let request = session(volume, snapshot, Mode::Backup { epoch });
-        let mut gateway = Gateway::open(manager, node, request).await?;
+        let mode = Mode::Backup { epoch };
+        let mut gateway = Gateway::open(manager, node, volume, snapshot, mode).await?;
         let repository = gateway.repository.clone();
         if !gateway.is_initialized().await? {
             gateway.serve(restic.init(&repository)).await?;
@@ -256,23 +251,15 @@ async fn fetch(
         return Ok(restic.restore(&repository, id, dir, bytes).await?);
     };
     let restic_id = id.clone();
-    let request = session(volume, snapshot, Mode::Restore { restic_id });
+    let mode = Mode::Restore { restic_id };
     let restore = async {
-        let mut gateway = Gateway::open(manager, node, request).await?;
+        let mut gateway = Gateway::open(manager, node, volume, snapshot, mode).await?;
         let repository = gateway.repository.clone();
         gateway
             .serve(restic.restore(&repository, id, dir, bytes))
             .await
     };
     while_alive(manager, node, restore).await
-}
-
-fn session(volume: &str, snapshot: &Snapshot, mode: Mode) -> SessionRequest {
-    SessionRequest {
-        volume: volume.to_owned(),
-        key: snapshot.key.clone(),
-        mode,
-    }
 }
 
 /// Fails as soon as `node` is down, well before its stream would.
