@@ -113,7 +113,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         super::report(&node, context)?;
         if plan.replaces.is_some() {
             context.print_status(
-                "note: if the replaced node had volumes, restore them with `maelctl volume restore VOLUME`; list them with `maelctl volume ls`",
+                "note: if volumes of the replaced node are not restored yet, use `maelctl volume restore VOLUME`; list them with `maelctl volume ls`",
             );
         }
         peers.push(node);
