@@ -19,6 +19,7 @@ use crate::daemon::volumes::offsite;
 use crate::daemon::volumes::restore::takeover;
 use crate::daemon::volumes::status::{self, VolumeStatus};
 use crate::deploy::ChangeReason;
+use crate::deploy::release::Stage;
 use crate::model::alert::{LocalProblem, ProblemKind};
 use crate::model::event_kind::EventKind;
 use crate::observe::events::{EventRecord, Filter, Subject};
@@ -44,6 +45,10 @@ const RESOLVED_RETENTION: Duration = Duration::from_secs(31 * 24 * 3600);
 
 /// Time in which an entry node detects failing or hung requests.
 const REDETECTION_TIME: Duration = Duration::from_secs(30);
+
+/// Time for which a problem is still attributed to a node that no longer causes it, so that it raises
+/// no alert of its own. Instances must start again, and the problem then takes up to 30 s to close.
+const SYMPTOM_DURATION: Duration = Duration::from_secs(60);
 
 /// Grace period after startup for receiving the peers' status.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -420,9 +425,8 @@ impl Monitor {
 
     /// Makes each dead node's problem list the components that it takes down.
     fn attribute_to_nodes(&self, views: &mut BTreeMap<String, ProblemView>, now: Wall) {
-        // Symptoms outlast their cause by a few seconds, and must not raise alerts of their own.
         let mut symptoms = self.symptoms.lock();
-        symptoms.retain(|_, (_, seen)| now.since(*seen) < GRACE_PERIOD);
+        symptoms.retain(|_, (_, seen)| now.since(*seen) < SYMPTOM_DURATION);
         let mut affected: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for view in views.values_mut() {
             if let Some(node) = &view.down_node {
@@ -431,6 +435,7 @@ impl Monitor {
                 components.extend(view.component.clone());
             } else {
                 view.down_node = symptoms.get(&view.key).map(|(node, _)| node.clone());
+                view.release.take_if(|_| view.down_node.is_some());
             }
         }
         for (name, (_, fault)) in self.faults.lock().iter() {
@@ -455,7 +460,12 @@ impl Monitor {
     fn last_release(&self, name: &ComponentName) -> Option<ReleaseSummary> {
         let definitions = self.context.catalog.read();
         if let Some((project, row)) = definitions.projects.containing(name) {
-            let release = row.current().filter(|release| release.parent.is_some())?;
+            // A release that fails is rolled back automatically, and going back further would
+            // revert one that worked.
+            let release = &row.release;
+            if release.stage != Stage::Done || release.parent.is_none() {
+                return None;
+            }
             return Some(ReleaseSummary {
                 name: format!("release {} of project {project}", release.number),
                 at: release.began.0,

@@ -499,6 +499,15 @@ fn errors_after_a_release_is_done_roll_nothing_back_and_the_problem_names_the_re
         &["release 2 of project shop", "`maelctl rollback shop`"],
     );
     assert_eq!(version(node, "shop-web"), "500");
+
+    // After a failed release, a rollback would revert one that nobody has asked about.
+    laptop.edit("compose.yaml", "\"true\"", "\"false\"");
+    laptop.expect(1, node, "deploy");
+    node.until("the problem suggests no rollback", || {
+        node.ask("api.localhost", "/release");
+        let problem = &node.get_json("/v1/overview")["problems"]["errors/shop-web"];
+        problem.is_object() && problem["release"].is_null()
+    });
 }
 
 #[test]
