@@ -465,7 +465,7 @@ impl Activation {
                 let text = format!("failed to stop: {reason}");
                 out.push(Effect::Log(Some(id), None, text));
             }
-            ActivationInput::Checked(id, result) => self.checked(id, result, now, out),
+            ActivationInput::Checked(id, result) => self.checked(id, result, now, rng, out),
             ActivationInput::UsageSampled(id, usage) => self.used(&id, usage, now.mono, out),
             ActivationInput::Suspect(id) => {
                 if let Some(instance) = self.instances.get_mut(&id) {
@@ -725,7 +725,7 @@ impl Activation {
         if let Some(State::Starting(phase)) = self.instances.get(&id).map(|one| one.state) {
             out.push(Effect::Log(Some(id), None, reason.clone()));
             self.starts
-                .set_blocked(StartFailureDetails::new(phase, reason, Vec::new(), now));
+                .set_problem(StartFailureDetails::new(phase, reason, Vec::new(), now));
         }
     }
 

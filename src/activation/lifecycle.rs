@@ -24,7 +24,8 @@ const EARLY_EXIT_HINT: &str = "; a service must keep running and listen on $PORT
 
 const COMPOSE_EXIT_HINT: &str = "; if this service is meant to exit, set `restart: on-failure`";
 
-/// An instance that exits within this time of becoming ready counts as a failed start (crash loop).
+/// An instance that exits or becomes unhealthy within this time of becoming ready counts as a failed
+/// start (crash loop).
 const MIN_UPTIME: Duration = Duration::from_secs(10);
 
 /// An instance without requests counts as busy if it uses more than 1/N of a CPU.
@@ -249,12 +250,13 @@ impl Activation {
                 out.push(Effect::Stop(id.clone(), Arc::clone(&instance.component)));
                 if now.mono.since(instance.timings.ready) < MIN_UPTIME {
                     let reason = format!("the instance {exit_status} shortly after starting");
-                    self.start_backoff(
-                        StartFailureDetails::new(Phase::Handler, reason, log, now),
-                        now,
-                        rng,
-                        out,
-                    );
+                    let problem = StartFailureDetails::new(Phase::Handler, reason, log, now);
+                    if instance.is_unhealthy() {
+                        // Its last health check has counted the failure.
+                        self.starts.set_problem(problem);
+                    } else {
+                        self.start_backoff(problem, now, rng, out);
+                    }
                 }
             }
             State::Draining { .. } => {
@@ -426,6 +428,7 @@ impl Activation {
         id: InstanceId,
         result: Result<(), EffectError>,
         now: Now,
+        rng: &mut Rng,
         out: &mut Vec<Effect>,
     ) {
         let Some(instance) = self.instances.get_mut(&id) else {
@@ -454,6 +457,19 @@ impl Activation {
                     );
                     let event = (count == of.get()).then_some(EventKind::Unhealthy);
                     out.push(Effect::Log(Some(id), event, text));
+                }
+                // A crash closes the port first, and a replacement can be ready before the runtime
+                // reports the exit.
+                if count == of.get()
+                    && instance.is_unhealthy()
+                    && instance.fingerprint == self.fingerprint
+                    && now.mono.since(instance.timings.ready) < MIN_UPTIME
+                {
+                    let reason = format!(
+                        "the instance failed its health check shortly after starting: {reason}"
+                    );
+                    let problem = StartFailureDetails::new(Phase::Handler, reason, Vec::new(), now);
+                    self.start_backoff(problem, now, rng, out);
                 }
             }
         }

@@ -68,8 +68,8 @@ impl StartBackoff {
         self.next_try = now.after(COMPLETION_PAUSE);
     }
 
-    /// Records why a start is blocked, without counting a failure.
-    pub(super) fn set_blocked(&mut self, problem: StartFailureDetails) {
+    /// Records why starts are blocked or have failed, without counting a failure.
+    pub(super) fn set_problem(&mut self, problem: StartFailureDetails) {
         self.problem = Some(problem);
     }
 

@@ -205,8 +205,27 @@ fn healthy_instance_resets_failure_count() {
 }
 
 #[test]
+fn an_early_crash_counts_once_whether_its_checks_or_its_exit_are_seen_first() {
+    let (mut harness, id) = Harness::warm(|_| {});
+    for _ in 0..3 {
+        let refused = EffectError("connection refused".into());
+        harness.handle_input(ActivationInput::Checked(id.clone(), Err(refused)));
+    }
+    assert_eq!(harness.activation.failures(), 1);
+    assert!(harness.starts().is_empty(), "the replacement backs off");
+    harness.handle_input(ActivationInput::Exited {
+        id,
+        how: "exited with code 3".into(),
+        is_success: false,
+        log: Vec::new(),
+    });
+    assert_eq!(harness.activation.failures(), 1);
+}
+
+#[test]
 fn a_failing_check_never_removes_the_last_instance_without_a_replacement() {
     let (mut harness, unhealthy) = Harness::warm(|c| c.max_instances = std::num::NonZeroU32::MIN);
+    harness.pass(Duration::from_secs(11));
     for _ in 0..3 {
         harness.handle_input(ActivationInput::Checked(
             unhealthy.clone(),
