@@ -104,18 +104,16 @@ fn compose_project_is_taken_over_with_its_data_and_handed_back() {
         "compose\n".repeat(5)
     );
 
+    // Each step for /cache is repeated for the other anonymous volume.
     let back = documented("### Go back");
-    let copy = back
-        .lines()
-        .find(|line| line.contains("/cache"))
-        .expect("a command");
-    shell(
-        0,
-        &back.replace(
-            copy,
-            &format!("{copy}\n{}", copy.replace("/cache", "/anonymous")),
-        ),
-    );
+    let both = back.lines().map(|line| {
+        if line.contains("/cache") {
+            format!("{line}\n{}\n", line.replace("cache", "anonymous"))
+        } else {
+            format!("{line}\n")
+        }
+    });
+    shell(0, &String::from_iter(both));
     assert_eq!(
         in_each("docker exec -u 70 shop-db-1", "cat rows; echo >>rows"),
         "compose\ncluster\n".repeat(5)
