@@ -3,6 +3,9 @@
 Each round measures every method in random order, from the request to the end of the response. Ratios and differences
 are computed within a round, and all figures are medians of the rounds. Needs root and a local Docker engine. Exits with
 1 if a target is missed.
+
+Without Maelstrom, the Lambda function gets its event from a minimal Runtime API that this program serves on Docker's
+bridge, and is timed until it posts its response. That baseline includes no HTTP front end.
 """
 import argparse
 import json
@@ -15,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
 from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from statistics import median
 from urllib.parse import quote
@@ -22,10 +26,13 @@ from urllib.parse import quote
 from harness import Failure, Node, mebibytes, run, until, workspace
 from report import bar_charts, table, target
 
-IMAGE = 'maelstrom-bench-flask'
+IMAGE = 'maelstrom-bench'
 FLASK = 'import flask; app = flask.Flask("app"); app.get("/")(lambda: "hello"); app.run("0.0.0.0", 8080)'
+EXPRESS = 'require("express")().get("/", (request, response) => response.send("hello")).listen(8080)'
 WORKLOADS = {'httpd': {'command': ['busybox', 'httpd', '-f', '-p', '8080', '-h', '/var/task'], 'port': 8080},
              'Flask': {'command': ['python3', '-c', FLASK], 'port': 8080},
+             'Express': {'command': ['node', '-e', EXPRESS], 'port': 8080},
+             'Lambda': {'command': ['python3', '-m', 'awslambdaric', 'function.handler'], 'kind': 'function'},
              'Job': {'command': ['busybox', 'true'], 'kind': 'job'}}
 DOCKER, PROGRAM, PARKED = 'Docker', 'Program alone', 'Maelstrom'
 UNPARKED, FROZEN = 'Maelstrom, not parked', 'Maelstrom, frozen'
@@ -66,11 +73,39 @@ def milliseconds(action):
     return (time.perf_counter() - start) * 1e3
 
 
+class Invocation(BaseHTTPRequestHandler):
+    """The two calls of the Lambda Runtime API that one event takes."""
+
+    def do_GET(self):
+        # The client crashes without some of these headers.
+        self.wfile.write(b'HTTP/1.1 200 OK\r\nLambda-Runtime-Aws-Request-Id: 1\r\nLambda-Runtime-Deadline-Ms: %d\r\n'
+                         b'Lambda-Runtime-Invoked-Function-Arn: bench\r\nContent-Type: application/json\r\n'
+                         b'Content-Length: 2\r\nConnection: close\r\n\r\n{}' % ((time.time() + 30) * 1e3))
+
+    def do_POST(self):
+        self.server.result = self.rfile.read(int(self.headers['Content-Length']))
+        self.wfile.write(b'HTTP/1.1 202 Accepted\r\nContent-Length: 0\r\nConnection: close\r\n\r\n')
+
+
+class RuntimeApi(HTTPServer):
+    timeout, result = 30, None
+
+    def __init__(self):
+        super().__init__((docker('GET', '/networks/bridge')['IPAM']['Config'][0]['Gateway'], 0), Invocation)
+
+    def invoke(self):
+        self.handle_request()
+        self.handle_request()
+        if self.result != b'"hello"':
+            raise Failure(f'the function responded with {self.result}')
+
+
 class Container:
     """A container that is started without Maelstrom."""
 
-    def __init__(self, stack, command, **host_config):
-        created = docker('POST', '/containers/create', {'Image': IMAGE, 'Cmd': command, 'HostConfig': host_config})
+    def __init__(self, stack, api, command, **host_config):
+        self.api, env = api, ['AWS_LAMBDA_RUNTIME_API=%s:%d' % api.server_address]
+        created = docker('POST', '/containers/create', {'Image': IMAGE, 'Cmd': command, 'Env': env, 'HostConfig': host_config})
         self.path = f'/containers/{created["Id"]}'
         stack.callback(docker, 'DELETE', f'{self.path}?force=true')
         docker('POST', f'{self.path}/start')
@@ -79,20 +114,22 @@ class Container:
     def wait(self, workload):
         if 'port' in workload:
             until('the container responds', partial(get, self.address, workload['port']), interval=0.001)
+        elif workload['kind'] == 'function':
+            self.api.invoke()
         elif docker('POST', f'{self.path}/wait')['StatusCode']:
             raise Failure('the job failed')
 
 
 def docker_start(workload):
-    with ExitStack() as stack:
-        return milliseconds(lambda: Container(stack, workload['command']).wait(workload))
+    with RuntimeApi() as api, ExitStack() as stack:
+        return milliseconds(lambda: Container(stack, api, workload['command']).wait(workload))
 
 
 def program_start(workload):
     """From `exec` in a running container to the first response."""
-    with ExitStack() as stack:
+    with RuntimeApi() as api, ExitStack() as stack:
         command = ['sh', '-c', 'read line </gate; exec "$@"', 'sh', *workload['command']]
-        container = Container(stack, command, Binds=[f'{os.getcwd()}/gate:/gate'])
+        container = Container(stack, api, command, Binds=[f'{os.getcwd()}/gate:/gate'])
         return milliseconds(lambda: (Path('gate').write_text('\n'), container.wait(workload)))
 
 
@@ -124,9 +161,9 @@ class Component:
             c['State'] == 'running' and 'maelstrom.parked' in c['Labels'] and c['Id'] not in used for c in self.containers()])
         return elapsed
 
-    def thaw(self):
+    def thaw(self, state):
         elapsed = milliseconds(self.request)
-        until(f'{self.name} is frozen', lambda: self.states() == ['frozen'])
+        until(f'{self.name} is frozen', lambda: self.states() == [state])
         return elapsed
 
 
@@ -138,9 +175,11 @@ def latency(start_node, options):
         methods[name, DOCKER] = partial(docker_start, workload)
         methods[name, UNPARKED] = partial(Component(unparked, name, workload).cold_start, parked=0)
         methods[name, PARKED] = partial(Component(default, name, workload).cold_start, parked=1)
-        if 'port' in workload:
+        if workload.get('kind') != 'job':
             methods[name, PROGRAM] = partial(program_start, workload)
-            methods[name, FROZEN] = Component(unparked, f'{name}-frozen', workload, freeze='100ms', stop='1h').thaw
+            # A function is frozen by its supervisor after each event, which the node does not show.
+            freeze, state = ('100ms', 'frozen') if 'port' in workload else ('0s', 'ready')
+            methods[name, FROZEN] = partial(Component(unparked, f'{name}-frozen', workload, freeze=freeze, stop='1h').thaw, state)
     # The first round warms caches and parks the first containers.
     _, *rounds = [{key: methods[key]() for key in random.sample(list(methods), len(methods))} for _ in range(options.rounds + 1)]
     times = {key: median(times[key] for times in rounds) for key in methods}
@@ -202,7 +241,8 @@ def main():
     options = parser.parse_args()
     programs, verdicts = Path(os.environ['MAEL_BIN']).resolve(), []
     if not run('docker', 'images', '--quiet', IMAGE):
-        run('bash', Path(__file__).parent.parent / 'support/base-images.sh', '', 'flask')
+        tools = os.environ.get('MAELSTROM_TOOLS', Path.home() / '.cache/maelstrom-tools')
+        run('bash', Path(__file__).parent.parent / 'support/base-images.sh', tools, 'bench')
     for scenario in latency, memory:
         if options.only in (None, scenario.__name__):
             with workspace() as stack:

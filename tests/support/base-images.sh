@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Imports stand-ins for public images, made of this machine's programs and AWS's runtime interface clients.
 #
-# Usage: base-images.sh TOOLS_DIR python|flask|node|postgres...
+# Usage: base-images.sh TOOLS_DIR python|bench|node|postgres...
 set -euo pipefail
 tools=$1
 root=$(mktemp -d)
@@ -41,12 +41,17 @@ for name in "${@:2}"; do
         import public.ecr.aws/lambda/python:3.13 'PYTHONPATH=/opt/python exec python3 -m awslambdaric "$1"' -c 'WORKDIR /var/task'
         printf 'FROM public.ecr.aws/lambda/python:3.13\nENTRYPOINT []\n' | docker build -q -t python:3.13-slim -
         ;;
-    flask)
+    bench)
         python=$(basename "$(readlink -f /usr/bin/python3)")
         add /usr/bin/python3 "/usr/lib/$python" /usr/lib/python3/dist-packages/{blinker,click,flask,itsdangerous,jinja2,markupsafe,[Ww]erkzeug*}
         rm -rf "usr/lib/$python"/{config-*,test}
+        packages=$tools/lambda-python/lib/$python/site-packages node=$(readlink -f "$(command -v node)")
+        add "$packages"/{awslambdaric,runtime_client*,simplejson,snapshot_restore_py.py} "$node" /usr/share/nodejs
+        mv ".$packages"/* usr/lib/python3/dist-packages/
+        ln -s "$node" bin/node
+        echo 'def handler(event, context): return "hello"' >var/task/function.py
         echo hello >var/task/index.html
-        tar -c . | docker import -c 'ENV PATH=/usr/bin:/bin' - maelstrom-bench-flask
+        tar -c . | docker import -c 'ENV PATH=/usr/bin:/bin NODE_PATH=/usr/share/nodejs' -c 'WORKDIR /var/task' - maelstrom-bench
         ;;
     node)
         node=$(readlink -f "$(command -v node)") npm=$(readlink -f "$(command -v npm)")
