@@ -65,7 +65,8 @@ for name in "${@:2}"; do
         ;;
     postgres)
         home=$(printf '%s\n' /usr/lib/postgresql/* | tail -n 1)
-        add "$home"/bin/{initdb,postgres} "$home"/lib/{dict_snowball,plpgsql}.so "/usr/share/postgresql/${home##*/}" /usr/share/zoneinfo/UTC
+        add "$home"/bin/{initdb,pg_isready,postgres} "$home"/lib/{dict_snowball,plpgsql}.so "/usr/share/postgresql/${home##*/}" /usr/share/zoneinfo/UTC
+        ln -s "$home/bin/pg_isready" bin/pg_isready
         install -d -o postgres -m 700 var/lib/postgresql/data
         import postgres:17 "export PGDATA=/var/lib/postgresql/data
             echo \"\$POSTGRES_PASSWORD\" >/tmp/password

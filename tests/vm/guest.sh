@@ -92,7 +92,7 @@ second_boot() {
     prints br-maelstrom iptables -t mangle --list-rules
     dpkg --purge maelstrom
     [ -z "$(docker ps --all --quiet)$(docker network ls --quiet --filter type=custom)" ]
-    [ "$(iptables -t mangle --list-rules | grep -c br-maelstrom)" = 0 ]
+    [[ "$(iptables -t mangle --list-rules)" != *br-maelstrom* ]]
     docker volume inspect shop_data >/dev/null
     say "purged: containers, networks and firewall rules are gone, and the volume is kept"
 }
