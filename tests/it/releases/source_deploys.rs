@@ -284,10 +284,10 @@ impl Setup {
         text
     }
 
-    fn deploy_example(&self, name: &str) -> String {
+    fn deploy_example(&self, name: &str, flags: &str) -> String {
         std::os::unix::fs::symlink(format!("{ROOT}/examples/{name}"), self.laptop.path(name))
             .expect("a link");
-        self.run(0, &format!("deploy {name}"))
+        self.run(0, format!("deploy {name} {flags}").trim_end())
     }
 
     fn post(&self, project: &str, path: &str, body: &str) -> u16 {
@@ -389,18 +389,18 @@ fn the_examples_a_nodejs_handler_and_a_dockerfile_deploy() {
     let Setup {
         cluster, laptop, ..
     } = &setup;
-    setup.deploy_example("cron-job");
+    setup.deploy_example("cron-job", "");
     assert_has(&setup.run(0, "es ls"), &["cron-job-report"]);
     assert_has(&setup.run(0, "run cron-job-report"), &["Report for"]);
 
     assert_has(
-        &setup.deploy_example("python-routes"),
+        &setup.deploy_example("python-routes", ""),
         &["http://python-routes.localhost"],
     );
     await_page(cluster, "python-routes", "/todos", "Write a function");
     await_page(cluster, "python-routes", "/todos/2", "Deploy it");
 
-    setup.deploy_example("node-queue");
+    setup.deploy_example("node-queue", "");
     assert_eq!(setup.post("node-queue", "/orders", r#"{"id": 7}"#), 202);
     cluster.until("the order is handled", || {
         setup
@@ -408,7 +408,7 @@ fn the_examples_a_nodejs_handler_and_a_dockerfile_deploy() {
             .contains("shipped order 7")
     });
 
-    setup.deploy_example("postgres-app");
+    setup.deploy_example("postgres-app", "--host postgres-app.localhost");
     await_page(cluster, "postgres-app", "/", "Visits: 0");
     assert_eq!(setup.post("postgres-app", "/", ""), 200);
     await_page(cluster, "postgres-app", "/", "Visits: 1");
