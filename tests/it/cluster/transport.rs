@@ -304,12 +304,11 @@ async fn two_nodes_talk_by_datagram_push_and_call_on_both_families() {
 async fn the_largest_datagram_arrives_and_a_larger_one_is_refused() {
     let (one, mut two) = (node(1), node(2));
     one.dial(&two).await.expect("connected");
-    // QUIC's smallest packet (1200 bytes) minus headers and tag, which gossip relies on.
-    let most = 1162;
-    assert!(
-        one.transport
-            .send_datagram(two.id, two.at, vec![7; most].into())
-    );
+    let (id, at) = (two.id, two.at);
+    let send = |length: usize| one.transport.send_datagram(id, at, vec![7; length].into());
+    let most = (0..2000).rfind(|length| send(*length)).expect("a datagram");
+    // Gossip relies on QUIC's smallest packet (1200 bytes) minus headers and tag.
+    assert!((1162..1500).contains(&most), "{most}");
     let got = two
         .until(|incoming| match incoming {
             TransportEvent::Datagram { bytes, .. } => Some(bytes.len()),
@@ -317,10 +316,7 @@ async fn the_largest_datagram_arrives_and_a_larger_one_is_refused() {
         })
         .await;
     assert_eq!(got, most);
-    assert!(
-        !one.transport
-            .send_datagram(two.id, two.at, vec![7; 70_000].into())
-    );
+    assert!(!send(70_000));
 }
 
 #[tokio::test]
