@@ -24,8 +24,8 @@ use crate::proxy::Forwarder;
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Final grace period, after accepting has stopped, for requests that are queued for an instance or
-/// forwarded to peers. Usually there are none. New connections are delayed meanwhile, which is
-/// better than failing a request.
+/// forwarded to or from peers. Usually there are none. New connections are delayed meanwhile, which
+/// is better than failing a request.
 const FINAL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Time for the draining state to propagate to peers, which normally takes milliseconds.
@@ -147,6 +147,10 @@ impl Daemon {
         self.shutdown.servers.cancel();
         if self.has_peers() {
             let _ = tokio::time::timeout(FINAL_GRACE_PERIOD, self.servers.drained()).await;
+            // An accepted request may still make calls, so it must end before the mesh closes.
+            let forwarder = &self.agent.forwarder;
+            forwarder.reject_peer_requests();
+            let _ = tokio::time::timeout(FINAL_GRACE_PERIOD, forwarder.peer_requests_ended()).await;
         }
         self.calls.stop_accepting();
         self.agent.forwarder.tcp().retire();

@@ -5,7 +5,7 @@
 
 mod resume;
 
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{BufReader, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -45,8 +45,13 @@ fn echo(node: &Daemon, name: &str, more: Value) {
 fn caller<const N: usize>(node: &Daemon, uses: [&str; N], more: Value) -> [SocketAddr; N] {
     let document = json!({"command": [testapp()], "uses": &uses[..], "min": 1, "max": 1});
     put(node, "caller", document, more);
-    node.route("caller", "caller");
-    let (status, variables) = node.ask("caller", "/env");
+    addresses(node, "caller", uses)
+}
+
+/// Returns the addresses at which `component` reaches the components that it uses.
+fn addresses<const N: usize>(node: &Daemon, component: &str, uses: [&str; N]) -> [SocketAddr; N] {
+    node.route(component, component);
+    let (status, variables) = node.ask(component, "/env");
     assert_eq!(status, 200, "{variables}\n{}", node.log());
     let variable = |name: String| {
         let mut lines = variables.lines();
@@ -302,6 +307,47 @@ fn pinned_services_respond_while_their_reloading_node_waits_for_requests() {
     drop(slow);
     let _successor = SuccessorProcess::of(reloading);
     assert_eq!(node.get("web"), 200);
+}
+
+#[test]
+fn request_that_reaches_a_reloading_node_last_can_still_make_calls() {
+    let cluster = Cluster::start_with("calls-late", 2, &["--drain-timeout", "80s"]);
+    let (node, reloading) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let on = |node: &str| json!({"constraints": [format!("node={node}")], "max": 1});
+    echo(node, "db", on("n0"));
+    let web = json!({"protocol": "http", "concurrency": 100, "uses": ["db"]});
+    program(node, "web", merged(web, &on("n1")));
+    let [db] = addresses(node, "web", ["db"]);
+    let [web] = caller(node, ["web"], on("n0"));
+    let echoes = |mut stream: &TcpStream, byte: u8| {
+        stream.write_all(&[byte]).expect("room");
+        let mut received = BufReader::new(stream).bytes().map_while(Result::ok);
+        received.any(|next| next == byte)
+    };
+    let begin_request = || {
+        let mut stream = connect(web);
+        let head = b"POST /echo HTTP/1.1\r\nHost: web\r\nContent-Length: 2\r\n\r\n";
+        stream.write_all(head).expect("room");
+        assert!(echoes(&stream, b'<'), "{}", cluster.logs());
+        stream
+    };
+
+    let mut request = begin_request();
+    reloading.signal("USR2");
+    reloading.until("it drains", || {
+        reloading.log().contains("preparing the handover")
+    });
+    // Overlapping requests take the node through each of its waits: before it tells its peers that
+    // it drains, after that, and once it has stopped accepting clients.
+    for is_last in [false, false, true] {
+        consistently(Duration::from_secs(1), "calls are served", || {
+            ping(&connect(db)).is_ok()
+        });
+        let next = (!is_last).then(begin_request);
+        assert!(echoes(&request, b'>'), "{}", cluster.logs());
+        request = next.unwrap_or(request);
+    }
+    let _successor = SuccessorProcess::of(reloading);
 }
 
 #[test]
