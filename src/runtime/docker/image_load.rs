@@ -60,6 +60,11 @@ pub(super) async fn load(
     let Err(error) = call.await else {
         return Ok(());
     };
+    // With the containerd store, concurrent loads race to create the tag. It is derived from the
+    // digest, so the winner has loaded the same image.
+    if error.message.contains("already exists") {
+        return Ok(());
+    }
     if !error.unavailable {
         let store = blobs.store().clone();
         on_disk(move || all.iter().for_each(|one| store.remove_if_damaged(*one))).await;

@@ -27,6 +27,7 @@ use crate::support::contract::{
 use crate::support::daemon::free_port;
 use crate::support::image::{self, TestImage};
 
+mod image_load;
 mod parking;
 
 crate::contract_tests!(DockerFixture::new(), #[ignore = "requires Docker"]);
