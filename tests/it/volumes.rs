@@ -99,8 +99,10 @@ fn components_that_share_a_volume_move_together_and_a_failed_move_changes_nothin
         json!({"volumes": ["data:/data"], "env": {"BIND": "0.0.0.0", "WITNESS": "/data/lines"}});
     let web = json!({"volumes": ["data:/data", "files:/files"], "min": 2, "max": 2});
     put(&cluster.nodes[0], "db", &db);
+    // Until its first start is known, `web` could be bound elsewhere and leave a copy on the target.
+    let from = together(&cluster, 1);
     put(&cluster.nodes[0], "web", &web);
-    let from = together(&cluster, 3);
+    assert_eq!(together(&cluster, 3), from);
     let to = 1 - from;
     let (source, target) = (format!("n{from}"), format!("n{to}"));
     let (old, new) = (
