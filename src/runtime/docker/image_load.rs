@@ -62,7 +62,7 @@ pub(super) async fn load(
     };
     // With the containerd store, concurrent loads race to create the tag. It is derived from the
     // digest, so the winner has loaded the same image.
-    if error.message.contains("already exists") {
+    if error.message.contains("AlreadyExists: image") {
         return Ok(());
     }
     if !error.unavailable {
