@@ -96,8 +96,9 @@ fn notification_log(registry: &Registry) -> NotificationLog {
     let siblings = registry
         .register(&key())
         .into_iter()
-        .flat_map(|one| one.siblings());
-    let siblings = siblings.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
+        .flat_map(|register| register.siblings());
+    let siblings =
+        siblings.filter_map(|sibling| serde_json::from_slice(&sibling.row.as_ref()?.bytes).ok());
     siblings.reduce(NotificationLog::merge).unwrap_or_default()
 }
 
@@ -139,7 +140,7 @@ impl Simulation {
         let is_reached = from.side == self.nodes[to].side && !from.down.contains(&self.tick);
         let node = &self.nodes[to];
         let register = from.registry.register(&key());
-        let update = register.filter(|one| Some(*one) != node.registry.register(&key()));
+        let update = register.filter(|incoming| Some(*incoming) != node.registry.register(&key()));
         if let Some(register) = update
             .filter(|_| is_reached && node.full_until <= self.tick)
             .cloned()
@@ -187,7 +188,7 @@ impl Simulation {
         for delivery in node
             .delivery
             .iter()
-            .filter(|one| one.arrives_at == Some(tick))
+            .filter(|pending| pending.arrives_at == Some(tick))
         {
             for mark in &delivery.marks {
                 self.received
@@ -196,7 +197,10 @@ impl Simulation {
                     .push(mark.is_open());
             }
         }
-        if let Some(delivery) = node.delivery.take_if(|one| one.completes_at == tick) {
+        if let Some(delivery) = node
+            .delivery
+            .take_if(|pending| pending.completes_at == tick)
+        {
             node.notifier.handle_sent(delivery.result, now);
         }
         let open = self.open.iter().map(|(key, since)| Problem {

@@ -93,9 +93,9 @@ impl Node {
             .registry
             .register(&key(name))
             .into_iter()
-            .flat_map(|one| one.siblings());
-        let siblings =
-            siblings.filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
+            .flat_map(|register| register.siblings());
+        let siblings = siblings
+            .filter_map(|sibling| serde_json::from_slice(&sibling.row.as_ref()?.bytes).ok());
         self.records.remove(name);
         self.records.extend(
             siblings
@@ -145,7 +145,7 @@ impl Simulation {
             let is_reached = from.side == node.side && !from.down.contains(&self.tick);
             let update = from.registry.register(&key);
             if let Some(update) = update
-                .filter(|one| is_reached && Some(*one) != node.registry.register(&key))
+                .filter(|incoming| is_reached && Some(*incoming) != node.registry.register(&key))
                 .cloned()
             {
                 self.nodes[to].registry.merge(key, update);
@@ -226,8 +226,8 @@ impl Simulation {
                 let certificate = node
                     .records
                     .get(*name)
-                    .and_then(|one| one.certificate.as_ref());
-                certificate.is_some_and(|one| one.not_after > now)
+                    .and_then(|record| record.certificate.as_ref());
+                certificate.is_some_and(|certificate| certificate.not_after > now)
             };
             if DOMAINS.iter().all(is_valid) {
                 wanted.insert(FLOOD.to_owned());

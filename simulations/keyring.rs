@@ -43,8 +43,8 @@ impl Node {
         let register = self.registry.register(&key());
         let rows = register
             .iter()
-            .flat_map(|one| one.siblings())
-            .filter_map(|one| one.row.as_ref());
+            .flat_map(|register| register.siblings())
+            .filter_map(|sibling| sibling.row.as_ref());
         let generations = rows.flat_map(|row| {
             serde_json::from_slice::<Vec<SecretGeneration>>(&row.bytes).expect("JSON")
         });
@@ -74,9 +74,9 @@ impl Node {
 
     fn trusts(&self, signers: &[SecretGeneration]) -> bool {
         let live = self.keyring.live();
-        signers.iter().any(|one| {
+        signers.iter().any(|signer| {
             live.iter()
-                .any(|join_secret| join_secret.secret == one.secret)
+                .any(|join_secret| join_secret.secret == signer.secret)
         })
     }
 
@@ -161,7 +161,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
             let holders = Vec::from_iter(
                 nodes
                     .iter()
-                    .map(|one| reaches(one).then(|| one.keyring.newest().id())),
+                    .map(|node| reaches(node).then(|| node.keyring.newest().id())),
             );
             let peer = Some(&nodes[rng.below(count) as usize]).filter(|peer| reaches(peer));
             let register = peer.and_then(|peer| peer.registry.register(&key()).cloned());
@@ -179,7 +179,7 @@ pub fn simulate(seed: u64) -> Result<u64, Violation> {
     if late == 1 && newest != nodes[0].join_secret {
         return Err("a node that rejoins does not change the secret of the cluster");
     }
-    let has_only_it = |node: &Node| matches!(node.keyring.live(), [one] if one.secret == newest);
+    let has_only_it = |node: &Node| matches!(node.keyring.live(), [only] if only.secret == newest);
     if newest != FIRST_SECRET && nodes.iter().all(has_only_it) {
         Ok(late)
     } else {

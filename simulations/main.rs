@@ -34,7 +34,8 @@ fn releases_are_atomic_and_blobs_survive_node_loss() {
             [Some(true), Some(false)].map(|end| u64::from(is_done == end)),
         ))
     };
-    let add = |all: &mut [u64; 2], one: &[u64; 2]| *all = [all[0] + one[0], all[1] + one[1]];
+    let add =
+        |all: &mut [u64; 2], counts: &[u64; 2]| *all = [all[0] + counts[0], all[1] + counts[1]];
     let [done, failed] =
         seed_runner::run_seeds(seed_runner::count("PROJECT_SEEDS", 20, 2000), play, add).hold();
     assert!(
@@ -56,7 +57,7 @@ fn alerts_report_every_problem_and_duplicate_only_after_faults() {
         let doubles = alerts::simulate(seed)?;
         Ok((doubles, doubles))
     };
-    let add = |all: &mut u64, one: &u64| *all += one;
+    let add = |all: &mut u64, count: &u64| *all += count;
     let doubles =
         seed_runner::run_seeds(seed_runner::count("ALERT_SEEDS", 20, 500), play, add).hold();
     assert!(doubles > 0, "no fault came between sending and marking");
@@ -68,8 +69,9 @@ fn certificates_are_issued_exactly_once_despite_controller_crashes() {
         let deaths = certificates::simulate(seed)?;
         Ok((deaths, deaths))
     };
-    let add =
-        |all: &mut [u64; 4], one: &[u64; 4]| *all = std::array::from_fn(|at| all[at] + one[at]);
+    let add = |all: &mut [u64; 4], counts: &[u64; 4]| {
+        *all = std::array::from_fn(|at| all[at] + counts[at])
+    };
     let deaths =
         seed_runner::run_seeds(seed_runner::count("CERTIFICATE_SEEDS", 20, 500), play, add).hold();
     assert!(
@@ -84,7 +86,7 @@ fn a_rotation_locks_out_the_old_secret_and_no_node_that_returns_in_time() {
         let late = keyring::simulate(seed)?;
         Ok((late, late))
     };
-    let add = |all: &mut u64, one: &u64| *all += one;
+    let add = |all: &mut u64, count: &u64| *all += count;
     let late =
         seed_runner::run_seeds(seed_runner::count("KEYRING_SEEDS", 10, 3000), play, add).hold();
     assert!(late > 0, "no node came too late");

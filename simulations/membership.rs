@@ -451,8 +451,8 @@ fn after_any_faults_all_live_members_see_each_other_alive() {
         let mut seen = FaultCounts::default();
         mixed::run(seed, &mut seen).map(|trace| (trace, seen))
     };
-    let add = |all: &mut FaultCounts, one: &FaultCounts| {
-        all.0 = std::array::from_fn(|at| all.0[at] + one.0[at]);
+    let add = |all: &mut FaultCounts, counts: &FaultCounts| {
+        all.0 = std::array::from_fn(|at| all.0[at] + counts.0[at]);
     };
     let seeds = seed_runner::count("MEMBERSHIP_SEEDS", 40, 300);
     let seen = seed_runner::run_seeds(seeds, run, add).hold();

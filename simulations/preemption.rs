@@ -110,7 +110,7 @@ impl Simulation {
                 report(ActivationInput::Ready(id));
             }
             Effect::Stop(id, _) => {
-                assert!(self.in_flight.iter().all(|one| one.instance != id));
+                assert!(self.in_flight.iter().all(|permit| permit.instance != id));
                 report(ActivationInput::Stopped(id, Ok(())));
             }
             Effect::SampleUsage(id) => {
@@ -145,8 +145,11 @@ impl Simulation {
 
     /// The number of a component's in-flight events.
     fn serving(&self, name: &str) -> usize {
-        let names = self.in_flight.iter().map(|one| one.instance.component());
-        names.filter(|one| one.as_str() == name).count()
+        let names = self
+            .in_flight
+            .iter()
+            .map(|permit| permit.instance.component());
+        names.filter(|component| component.as_str() == name).count()
     }
 }
 
@@ -196,6 +199,6 @@ fn minimum_and_last_instance_are_never_preempted() {
         let mut sim = Simulation::full("function", min, 10 * MIB);
         sim.call("large", memory);
         assert_eq!(sim.rejected, 1);
-        assert!(sim.in_flight.iter().all(|one| !one.is_closed()));
+        assert!(sim.in_flight.iter().all(|permit| !permit.is_closed()));
     }
 }

@@ -84,7 +84,10 @@ fn name(text: &str) -> ComponentName {
 }
 
 fn components() -> BTreeSet<ComponentName> {
-    PROJECT.iter().map(|(one, _)| name(one)).collect()
+    PROJECT
+        .iter()
+        .map(|(component, _)| name(component))
+        .collect()
 }
 
 /// Whether this version of the component is simulated as failing, which holds for every eleventh
@@ -110,7 +113,7 @@ impl Node {
             let siblings = register
                 .siblings()
                 .iter()
-                .filter_map(|one| serde_json::from_slice(&one.row.as_ref()?.bytes).ok());
+                .filter_map(|sibling| serde_json::from_slice(&sibling.row.as_ref()?.bytes).ok());
             *parsed = Project::merge(siblings).map(|project| (version, project));
         }
         parsed.as_ref().map(|(_, project)| project.clone())
@@ -119,7 +122,7 @@ impl Node {
     fn lock_holder(&self) -> Option<u64> {
         let project = self
             .project()
-            .filter(|one| one.release.next_snapshot().is_none())?;
+            .filter(|project| project.release.next_snapshot().is_none())?;
         Project::lock_holder([((), &project)], &components()).map(|((), holder)| holder.release.id)
     }
 
@@ -130,7 +133,7 @@ impl Node {
         };
         PROJECT
             .iter()
-            .map(|(one, _)| (name(one), version(one).unwrap_or(0)))
+            .map(|(component, _)| (name(component), version(component).unwrap_or(0)))
             .collect()
     }
 
@@ -157,11 +160,11 @@ impl Simulation {
     /// The live nodes that a node reaches, itself included.
     fn reached(&self, index: usize) -> BTreeSet<NodeId> {
         let is_reachable =
-            |one: &&Node| one.down_until <= self.tick && one.side == self.nodes[index].side;
+            |node: &&Node| node.down_until <= self.tick && node.side == self.nodes[index].side;
         self.nodes
             .iter()
             .filter(is_reachable)
-            .map(|one| one.registry.node())
+            .map(|node| node.registry.node())
             .collect()
     }
 
@@ -243,7 +246,8 @@ impl Simulation {
         if self.nodes[to].full_until <= self.tick && self.reached(to).contains(&NodeId(from as u64))
         {
             let rows = self.nodes[from].registry.registers();
-            for (key, register) in Vec::from_iter(rows.map(|(key, one)| (key.clone(), one.clone())))
+            for (key, register) in
+                Vec::from_iter(rows.map(|(key, register)| (key.clone(), register.clone())))
             {
                 self.nodes[to].registry.merge(key, register);
             }
@@ -263,7 +267,7 @@ impl Simulation {
         };
         let is_locking = self.nodes[at]
             .project()
-            .is_some_and(|one| one.release.is_open() && !one.release.is_locked);
+            .is_some_and(|project| project.release.is_open() && !project.release.is_locked);
         let voters = view
             .candidates
             .iter()
@@ -297,7 +301,7 @@ impl Simulation {
         let runs = [JOB, "web"]
             .map(name)
             .iter()
-            .any(|one| target[one] != before[one]);
+            .any(|component| target[component] != before[component]);
         let part = |(component, after): &(&str, Option<&str>)| {
             let (is_job, component) = (*component == JOB, name(component));
             let differs = versions[&component] != target[&component];
@@ -313,7 +317,7 @@ impl Simulation {
             } else {
                 Health::Ready
             };
-            let after = after.iter().map(|one| name(one)).collect();
+            let after = after.iter().map(|dependency| name(dependency)).collect();
             (
                 component,
                 ReleaseComponent {
@@ -334,14 +338,14 @@ impl Simulation {
                     release.is_locked = true
                 }
                 ReleaseAction::Lock => continue,
-                ReleaseAction::Put(one)
-                    if one.as_str() == "web" && runs && !self.migrated.contains(&id) =>
+                ReleaseAction::Put(component)
+                    if component.as_str() == "web" && runs && !self.migrated.contains(&id) =>
                 {
                     return Err("a component is changed after the job before it has run");
                 }
-                ReleaseAction::Put(one) => {
-                    written.insert(one.clone(), target[&one]);
-                    release.put.insert(one);
+                ReleaseAction::Put(component) => {
+                    written.insert(component.clone(), target[&component]);
+                    release.put.insert(component);
                 }
                 ReleaseAction::Run(_) => {
                     let end = job_ends.get_or_insert_with(|| tick + 1 + self.rng.below(10));
@@ -357,7 +361,10 @@ impl Simulation {
                 ReleaseAction::Abort(problem) => release.stage = Stage::GoingBack(problem),
                 ReleaseAction::Restore(all, problem) => {
                     self.jobs.remove(&id);
-                    written.extend(all.into_iter().map(|one| (one.clone(), before[&one])));
+                    written.extend(
+                        all.into_iter()
+                            .map(|component| (component.clone(), before[&component])),
+                    );
                     release.stage = Stage::Failed(problem);
                 }
             }

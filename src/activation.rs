@@ -258,7 +258,10 @@ impl Activation {
     }
 
     fn reserved_by(&self, is_match: impl Fn(&Instance) -> bool) -> u64 {
-        let matching = self.instances.values().filter(|one| is_match(one));
+        let matching = self
+            .instances
+            .values()
+            .filter(|instance| is_match(instance));
         matching.fold(0, |sum, instance| {
             sum.saturating_add(instance.component.memory_reserve)
         })
@@ -722,7 +725,8 @@ impl Activation {
         now: Now,
         out: &mut Vec<Effect>,
     ) {
-        if let Some(State::Starting(phase)) = self.instances.get(&id).map(|one| one.state) {
+        if let Some(State::Starting(phase)) = self.instances.get(&id).map(|instance| instance.state)
+        {
             out.push(Effect::Log(Some(id), None, reason.clone()));
             self.starts
                 .set_problem(StartFailureDetails::new(phase, reason, Vec::new(), now));
@@ -732,10 +736,13 @@ impl Activation {
     /// Returns the error to fail fast with if starts are in backoff with no live instance, or all
     /// instances are unreachable. `None` if the event may be queued.
     fn backoff_failure(&self, now: Mono) -> Option<Failure> {
-        let mut alive = self.instances.values().filter(|one| !one.is_terminating());
+        let mut alive = self
+            .instances
+            .values()
+            .filter(|instance| !instance.is_terminating());
         let should_fail_fast = match alive.next() {
             None => self.starts.next_try().since(now) > MAX_BACKOFF_WAIT,
-            Some(first) => first.is_unreachable && alive.all(|one| one.is_unreachable),
+            Some(first) => first.is_unreachable && alive.all(|instance| instance.is_unreachable),
         };
         should_fail_fast.then(|| self.starts.failure(&self.component.name, now))?
     }

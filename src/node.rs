@@ -606,7 +606,10 @@ impl Node {
         }
         // Notify the component's owner immediately when the first event is queued, and whenever the
         // queue length doubles.
-        let waiting = self.instances.get(name).map_or(0, |one| one.waiting());
+        let waiting = self
+            .instances
+            .get(name)
+            .map_or(0, |activation| activation.waiting());
         if is_new_event && waiting.is_power_of_two() {
             self.publish_load(name, now.mono);
         }
@@ -626,8 +629,13 @@ impl Node {
 
     /// Retries admission for all queued events, in case permit release notifications were lost.
     pub fn recheck_waiting(&mut self, now: Now) {
-        let waiting = self.instances.iter().filter(|one| one.waiting() > 0);
-        let names: Vec<_> = waiting.map(|one| one.component().name.clone()).collect();
+        let waiting = self
+            .instances
+            .iter()
+            .filter(|activation| activation.waiting() > 0);
+        let names: Vec<_> = waiting
+            .map(|activation| activation.component().name.clone())
+            .collect();
         for name in names {
             self.instances
                 .handle(name, ActivationInput::PermitReleased, now);

@@ -45,10 +45,10 @@ fn component(limit: u32) -> (Arc<EndpointSet>, Arc<Endpoint>) {
 }
 
 /// Runs two closures concurrently and returns their results.
-fn race(one: impl FnOnce() -> bool + 'static, other: impl FnOnce() -> bool) -> (bool, bool) {
-    let one = thread::spawn(one);
+fn race(first: impl FnOnce() -> bool + 'static, other: impl FnOnce() -> bool) -> (bool, bool) {
+    let spawned = thread::spawn(first);
     let other = other();
-    (one.join().expect("no panic"), other)
+    (spawned.join().expect("no panic"), other)
 }
 
 #[test]

@@ -257,17 +257,17 @@ impl Simulation {
 
     fn inject_fault(&mut self, fault: Fault) {
         let ids: Vec<u64> = self.up.keys().copied().collect();
-        let one = ids[self.rng.below(ids.len() as u64) as usize];
+        let target = ids[self.rng.below(ids.len() as u64) as usize];
         match fault {
             Fault::Crash if ids.len() > 1 => {
                 let back = self.between(Duration::from_millis(100), Duration::from_secs(20));
-                self.die(one, back);
+                self.die(target, back);
             }
             Fault::Leave
                 if ids.len() > 1
                     && self.up.values().filter(|machine| !machine.stopping).count() > 1 =>
             {
-                self.up.get_mut(&one).expect("a node").stopping = true;
+                self.up.get_mut(&target).expect("a node").stopping = true;
             }
             Fault::Partition if ids.len() > 1 && self.partitioned_until.is_none() => {
                 let parts: Vec<u64> = ids.iter().map(|_| self.rng.below(2)).collect();
@@ -279,10 +279,10 @@ impl Simulation {
                 );
             }
             Fault::Drain if ids.len() > 1 => {
-                self.up.get_mut(&one).expect("a node").mode = NodeMode::Draining;
+                self.up.get_mut(&target).expect("a node").mode = NodeMode::Draining;
                 let until =
                     self.now + self.between(Duration::from_secs(1), Duration::from_secs(15));
-                self.drained_until.insert(one, until);
+                self.drained_until.insert(target, until);
             }
             Fault::Join if ids.len() + self.down_until.len() < 9 => {
                 // A joining node always gets a fresh id.
@@ -628,12 +628,12 @@ impl Simulation {
             .filter(|(_, machine)| !machine.held.is_empty())
             .collect();
         let mut overlapping = BTreeSet::new();
-        for (index, (a, one)) in holders.iter().enumerate() {
+        for (index, (a, holder)) in holders.iter().enumerate() {
             for (b, other) in holders[index + 1..]
                 .iter()
-                .filter(|(_, other)| other.side == one.side)
+                .filter(|(_, other)| other.side == holder.side)
             {
-                let both = one.held.intersection(&other.held);
+                let both = holder.held.intersection(&other.held);
                 overlapping
                     .extend(both.map(|(source, partition)| (**a, **b, source.clone(), *partition)));
             }

@@ -14,7 +14,7 @@ impl Activation {
             let Some(instance) = self
                 .instances
                 .get(&id)
-                .filter(|one| one.accepts_sticky_sessions())
+                .filter(|instance| instance.accepts_sticky_sessions())
             else {
                 self.queue.cancel(ticket);
                 self.forwarded = self.forwarded.saturating_add(1);
@@ -22,7 +22,7 @@ impl Activation {
                 continue;
             };
             let endpoint = instance.endpoint.as_ref();
-            if let Some(endpoint) = endpoint.filter(|one| one.try_acquire_sticky()) {
+            if let Some(endpoint) = endpoint.filter(|endpoint| endpoint.try_acquire_sticky()) {
                 self.queue.serve(ticket);
                 out.push(Effect::Grant(ticket, Arc::clone(endpoint)));
             } else if now.since(since) >= AFFINITY_WAIT {
@@ -37,18 +37,21 @@ impl Activation {
         let ready = self
             .instances
             .values()
-            .filter(|one| one.state == State::Ready);
-        let (unhealthy, ready): (Vec<_>, Vec<_>) = ready.partition(|one| one.is_failing());
+            .filter(|instance| instance.state == State::Ready);
+        let (unhealthy, ready): (Vec<_>, Vec<_>) =
+            ready.partition(|instance| instance.is_failing());
         let has_other = !ready.is_empty() || self.target.serving_elsewhere > 0;
         for endpoint in unhealthy
             .into_iter()
-            .filter_map(|one| one.endpoint.as_ref())
+            .filter_map(|instance| instance.endpoint.as_ref())
         {
             endpoint.set_retiring(has_other);
         }
         let ready = ready.into_iter();
-        let mut endpoints: Vec<_> = ready.filter_map(|one| one.endpoint.as_ref()).collect();
-        endpoints.sort_by_key(|one| (!one.is_retiring(), one.connections()));
+        let mut endpoints: Vec<_> = ready
+            .filter_map(|instance| instance.endpoint.as_ref())
+            .collect();
+        endpoints.sort_by_key(|endpoint| (!endpoint.is_retiring(), endpoint.connections()));
         let mut left = count;
         for endpoint in endpoints {
             let is_retiring = left > 0 && endpoint.connections() > 0;

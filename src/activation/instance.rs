@@ -225,8 +225,9 @@ impl Instance {
     /// Concurrency limit available to new clients; 0 while retiring or ejected.
     pub(super) fn permits(&self) -> u32 {
         let endpoint = self.endpoint.as_ref();
-        let open = endpoint.filter(|one| !one.is_retiring() && !one.health.is_ejected());
-        open.map_or(0, |one| one.limit())
+        let open =
+            endpoint.filter(|endpoint| !endpoint.is_retiring() && !endpoint.health.is_ejected());
+        open.map_or(0, |endpoint| endpoint.limit())
     }
 
     /// Whether the instance has in-flight events or open connections.
@@ -237,7 +238,7 @@ impl Instance {
     /// Whether the instance is retiring and has no requests in flight, only idle connections.
     pub(super) fn has_only_idle_connections(&self) -> bool {
         let endpoint = self.endpoint.as_ref();
-        endpoint.is_some_and(|one| one.is_retiring()) && self.in_flight() == 0
+        endpoint.is_some_and(|endpoint| endpoint.is_retiring()) && self.in_flight() == 0
     }
 
     /// Whether this is a job that has received its event.

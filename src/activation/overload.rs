@@ -16,7 +16,10 @@ use crate::model::units::format_duration;
 impl Activation {
     /// Ready instances of any revision on this node.
     pub(super) fn serving(&self) -> u32 {
-        let is_ready = self.instances.values().map(|one| one.state == State::Ready);
+        let is_ready = self
+            .instances
+            .values()
+            .map(|instance| instance.state == State::Ready);
         is_ready.map(u32::from).sum()
     }
 
@@ -25,7 +28,7 @@ impl Activation {
         let live = self.endpoints.live();
         let capacity = live
             .iter()
-            .filter_map(|one| one.limiter.lock().capacity())
+            .filter_map(|endpoint| endpoint.limiter.lock().capacity())
             .max()?;
         let component = &self.component;
         let is_lower = capacity < component.nominal_concurrency().get();

@@ -128,7 +128,9 @@ impl Activation {
         instance.preempted_at = Some(now);
         // A job exits after its only event, and must count toward the maximum until then.
         if self.component.kind != Kind::Job {
-            self.drain_where(now, &StopReason::Preempted(by), out, |one| one.id == id);
+            self.drain_where(now, &StopReason::Preempted(by), out, |instance| {
+                instance.id == id
+            });
         }
         self.sample_usage(now, out);
     }

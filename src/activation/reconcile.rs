@@ -106,8 +106,8 @@ impl Activation {
         {
             at(self.starts.next_try());
         }
-        let is_last =
-            !self.target.is_last_elsewhere && self.count(|one| !one.is_terminating()) == 1;
+        let is_last = !self.target.is_last_elsewhere
+            && self.count(|instance| !instance.is_terminating()) == 1;
         for instance in self.instances.values() {
             let frozen_at = component
                 .freezes_after()
@@ -239,9 +239,10 @@ impl Activation {
     fn publish(&mut self) {
         // Keep publishing a running job's endpoint until the job exits, so that its result can be
         // queried.
-        let is_published = |one: &&Instance| {
-            one.state == State::Ready
-                || one.is_terminating() && (one.accepts_sticky_sessions() || one.is_running_job())
+        let is_published = |instance: &&Instance| {
+            instance.state == State::Ready
+                || instance.is_terminating()
+                    && (instance.accepts_sticky_sessions() || instance.is_running_job())
         };
         let live: Vec<_> = self
             .instances
@@ -254,7 +255,7 @@ impl Activation {
             || !shown
                 .iter()
                 .zip(&live)
-                .all(|(one, other)| Arc::ptr_eq(one, other))
+                .all(|(endpoint, other)| Arc::ptr_eq(endpoint, other))
         {
             self.endpoints.set_live(live);
         }
@@ -262,9 +263,9 @@ impl Activation {
         let mut ready = self
             .instances
             .values()
-            .filter(|one| one.state == State::Ready);
-        let kept = ready.find(|one| one.is_failing() && !one.is_unhealthy());
-        *self.endpoints.failed_check.lock() = kept.map(|one| one.check_failure.clone());
+            .filter(|instance| instance.state == State::Ready);
+        let kept = ready.find(|instance| instance.is_failing() && !instance.is_unhealthy());
+        *self.endpoints.failed_check.lock() = kept.map(|instance| instance.check_failure.clone());
         let mut sum = Hash64::default();
         for instance in self.instances.values() {
             sum.bytes(instance.id.as_str().as_bytes());

@@ -209,8 +209,9 @@ impl Activation {
             };
             let held = instance.in_flight().saturating_add(instance.connections());
             let endpoint = instance.endpoint.as_ref();
-            let is_free = endpoint.is_none_or(|one| {
-                (held == 0 && one.is_closed()) || (!one.is_closed() && one.close_if_idle())
+            let is_free = endpoint.is_none_or(|endpoint| {
+                (held == 0 && endpoint.is_closed())
+                    || (!endpoint.is_closed() && endpoint.close_if_idle())
             });
             if is_free || now >= instance.drain_end(until) {
                 if let Some(endpoint) = endpoint {

@@ -177,7 +177,8 @@ impl Activation {
             return want;
         }
         let instances = self.instances.values();
-        let outdated = instances.filter(|one| one.state == State::Ready && !self.is_current(one));
+        let outdated = instances
+            .filter(|instance| instance.state == State::Ready && !self.is_current(instance));
         let outdated = u32::try_from(outdated.count()).unwrap_or(u32::MAX);
         want.saturating_sub(outdated).saturating_add(1).min(want)
     }
@@ -192,8 +193,11 @@ impl Activation {
         if self.target.serving_elsewhere > 0 {
             return (0, Mono(0));
         }
-        let awake = self.instances.values().filter(|one| one.is_awake());
-        let Some(first) = awake.min_by_key(|one| one.timings.asked) else {
+        let awake = self
+            .instances
+            .values()
+            .filter(|instance| instance.is_awake());
+        let Some(first) = awake.min_by_key(|instance| instance.timings.asked) else {
             return (0, Mono(0));
         };
         let StartTimings { asked, ready, .. } = first.timings;

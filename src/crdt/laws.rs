@@ -239,8 +239,8 @@ fn registers(seed: u64) -> Vec<Register> {
                 bytes: at.to_le_bytes().to_vec().into(),
             });
             replicas[a] = Some(Register::write(replicas[a].as_ref(), dot, row));
-        } else if let (Some(one), Some(two)) = (&replicas[a], &replicas[b]) {
-            replicas[a] = Some(one.merge(two));
+        } else if let (Some(ours), Some(theirs)) = (&replicas[a], &replicas[b]) {
+            replicas[a] = Some(ours.merge(theirs));
         }
     }
     replicas.into_iter().flatten().collect()

@@ -216,8 +216,8 @@ impl<R> Writer<R> {
                 if mutants::is(Mutant::UndoneInOrder) {
                     receipt.reverse();
                 }
-                for one in receipt.into_iter().rev() {
-                    self.replica.undo(one);
+                for undo in receipt.into_iter().rev() {
+                    self.replica.undo(undo);
                 }
                 self.result = Some(Output::Undone { keys, edits });
             }

@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_revision_bakes_only_with_requests_and_must_answer_one() {
-        let outcome = |ready, counts| bake(&two(), ready, counts).map(|one| one.outcome);
+        let outcome = |ready, counts| bake(&two(), ready, counts).map(|decision| decision.outcome);
         assert_eq!(outcome(5, (0, 0, 0)), Some(Outcome::Healthy));
         assert_eq!(outcome(14, (9, 9, 4)), None);
         assert_eq!(outcome(15, (9, 9, 4)), Some(Outcome::Healthy));

@@ -299,9 +299,10 @@ impl Release {
                 .get(next)
                 .into_iter()
                 .flat_map(|part| &part.after);
-            open.extend(before.filter(|one| seen.insert(*one)));
+            open.extend(before.filter(|dependency| seen.insert(*dependency)));
         }
-        seen.into_iter().all(|one| self.is_done(one, components))
+        seen.into_iter()
+            .all(|dependency| self.is_done(dependency, components))
     }
 
     /// Whether a component needs no further work. Unchanged components are not awaited, because
@@ -341,7 +342,7 @@ impl Project {
         if history.len() > HISTORY_MAX
             && let Some(oldest) = history
                 .iter()
-                .rposition(|one| Some(one.number) != release.parent)
+                .rposition(|past| Some(past.number) != release.parent)
         {
             history.remove(oldest);
         }
@@ -359,7 +360,8 @@ impl Project {
 
     /// The releases that succeeded, newest first.
     pub fn succeeded(&self) -> impl Iterator<Item = &Release> {
-        self.releases().filter(|one| one.stage == Stage::Done)
+        self.releases()
+            .filter(|release| release.stage == Stage::Done)
     }
 
     /// The last release that succeeded.
@@ -372,7 +374,7 @@ impl Project {
         let mut releases = self.succeeded();
         let mut origin = releases.next()?;
         while let Some(number) = origin.undo_to {
-            origin = releases.find(|one| one.number == number)?;
+            origin = releases.find(|release| release.number == number)?;
         }
         Some(origin)
     }
@@ -384,10 +386,10 @@ impl Project {
         components: &BTreeSet<ComponentName>,
     ) -> Option<(K, &'a Self)> {
         all.into_iter()
-            .filter(|(_, one)| {
-                one.release.is_open() && !one.members.components.is_disjoint(components)
+            .filter(|(_, project)| {
+                project.release.is_open() && !project.members.components.is_disjoint(components)
             })
-            .min_by_key(|(_, one)| (!one.release.is_locked, one.release.id))
+            .min_by_key(|(_, project)| (!project.release.is_locked, project.release.id))
     }
 
     /// Merges concurrently written siblings, independently of their order.
@@ -396,11 +398,14 @@ impl Project {
     /// either side, so the release is reopened until a node has reconciled them all.
     pub fn merge(siblings: impl IntoIterator<Item = Self>) -> Option<Self> {
         let mut siblings = Vec::from_iter(siblings);
-        siblings.sort_by_cached_key(|one| {
-            let Release { number, id, .. } = one.release;
+        siblings.sort_by_cached_key(|sibling| {
+            let Release { number, id, .. } = sibling.release;
             // An aborted sibling wins over others of the same release.
-            let is_aborted = matches!(one.release.stage, Stage::GoingBack(_) | Stage::Failed(_));
-            (number, id, is_aborted, serde_json::to_vec(one).ok())
+            let is_aborted = matches!(
+                sibling.release.stage,
+                Stage::GoingBack(_) | Stage::Failed(_)
+            );
+            (number, id, is_aborted, serde_json::to_vec(sibling).ok())
         });
         // Deduplicate, so that equal siblings do not reopen the release. The registry does not
         // treat them as a conflict, so rewriting the value would never resolve them.
@@ -415,8 +420,9 @@ impl Project {
             let unseen = other
                 .history
                 .iter()
-                .filter(|one| !merged.history.contains(one));
-            let changed = unseen.flat_map(|one| one.put.intersection(&merged.members.components));
+                .filter(|release| !merged.history.contains(release));
+            let changed =
+                unseen.flat_map(|release| release.put.intersection(&merged.members.components));
             release.put.extend(changed.cloned());
             release.put.extend(other.release.put);
             if other.release.id == release.id {
@@ -440,7 +446,11 @@ pub fn find_cycle<N: Ord + Clone>(after: &BTreeMap<N, BTreeSet<N>>) -> Option<Ve
     let mut remaining: BTreeSet<&N> = after.keys().collect();
     loop {
         let before = remaining.clone();
-        remaining.retain(|name| after[name].iter().any(|one| before.contains(one)));
+        remaining.retain(|name| {
+            after[name]
+                .iter()
+                .any(|dependency| before.contains(dependency))
+        });
         if remaining.len() == before.len() {
             return Some(Vec::from_iter(remaining.into_iter().cloned()))
                 .filter(|all| !all.is_empty());
@@ -471,7 +481,7 @@ mod tests {
             project = after(Some(&project), failed.clone());
         }
         assert_eq!(project.history.len(), HISTORY_MAX);
-        assert_eq!(project.current().map(|one| one.number), Some(1));
+        assert_eq!(project.current().map(|release| release.number), Some(1));
     }
 
     #[test]

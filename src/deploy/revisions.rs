@@ -236,7 +236,7 @@ impl Revisions {
         if let Some(current) = self
             .revisions
             .iter_mut()
-            .rfind(|one| one.fingerprint == fingerprint)
+            .rfind(|revision| revision.fingerprint == fingerprint)
         {
             current.doc = Some(doc);
         }
@@ -525,7 +525,10 @@ mod tests {
     fn a_second_undo_goes_further_back() {
         let mut all = of(&["a", "b", "c"]);
         for (number, current, to, restored) in [(3, "c", 2, "b"), (4, "b", 1, "a")] {
-            assert_eq!(all.before(number, |_| true).map(|one| one.number), Some(to));
+            assert_eq!(
+                all.before(number, |_| true).map(|revision| revision.number),
+                Some(to)
+            );
             let why = ChangeReason::Undo { to };
             all.push(
                 (current, &json!({})),

@@ -58,7 +58,10 @@ impl BakeReport {
             version: version.to_owned(),
             ..Self::default()
         };
-        for report in reports.into_iter().filter(|one| one.version == version) {
+        for report in reports
+            .into_iter()
+            .filter(|report| report.version == version)
+        {
             sum.new = sum.new.combine(report.new, u64::saturating_add);
             sum.old = sum.old.combine(report.old, u64::saturating_add);
         }

@@ -335,7 +335,7 @@ mod tests {
     fn the_short_form_gives_a_variable_or_a_file() {
         let to = |text: &str| {
             text.parse::<SettingRef>()
-                .map(|one| one.to)
+                .map(|setting| setting.to)
                 .map_err(|error| error.to_string())
         };
         let file = |path: &str| {

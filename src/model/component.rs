@@ -565,14 +565,14 @@ impl Volume {
     }
 
     pub fn has_option(&self, option: &str) -> bool {
-        self.options.split(',').any(|one| one == option)
+        self.options.split(',').any(|candidate| candidate == option)
     }
 
     /// The options of a bind mount that are among [`BIND_FLAGS`].
     pub fn bind_flags(&self) -> impl Iterator<Item = &str> {
         self.options
             .split(',')
-            .filter(|one| BIND_FLAGS.contains(one))
+            .filter(|option| BIND_FLAGS.contains(option))
     }
 }
 

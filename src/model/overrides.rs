@@ -39,9 +39,9 @@ impl OperatorOverrides {
         let parse = |bytes: &[u8]| serde_json::from_slice::<Self>(bytes).unwrap_or_default();
         let latest = parse(siblings.next()??);
         let others = siblings.flatten().map(parse);
-        Some(others.fold(latest, |all, one| Self {
-            is_stopped: all.is_stopped || one.is_stopped,
-            ended: all.ended.max(one.ended),
+        Some(others.fold(latest, |all, sibling| Self {
+            is_stopped: all.is_stopped || sibling.is_stopped,
+            ended: all.ended.max(sibling.ended),
             ..all
         }))
     }

@@ -181,7 +181,7 @@ pub fn ancestors(path: &OsStr) -> impl Iterator<Item = &OsStr> {
 }
 
 fn is_within(path: &OsStr, roots: &BTreeSet<OsString>) -> bool {
-    ancestors(path).any(|one| roots.contains(one))
+    ancestors(path).any(|ancestor| roots.contains(ancestor))
 }
 
 /// Why a tree cannot be merged file by file.
@@ -269,7 +269,12 @@ impl Merge {
             }
         }
         for (path, new) in &local.entries {
-            let of = |index: &Index| index.entries.get(path).map(|one| (one.owner, one.mode));
+            let of = |index: &Index| {
+                index
+                    .entries
+                    .get(path)
+                    .map(|entry| (entry.owner, entry.mode))
+            };
             // The owner of another checkout must not lock a program out of its data.
             if of(base) == of(live)
                 && of(base).is_some_and(|old| old != (new.owner, new.mode))
@@ -376,7 +381,7 @@ mod tests {
     /// Checks rows of base, local tree, volume, and the expected `UPDATES|CONFLICTS`.
     fn check(obstacle: Option<Obstacle>, rows: &[[&str; 4]]) {
         let list = |paths: &BTreeSet<OsString>| {
-            Vec::from_iter(paths.iter().map(|one| one.to_string_lossy())).join(" ")
+            Vec::from_iter(paths.iter().map(|path| path.to_string_lossy())).join(" ")
         };
         for row @ [base, local, live, expected] in rows {
             let merge = Merge::new(&tree(base), &tree(local), &tree(live), None);

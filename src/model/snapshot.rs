@@ -234,7 +234,11 @@ impl SnapshotHistory {
     }
 
     pub fn next_sequence(&self) -> u64 {
-        let last = self.snapshots.iter().map(|one| one.sequence).max();
+        let last = self
+            .snapshots
+            .iter()
+            .map(|snapshot| snapshot.sequence)
+            .max();
         last.map_or(1, |last| last.saturating_add(1))
     }
 
@@ -269,9 +273,9 @@ impl SnapshotHistory {
         let stored = self
             .snapshots
             .iter()
-            .filter(|one| one.replica(location).is_some());
+            .filter(|snapshot| snapshot.replica(location).is_some());
         stored
-            .skip_while(|one| one.trigger == Trigger::Restore)
+            .skip_while(|snapshot| snapshot.trigger == Trigger::Restore)
             .skip(1)
             .last()
     }
@@ -373,7 +377,7 @@ impl SnapshotHistory {
                 Some(_) => self.latest_outside(status.node),
                 None => self.latest(),
             };
-            let since = latest.map_or(status.since, |one| one.verified.max(status.since));
+            let since = latest.map_or(status.since, |snapshot| snapshot.verified.max(status.since));
             now.since(since) > every.saturating_mul(OVERDUE_INTERVALS)
         })
     }

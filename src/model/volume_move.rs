@@ -79,9 +79,16 @@ impl VolumeMove {
         let siblings = siblings.into_iter();
         let moves = siblings.filter_map(|bytes| serde_json::from_slice::<Self>(bytes).ok());
         let mut moves = Vec::from_iter(moves);
-        moves.sort_by_key(|one| (one.epoch, one.number, one.stage, one.to));
+        moves.sort_by_key(|volume_move| {
+            (
+                volume_move.epoch,
+                volume_move.number,
+                volume_move.stage,
+                volume_move.to,
+            )
+        });
         if mutants::is(Mutant::MoveBeatsRestore) {
-            moves.sort_by_key(|one| one.number.saturating_sub(one.epoch));
+            moves.sort_by_key(|volume_move| volume_move.number.saturating_sub(volume_move.epoch));
         }
         let mut winner = moves.pop()?;
         for loser in &moves {
@@ -282,19 +289,20 @@ mod tests {
         ] {
             assert_eq!([A, B].map(|node| last.access(node)), access, "{last:?}");
             let begins = [A, B].map(|node| VolumeMove::begin(Some(&last), node, NodeId(3)).is_ok());
-            assert_eq!(begins, access.map(|one| one == Open), "{last:?}");
+            assert_eq!(begins, access.map(|access| access == Open), "{last:?}");
         }
     }
 
     #[test]
     fn completed_move_wins_over_a_concurrent_abort() {
         let (done, failed) = (copying().advanced(), copying().failed("node removed"));
-        let rows = [&failed, &done, &copying()].map(|one| serde_json::to_vec(one).expect("JSON"));
+        let rows = [&failed, &done, &copying()]
+            .map(|volume_move| serde_json::to_vec(volume_move).expect("JSON"));
         assert_eq!(VolumeMove::read(rows.iter().map(Vec::as_slice)), Some(done));
     }
 
     fn merged(siblings: [&VolumeMove; 2]) -> VolumeMove {
-        let rows = siblings.map(|one| serde_json::to_vec(one).expect("JSON"));
+        let rows = siblings.map(|volume_move| serde_json::to_vec(volume_move).expect("JSON"));
         let rows = rows.iter().map(Vec::as_slice);
         let winner = VolumeMove::read(rows.clone());
         assert_eq!(winner, VolumeMove::read(rows.rev()));

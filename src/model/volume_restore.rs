@@ -68,7 +68,9 @@ pub struct RestoreQuorum {
 impl RestoreQuorum {
     /// Begins the proposal round on `node`, whose replica has the epochs `base`.
     pub fn new(node: NodeId, base: VolumeEpochs) -> Self {
-        let highest = base.values().map(|one| one.proposed.max(one.committed));
+        let highest = base
+            .values()
+            .map(|epochs| epochs.proposed.max(epochs.committed));
         // The high half counts restores, and the low half breaks ties between nodes.
         let count = (highest.max().unwrap_or(0) >> 32) + 1;
         Self {

@@ -16,7 +16,11 @@ const OUTLIER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 impl Node {
     /// Lets a component forward as many queued events as its peers have free permits.
     pub(super) fn offer_peer_capacity(&mut self, name: &ComponentName, now: Now) {
-        let Some(activation) = self.instances.get(name).filter(|one| one.waiting() > 0) else {
+        let Some(activation) = self
+            .instances
+            .get(name)
+            .filter(|activation| activation.waiting() > 0)
+        else {
             return;
         };
         let free = self
@@ -43,7 +47,10 @@ impl Node {
         let (status, placement) = (self.view.status(), self.view.placement());
         let endpoints = self.instances.endpoint_sets().get(name);
         let live = endpoints.live();
-        let local: Vec<_> = live.iter().filter(|one| !one.is_retiring()).collect();
+        let local: Vec<_> = live
+            .iter()
+            .filter(|endpoint| !endpoint.is_retiring())
+            .collect();
         let mut peers = status.routes.of(name);
         peers.retain(|(node, _)| {
             placement.is_schedulable(*node)
@@ -51,14 +58,14 @@ impl Node {
                     .load(name, *node)
                     .is_some_and(|load| load.permits > 0)
         });
-        let backends: Vec<&PassiveHealth> = (local.iter().map(|one| &one.health))
+        let backends: Vec<&PassiveHealth> = (local.iter().map(|endpoint| &endpoint.health))
             .chain(peers.iter().map(|(_, route)| &route.health))
             .collect();
         let mut ready = status
             .instance_reports(name)
-            .filter(|one| one.state == InstanceState::Ready);
-        let first = ready.next().map(|one| one.fingerprint);
-        if ready.any(|one| Some(one.fingerprint) != first) {
+            .filter(|report| report.state == InstanceState::Ready);
+        let first = ready.next().map(|report| report.fingerprint);
+        if ready.any(|report| Some(report.fingerprint) != first) {
             // Ejecting a bad revision would starve the rollout analysis that rolls it back.
             backends.iter().for_each(|health| health.reset());
         }
@@ -72,7 +79,12 @@ impl Node {
                         .load(name, node)
                         .into_iter()
                         .flat_map(|load| load.ready_instances());
-                    (node, ready.filter_map(|one| one.id.parse().ok()).collect())
+                    (
+                        node,
+                        ready
+                            .filter_map(|instance| instance.id.parse().ok())
+                            .collect(),
+                    )
                 }
             };
             confirmed.extend(

@@ -190,8 +190,8 @@ pub fn infer_former_ids<'a>(
 }
 
 /// Whether two mount sources share data: the same volume, or equal or nested host paths.
-pub fn overlaps(one: &str, other: &str) -> bool {
-    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
+pub fn overlaps(path: &str, other: &str) -> bool {
+    Path::new(path).starts_with(other) || Path::new(other).starts_with(path)
 }
 
 /// Returns the iterator's only item, or `None` if it has none or several.
@@ -357,7 +357,11 @@ mod tests {
             None,
             &placement,
         )?;
-        Ok(placed.bindings.values().map(|one| one.node.0).collect())
+        Ok(placed
+            .bindings
+            .values()
+            .map(|binding| binding.node.0)
+            .collect())
     }
 
     #[test]

@@ -63,8 +63,8 @@ impl Node {
         self.view.set_boot_gate(gate);
         self.outputs.push_back(Output::BootGate(gate));
         let gated: Vec<_> = (self.instances.iter())
-            .filter(|one| one.component().overrides.gate != BootGate::Open)
-            .map(|one| (one.component().name.clone(), one.waiting()))
+            .filter(|activation| activation.component().overrides.gate != BootGate::Open)
+            .map(|activation| (activation.component().name.clone(), activation.waiting()))
             .collect();
         for (name, waiting) in gated {
             if waiting > 0

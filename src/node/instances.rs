@@ -347,8 +347,8 @@ mod tests {
         };
         let walked = |node: &InstanceManager| {
             let totals = node.iter().map(ResourceTotals::of);
-            totals.fold(ResourceTotals::default(), |mut all, one| {
-                all.replace(ResourceTotals::default(), one);
+            totals.fold(ResourceTotals::default(), |mut all, total| {
+                all.replace(ResourceTotals::default(), total);
                 all
             })
         };

@@ -86,7 +86,8 @@ impl Node {
     /// Samples a component's load and publishes significant changes.
     pub(super) fn publish_load(&mut self, name: &ComponentName, now: Mono) {
         let activation = self.instances.get(name);
-        let is_job = activation.is_some_and(|one| one.component().kind == ComponentKind::Job);
+        let is_job =
+            activation.is_some_and(|activation| activation.component().kind == ComponentKind::Job);
         let sample = activation.and_then(|activation| LoadSample::of(activation, now));
         let Some(LoadSample {
             mut load,

@@ -267,7 +267,7 @@ impl ComponentLoad {
     }
 
     pub(super) fn ready_instances(&self) -> impl Iterator<Item = &InstanceStatus> {
-        (self.instances.iter()).filter(|one| one.state == InstanceState::Ready)
+        (self.instances.iter()).filter(|instance| instance.state == InstanceState::Ready)
     }
 
     fn running(&self, fingerprint: &str, events: u32) -> InstanceCounts {
@@ -669,7 +669,9 @@ impl StatusView {
     pub fn host_of(&self, instance: &InstanceId) -> Option<NodeId> {
         let has = |load: &ComponentLoad| {
             let mut instances = load.instances.iter();
-            instances.any(|one| one.id == instance.as_str() && one.state != InstanceState::Stopping)
+            instances.any(|report| {
+                report.id == instance.as_str() && report.state != InstanceState::Stopping
+            })
         };
         let mut loads = self.loads.get(&instance.component())?.iter();
         loads.find(|(_, load)| has(load)).map(|(node, _)| *node)
@@ -722,7 +724,7 @@ impl StatusView {
     /// Whether any instance with this fingerprint is serving.
     pub fn serves(&self, name: &ComponentName, fingerprint: &str) -> bool {
         self.instance_reports(name)
-            .any(|one| one.serves() && one.fingerprint == fingerprint)
+            .any(|report| report.serves() && report.fingerprint == fingerprint)
     }
 
     /// Returns a predicate for nodes that have the component's image. Always true if it needs none.
@@ -936,16 +938,20 @@ mod tests {
         };
         let all = see(&BTreeMap::new(), 4, [Alive; 3], false);
         assert_eq!(presences(&all), [NodeLiveness::Alive; 4]);
-        let one = see(&all, 3, [Alive, Alive, Down], false);
-        assert_eq!(presences(&one)[3], NodeLiveness::Down);
-        let two = see(&one, 2, [Alive, Down, Down], true);
+        let one_down = see(&all, 3, [Alive, Alive, Down], false);
+        assert_eq!(presences(&one_down)[3], NodeLiveness::Down);
+        let two_down = see(&one_down, 2, [Alive, Down, Down], true);
         assert_eq!(
-            presences(&two)[2..],
+            presences(&two_down)[2..],
             [NodeLiveness::Missing, NodeLiveness::Down],
             "who was given up stays so"
         );
-        assert_eq!(two[&NodeId(3)].capacity, 1 << 30, "what it said is kept");
-        let over = see(&two, 2, [Alive, Down, Down], false);
+        assert_eq!(
+            two_down[&NodeId(3)].capacity,
+            1 << 30,
+            "what it said is kept"
+        );
+        let over = see(&two_down, 2, [Alive, Down, Down], false);
         assert_eq!(
             presences(&over)[2..],
             [NodeLiveness::Down, NodeLiveness::Down]

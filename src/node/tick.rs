@@ -293,7 +293,8 @@ impl Node {
     /// Last step of a full drain: stops the instances that no other node can run, once only they
     /// remain.
     fn drain_bound_instances(&mut self) -> bool {
-        let is_last = |one: &Activation| one.instance_count() == 0 || one.is_kept();
+        let is_last =
+            |activation: &Activation| activation.instance_count() == 0 || activation.is_kept();
         let is_planned = self.has_planned && !self.changes.nodes && !self.keeps_instances;
         if !self.must_empty || !is_planned || !self.instances.iter().all(is_last) {
             return false;

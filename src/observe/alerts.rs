@@ -252,7 +252,7 @@ impl Notifier {
         let more = self
             .observations
             .values()
-            .filter(|one| !one.is_logged)
+            .filter(|observation| !observation.is_logged)
             .count();
         Some(AlertMessage {
             marks: entries,
@@ -351,7 +351,11 @@ impl Notifier {
     /// nodes add those that the owner missed, e.g. while restarting.
     fn begin(&mut self, now: Now) {
         let (acts, missed_after) = (self.acts(now.mono), self.takeover() * 2);
-        for observation in self.observations.values_mut().filter(|one| !one.is_logged) {
+        for observation in self
+            .observations
+            .values_mut()
+            .filter(|observation| !observation.is_logged)
+        {
             if acts || now.mono.since(observation.first) >= missed_after {
                 observation.is_logged = self.log.open(&observation.problem, now.wall);
             }

@@ -108,11 +108,11 @@ mod tests {
 
     #[test]
     fn gauges_sum_across_nodes_but_not_across_time() {
-        let mut one = sums(2, 5, 1);
-        one.peak.instances = 3;
-        let (mut nodes, mut minutes) = (one.clone(), one.clone());
-        nodes.add(&one);
-        minutes.append(&one);
+        let mut sample = sums(2, 5, 1);
+        sample.peak.instances = 3;
+        let (mut nodes, mut minutes) = (sample.clone(), sample.clone());
+        nodes.add(&sample);
+        minutes.append(&sample);
         assert_eq!((nodes.peak.instances, minutes.peak.instances), (6, 3));
         assert_eq!((nodes.requests(), minutes.errors()), (6, 2));
     }

@@ -218,16 +218,16 @@ impl History {
     }
 
     fn is_suspect(&self) -> bool {
-        self.count(WINDOW, |one| one.outcome == Outcome::Failure) >= STREAK
-            || self.count(STREAK, |one| one.latency > SLOW_LATENCY) == STREAK
+        self.count(WINDOW, |sample| sample.outcome == Outcome::Failure) >= STREAK
+            || self.count(STREAK, |sample| sample.latency > SLOW_LATENCY) == STREAK
     }
 
     /// Tests whether the last `last` responses are significantly worse than those that the other
     /// backends gave in the same period.
     fn is_outlier(&self, last: usize, others: &[Sample]) -> bool {
         let all = last.min(self.samples.len());
-        let bad = self.count(last, |one| !one.is_good());
-        let starts = self.samples.iter().take(last).map(|one| one.started);
+        let bad = self.count(last, |sample| !sample.is_good());
+        let starts = self.samples.iter().take(last).map(|sample| sample.started);
         let since = starts.min().unwrap_or_default();
         // A backend that fails fast fills its window before the others have responded at all.
         let span = if all == WINDOW {
@@ -235,9 +235,13 @@ impl History {
         } else {
             Duration::ZERO
         };
-        let others = || others.iter().filter(|one| one.started.after(span) >= since);
+        let others = || {
+            others
+                .iter()
+                .filter(|sample| sample.started.after(span) >= since)
+        };
         let others_all = others().count();
-        let others_bad = others().filter(|one| !one.is_good()).count();
+        let others_bad = others().filter(|sample| !sample.is_good()).count();
         bad >= STREAK
             && others_all >= REFERENCE_MIN
             && others_bad * 4 <= others_all
@@ -259,7 +263,10 @@ fn is_significant(counts: [usize; 4]) -> bool {
 ///
 /// Invariant: afterwards, at least one backend is not ejected.
 pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<usize> {
-    let histories: Vec<History> = backends.iter().map(|one| one.snapshot(now)).collect();
+    let histories: Vec<History> = backends
+        .iter()
+        .map(|backend| backend.snapshot(now))
+        .collect();
     let mut confirmed = Vec::new();
     for (index, (backend, history)) in backends.iter().zip(&histories).enumerate() {
         backend.is_suspect.store(history.is_suspect(), Relaxed);
@@ -281,16 +288,17 @@ pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<usize> {
             }
             continue;
         };
-        let others_good = others.iter().filter(|one| one.is_good()).count();
-        let has_recovered = history.count(STREAK, |one| !one.is_good()) == 0;
+        let others_good = others.iter().filter(|sample| sample.is_good()).count();
+        let has_recovered = history.count(STREAK, |sample| !sample.is_good()) == 0;
         if has_recovered || others_good * 2 <= others.len() {
             backend.reset();
             continue;
         }
-        let has_passed = |one: &Sample| one.started >= ejection.last_probe && one.is_good();
+        let has_passed =
+            |sample: &Sample| sample.started >= ejection.last_probe && sample.is_good();
         backend.eject(ejection, history.count(1, has_passed) == 1, now);
         let first_probe = ejection.since.after(PROBE_INTERVAL_MIN);
-        let has_failed = |one: &Sample| one.started >= first_probe && !one.is_good();
+        let has_failed = |sample: &Sample| sample.started >= first_probe && !sample.is_good();
         let failed_probes = history.count(WINDOW, has_failed);
         // If the other backends have bad responses too, a few probes can fail by chance.
         let are_others_flawless = others_good * 100 >= others.len() * 95;

@@ -163,13 +163,13 @@ impl CertificateRecord {
     pub fn merge(self, other: Self) -> Self {
         let rank = |record: &Self| {
             let certificate = record.certificate.as_ref();
-            let end = certificate.map(|one| {
+            let end = certificate.map(|certificate| {
                 (
-                    one.is_own(),
-                    if one.is_own() {
-                        one.stored
+                    certificate.is_own(),
+                    if certificate.is_own() {
+                        certificate.stored
                     } else {
-                        one.not_after
+                        certificate.not_after
                     },
                 )
             });
@@ -220,7 +220,7 @@ impl CertificateRecord {
             let is_expired = self
                 .certificate
                 .as_ref()
-                .is_none_or(|one| one.not_after <= now);
+                .is_none_or(|certificate| certificate.not_after <= now);
             return (is_expired || self.order.is_some() || self.failures.is_some())
                 .then_some(AcmeAction::Abandon);
         }
@@ -235,7 +235,7 @@ impl CertificateRecord {
         match &self.order {
             Some(order) => Some(AcmeAction::Complete(order.clone())),
             None => (self.certificate.as_ref())
-                .is_none_or(|one| one.is_due(now))
+                .is_none_or(|certificate| certificate.is_due(now))
                 .then_some(AcmeAction::Order),
         }
     }
@@ -251,7 +251,7 @@ impl CertificateRecord {
             AcmeOutcome::Abandoned => {
                 return self
                     .certificate
-                    .filter(|one| one.not_after > now)
+                    .filter(|certificate| certificate.not_after > now)
                     .map(Self::from);
             }
             AcmeOutcome::Failed(fault, reason) => {
@@ -290,7 +290,11 @@ impl CertificateRecord {
 
     /// Returns the start time and text of the problem to alert on, if any.
     pub fn problem(&self, now: Wall) -> Option<(Wall, String)> {
-        if let Some(own) = self.certificate.as_ref().filter(|one| one.is_own()) {
+        if let Some(own) = self
+            .certificate
+            .as_ref()
+            .filter(|certificate| certificate.is_own())
+        {
             let since = own
                 .not_before
                 .after(own.life() - EXPIRY_WARNING_PERIOD.min(own.life() / 3));
@@ -303,7 +307,10 @@ impl CertificateRecord {
             return (now >= since).then(|| (since, text()));
         }
         let failures = self.failures.as_ref()?;
-        let end = self.certificate.as_ref().map(|one| one.not_after);
+        let end = self
+            .certificate
+            .as_ref()
+            .map(|certificate| certificate.not_after);
         let is_urgent = failures.refusals > 0 || end.is_some_and(|end| end <= now);
         let state = match end {
             Some(end) => format!("The certificate expires at {end}, and renewal is failing"),
@@ -380,7 +387,7 @@ pub fn next(
         let is_renewal = record
             .certificate
             .as_ref()
-            .is_some_and(|one| one.not_after > now);
+            .is_some_and(|certificate| certificate.not_after > now);
         let next_try = record.failures.as_ref().map(|all| all.next_try);
         Some(((!is_renewal, next_try), name, step))
     });

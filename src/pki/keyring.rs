@@ -67,11 +67,23 @@ impl Keyring {
         let mut all = Vec::from_iter(stored);
         // Among duplicates of a secret, sort the completed, highest-numbered generation first,
         // because `dedup` keeps the first.
-        all.sort_by_key(|one| (one.secret, !one.is_complete, u32::MAX - one.number));
-        all.dedup_by_key(|one| one.secret);
+        all.sort_by_key(|generation| {
+            (
+                generation.secret,
+                !generation.is_complete,
+                u32::MAX - generation.number,
+            )
+        });
+        all.dedup_by_key(|generation| generation.secret);
         // The cluster's first secret shares the number 0 with demoted ones, and supersedes them.
-        all.sort_by_key(|one| (one.number, one.number == 0 && one.is_complete, one.secret));
-        if all.iter().all(|one| one.secret != own) {
+        all.sort_by_key(|generation| {
+            (
+                generation.number,
+                generation.number == 0 && generation.is_complete,
+                generation.secret,
+            )
+        });
+        if all.iter().all(|generation| generation.secret != own) {
             all.push(SecretGeneration {
                 number: all.last().map_or(0, |last| last.number.saturating_add(1)),
                 secret: own,
@@ -91,7 +103,7 @@ impl Keyring {
     /// Returns the secrets valid for authentication, oldest first. Never empty. Every member has
     /// the first one.
     pub fn live(&self) -> &[SecretGeneration] {
-        let first = self.0.iter().rposition(|one| one.is_complete);
+        let first = self.0.iter().rposition(|generation| generation.is_complete);
         &self.0[first.unwrap_or(0)..]
     }
 
@@ -109,7 +121,10 @@ impl Keyring {
 
     /// Returns the oldest live secret's expiry deadline, or `None` if no rotation is in progress.
     pub fn deadline(&self) -> Option<Wall> {
-        self.live()[1..].iter().map(|one| one.deadline).min()
+        self.live()[1..]
+            .iter()
+            .map(|generation| generation.deadline)
+            .min()
     }
 
     /// Begins a rotation to `secret`.
@@ -134,7 +149,9 @@ impl Keyring {
         let last = if holders.iter().all(has_it) {
             self.0.len() - 1
         } else {
-            self.0.iter().rposition(|one| one.deadline <= now)?
+            self.0
+                .iter()
+                .rposition(|generation| generation.deadline <= now)?
         };
         (last > first).then(|| {
             let mut completed = self.clone();
@@ -150,12 +167,13 @@ impl Keyring {
 /// a holder of an expired secret could have obtained them. Once demoted, they only decrypt. For a
 /// secret that the cluster also has, the cluster's entry wins the merge.
 pub fn demoted(own: [u8; 32], stored: &[SecretGeneration]) -> Option<Vec<SecretGeneration>> {
-    let demoted = Vec::from_iter(stored.iter().map(|one| SecretGeneration {
+    let demoted = Vec::from_iter(stored.iter().map(|generation| SecretGeneration {
         number: 0,
         is_complete: false,
-        ..*one
+        ..*generation
     }));
-    (stored.iter().all(|one| one.secret != own) && demoted != stored).then_some(demoted)
+    (stored.iter().all(|generation| generation.secret != own) && demoted != stored)
+        .then_some(demoted)
 }
 
 /// Whether a node must stop after a peer rejects its secret as expired. `others` is the number of
@@ -239,7 +257,11 @@ mod tests {
     use super::*;
 
     fn live(keyring: &Keyring) -> Vec<u8> {
-        keyring.live().iter().map(|one| one.secret[0]).collect()
+        keyring
+            .live()
+            .iter()
+            .map(|generation| generation.secret[0])
+            .collect()
     }
 
     #[test]

@@ -83,11 +83,11 @@ impl PeerLoad {
     }
 
     fn is_cheaper_than(&self, other: &Self) -> bool {
-        let cost = |one: &Self, other: &Self| {
+        let cost = |this: &Self, other: &Self| {
             // A peer without a ready instance ranks as if each of its events were a full instance.
-            let load = one.load.checked_div(one.ready);
-            let load = load.unwrap_or_else(|| one.load.saturating_mul(other.permits.max(1)));
-            cost(load, one.latency, other.latency)
+            let load = this.load.checked_div(this.ready);
+            let load = load.unwrap_or_else(|| this.load.saturating_mul(other.permits.max(1)));
+            cost(load, this.latency, other.latency)
         };
         cost(self, other) < cost(other, self)
     }

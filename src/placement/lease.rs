@@ -369,15 +369,15 @@ impl SingletonLeases {
         // Nodes that have not responded must be assumed to be established voters.
         let others = self.known.iter().filter(|node| **node != self.me);
         let others = others.map(|node| join_acks.get(node));
-        let largest = others.clone().flatten().map(|one| one.known).max();
+        let largest = others.clone().flatten().map(|ack| ack.known).max();
         let established: Vec<_> = others
-            .filter(|one| !one.is_some_and(|one| one.is_newcomer))
+            .filter(|response| !response.is_some_and(|ack| ack.is_newcomer))
             .collect();
         // So must nodes that only a peer knows: after a restart, it does not gossip those that are
         // down.
         let unknown = largest.filter(|_| !self.has_left).unwrap_or(0);
         let voters = established.len() + unknown.saturating_sub(self.known.len());
-        let counted = established.iter().flatten().filter(|one| one.is_counted);
+        let counted = established.iter().flatten().filter(|ack| ack.is_counted);
         if mutants::is(Mutant::NewcomersWait) {
             self.is_only_one_away &= self.has_left;
         }
@@ -433,7 +433,7 @@ impl SingletonLeases {
         let mut votes: Vec<(Mono, NodeId)> = votes
             .map(|(node, requested_at)| (*requested_at, *node))
             .collect();
-        votes.sort_unstable_by(|one, other| other.cmp(one));
+        votes.sort_unstable_by(|a, b| b.cmp(a));
         if mutants::is(Mutant::MajorityOfVoters) {
             return Some(votes.get(votes.len() / 2)?.0.after(RENEW_DEADLINE));
         }

@@ -168,7 +168,9 @@ fn constraints(component: &Component) -> Cow<'_, [Constraint]> {
         return Cow::Borrowed(&component.constraints);
     };
     let others = component.constraints.iter();
-    let others = others.filter(|one| !one.names_node()).cloned();
+    let others = others
+        .filter(|constraint| !constraint.names_node())
+        .cloned();
     others.chain([Constraint::on(binding.node)]).collect()
 }
 
@@ -231,7 +233,10 @@ pub struct ObservedComponent {
 impl ObservedComponent {
     /// The memory that the instances reserve on each node.
     fn reserved(&self) -> impl Iterator<Item = (NodeId, u64)> {
-        let each = self.definition.as_ref().map_or(0, |one| one.reserve);
+        let each = self
+            .definition
+            .as_ref()
+            .map_or(0, |definition| definition.reserve);
         let counts = (self.running.iter()).map(|(id, there)| (*id, there.ready + there.starting));
         counts.map(move |(id, count)| (id, each.saturating_mul(count.into())))
     }
@@ -345,7 +350,7 @@ impl Scheduler {
         let elections: Vec<NodeId> = moved.into_iter().filter(|id| !same(id)).collect();
         self.nodes = nodes;
         let is_global = |entry: &ScheduledComponent| {
-            (entry.observed.definition.iter()).any(|one| one.is_global)
+            (entry.observed.definition.iter()).any(|definition| definition.is_global)
         };
         let global = self.entries.iter().filter(|(_, entry)| is_global(entry));
         self.touched.extend(global.map(|(name, _)| name.clone()));
@@ -679,7 +684,8 @@ impl Scheduler {
             let rule = definition.rule(&self.nodes, &entry.observed.running);
             (rule.min, rule.max)
         });
-        let is_strict = definition.is_some_and(|one| one.singleton == Singleton::Strict);
+        let is_strict =
+            definition.is_some_and(|definition| definition.singleton == Singleton::Strict);
         let warm = self.planner.first(name, self.me, min);
         let key = Key::component(name);
         let rank = |id: &NodeId| {
@@ -710,11 +716,11 @@ impl Scheduler {
             lacks_majority: is_strict && !self.planner.sees_majority(),
             is_awaited: count > 0
                 && here.ready == 0
-                && others().any(|(_, one)| {
+                && others().any(|(_, load)| {
                     if is_strict {
-                        one.events > 0
+                        load.events > 0
                     } else {
-                        one.ready > 0 && one.events > one.permits
+                        load.ready > 0 && load.events > load.permits
                     }
                 }),
             draining: mode == NodeMode::Draining && last == 0,
@@ -724,10 +730,10 @@ impl Scheduler {
     /// Overrides the `planned` node of a component that is not bound yet with the node that is
     /// already starting it. Moving the instance would create its volumes on both nodes.
     fn follow_first_start(&self, observed: &ObservedComponent, planned: Targets) -> Targets {
-        let applies = |one: &&SchedulingSpec| {
-            one.awaits_binding
-                && !one.is_global
-                && one.singleton != Singleton::Strict
+        let applies = |definition: &&SchedulingSpec| {
+            definition.awaits_binding
+                && !definition.is_global
+                && definition.singleton != Singleton::Strict
                 && !planned.is_empty()
         };
         let Some(definition) = observed.definition.as_ref().filter(applies) else {
@@ -761,7 +767,8 @@ impl Scheduler {
         let Some(entry) = self.entries.get_mut(name) else {
             return;
         };
-        let is_job = (entry.observed.definition.as_ref()).is_some_and(|one| one.is_job);
+        let is_job =
+            (entry.observed.definition.as_ref()).is_some_and(|definition| definition.is_job);
         let spread = if is_job { targets } else { Targets::new() };
         if spread != entry.spread {
             entry.spread.clone_from(&spread);
@@ -878,7 +885,11 @@ fn autoscale(
     };
     let events = total(|node| node.events);
     // A job needs one instance per event, so its whole backlog is demand.
-    let demand = if observed.definition.as_ref().is_some_and(|one| one.is_job) {
+    let demand = if observed
+        .definition
+        .as_ref()
+        .is_some_and(|definition| definition.is_job)
+    {
         events
     } else {
         let count = scale.wanted().0.max(total(|node| node.starting));

@@ -106,8 +106,9 @@ impl PlacementSnapshot {
         planned: &PlannedNode,
     ) -> Option<UnschedulableReason> {
         let rejection = needs.unschedulable_reason(&planned.node)?;
-        let fits = |one: &PlannedNode| {
-            one.node.presence.can_act() && needs.unschedulable_reason(&one.node).is_none()
+        let fits = |candidate: &PlannedNode| {
+            candidate.node.presence.can_act()
+                && needs.unschedulable_reason(&candidate.node).is_none()
         };
         if planned.node.keeps_bound && !self.nodes.values().any(fits) {
             return needs.unmet_requirement(&planned.node);
@@ -118,7 +119,7 @@ impl PlacementSnapshot {
     /// Whether a node is draining but keeps components that no other node can run.
     pub fn keeps_bound(&self, node: NodeId) -> bool {
         let planned = self.nodes.get(&node);
-        planned.is_some_and(|one| one.node.keeps_bound && one.node.presence.can_act())
+        planned.is_some_and(|planned| planned.node.keeps_bound && planned.node.presence.can_act())
     }
 
     /// Whether `node` is the only node that could run an instance.
@@ -126,8 +127,9 @@ impl PlacementSnapshot {
         let own = self.nodes.get(&node);
         let mut others = self.nodes.iter().filter(|(id, _)| **id != node);
         own.is_some_and(|own| needs.unmet_requirement(&own.node).is_none())
-            && !others.any(|(_, one)| {
-                one.node.presence.can_act() && needs.unschedulable_reason(&one.node).is_none()
+            && !others.any(|(_, candidate)| {
+                candidate.node.presence.can_act()
+                    && needs.unschedulable_reason(&candidate.node).is_none()
             })
     }
 
@@ -157,7 +159,7 @@ impl PlacementSnapshot {
             ..needs.clone()
         };
         let planned = self.nodes.get(&node);
-        planned.is_some_and(|one| needs.unmet_requirement(&one.node).is_some())
+        planned.is_some_and(|planned| needs.unmet_requirement(&planned.node).is_some())
     }
 
     /// Describes why a known node is ineligible, as a phrase that follows its name.
@@ -178,7 +180,7 @@ impl PlacementSnapshot {
         let mut acting = self
             .nodes
             .values()
-            .filter(|one| one.node.presence.can_act());
+            .filter(|planned| planned.node.presence.can_act());
         acting.any(|planned| self.unschedulable_reason(needs, planned).is_none())
     }
 

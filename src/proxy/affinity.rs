@@ -186,7 +186,7 @@ mod tests {
                 Some("shop-abcdefgh"),
             ),
         ] {
-            let sent_as: Vec<_> = sent.split('|').map(|one| ("cookie", one)).collect();
+            let sent_as: Vec<_> = sent.split('|').map(|cookie| ("cookie", cookie)).collect();
             let (session, cookie) = parts(&shop, Method::GET, &sent_as);
             assert_eq!(cookie.as_deref(), seen, "{sent}");
             let found = session.instance.as_ref().map(InstanceId::as_str);

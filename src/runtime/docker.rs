@@ -423,14 +423,14 @@ impl Runtime for DockerRuntime {
             let mut found = tokio::task::spawn_blocking(list_sockets).await.ok()??;
             // With `IP_FREEBIND`, a container can listen on any address, to which the node would
             // then send its requests.
-            let is_plain = |one: &SocketAddr| {
-                let ip = one.ip().to_canonical();
+            let is_plain = |address: &SocketAddr| {
+                let ip = address.ip().to_canonical();
                 ip.is_unspecified() || ip.is_loopback()
             };
             if !found.iter().all(is_plain) {
                 let inspected = self.0.client.inspect(instance.container()?).await.ok()?;
-                found.retain(|one| {
-                    is_plain(one) || create::has_ip(&inspected, one.ip().to_canonical())
+                found.retain(|address| {
+                    is_plain(address) || create::has_ip(&inspected, address.ip().to_canonical())
                 });
             }
             Some(found)
@@ -447,11 +447,11 @@ impl Runtime for DockerRuntime {
                 .0
                 .table
                 .get(id)
-                .filter(|one| one.is_on_host() && self.0.client.is_local());
+                .filter(|instance| instance.is_on_host() && self.0.client.is_local());
             // Inspecting a container's sockets requires root and the same PID namespace as the
             // engine.
-            let pid = instance.and_then(|one| {
-                let (pid, container) = (i32::try_from(one.pid()).ok()?, one.container()?);
+            let pid = instance.and_then(|instance| {
+                let (pid, container) = (i32::try_from(instance.pid()).ok()?, instance.container()?);
                 // Unlike its environment, a process cannot change its cgroup.
                 let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
                 let is_inspectable = std::fs::read_link(format!("/proc/{pid}/ns/net")).is_ok();

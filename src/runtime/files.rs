@@ -466,14 +466,14 @@ mod tests {
     fn files_of_a_killed_daemon_are_removed_unless_their_instance_runs() {
         let dir = tempfile::tempdir().expect("a directory");
         let files = files(dir.path());
-        let [one, other] = [1, 2].map(|n| {
+        let [swept, other] = [1, 2].map(|n| {
             let spec = spec(vec![file("a", "x")]);
             InstanceSpec {
                 id: InstanceId::new(&spec.component.name, n),
                 ..spec
             }
         });
-        for spec in [&one, &other] {
+        for spec in [&swept, &other] {
             files
                 .write_files(spec, FileAccess::Daemon, None)
                 .expect("placed");

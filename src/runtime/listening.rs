@@ -62,10 +62,11 @@ pub(super) fn of_processes(pids: &[Pid]) -> Vec<SocketAddr> {
 /// # Errors
 /// The socket is inaccessible; this requires Linux 5.6 and ptrace permission.
 pub(super) fn restrict_to_loopback(port: u16, pids: impl FnOnce() -> Vec<Pid>) -> io::Result<()> {
-    let is_open =
-        |one: &Listener| one.address.port() == port && one.reached_at().ip().is_unspecified();
+    let is_open = |listener: &Listener| {
+        listener.address.port() == port && listener.reached_at().ip().is_unspecified()
+    };
     let open = listeners(None).into_iter().filter(is_open);
-    let mut open: BTreeSet<u64> = open.map(|one| one.inode).collect();
+    let mut open: BTreeSet<u64> = open.map(|listener| listener.inode).collect();
     if open.is_empty() {
         return Ok(());
     }
@@ -99,20 +100,23 @@ pub(super) fn check_owner(
         // Skip the ownership check, because socket information is unavailable.
         return Ok(());
     }
-    candidates.retain(|one| {
-        let ip = one.address.ip().to_canonical();
-        one.address.port() == address.port() && (ip.is_unspecified() || ip == address.ip())
+    candidates.retain(|listener| {
+        let ip = listener.address.ip().to_canonical();
+        listener.address.port() == address.port() && (ip.is_unspecified() || ip == address.ip())
     });
     if candidates.is_empty() {
         return Err(CheckError::NotListening(address));
     }
     let me = rustix::process::geteuid().as_raw();
-    candidates.retain(|one| ![0, me].contains(&one.user));
+    candidates.retain(|listener| ![0, me].contains(&listener.user));
     if candidates.is_empty() {
         return Ok(());
     }
     let own: BTreeSet<u64> = pids().iter().flat_map(sockets).collect();
-    match candidates.iter().find(|one| !own.contains(&one.inode)) {
+    match candidates
+        .iter()
+        .find(|listener| !own.contains(&listener.inode))
+    {
         Some(&Listener { user, .. }) => Err(CheckError::ForeignListener { user, address }),
         None => Ok(()),
     }
@@ -140,7 +144,7 @@ pub(super) fn queued(pid: Option<i64>, port: u16) -> Option<u32> {
 
 /// The local addresses that have a listener on this port.
 pub fn on_port(port: u16) -> Vec<SocketAddr> {
-    let addresses = listeners(None).into_iter().map(|one| one.address);
+    let addresses = listeners(None).into_iter().map(|listener| listener.address);
     addresses.filter(|address| address.port() == port).collect()
 }
 
@@ -317,10 +321,10 @@ mod tests {
             TcpListener::bind("127.0.0.1:0"),
             TcpListener::bind("[::1]:0"),
         ]
-        .map(|one| one.expect("a port"));
+        .map(|listener| listener.expect("a port"));
         let wanted = listeners
             .each_ref()
-            .map(|one| one.local_addr().expect("an address"));
+            .map(|listener| listener.local_addr().expect("an address"));
         let closed = four.expect("an address");
         let found = of_processes(&[rustix::process::getpid()]);
         assert!(wanted.iter().all(|address| found.contains(address)));
@@ -345,10 +349,15 @@ mod tests {
     #[test]
     fn netlink_and_procfs_agree() {
         let listeners =
-            ["127.0.0.1:0", "[::1]:0"].map(|one| TcpListener::bind(one).expect("a port"));
-        let ports = listeners.map(|one| (one.local_addr().expect("an address").port(), one));
+            ["127.0.0.1:0", "[::1]:0"].map(|address| TcpListener::bind(address).expect("a port"));
+        let ports =
+            listeners.map(|listener| (listener.local_addr().expect("an address").port(), listener));
         let ours = |mut found: Vec<Listener>| {
-            found.retain(|one| ports.iter().any(|(port, _)| *port == one.address.port()));
+            found.retain(|listener| {
+                ports
+                    .iter()
+                    .any(|(port, _)| *port == listener.address.port())
+            });
             found
         };
         let told = ours(sock_diag::listeners().expect("an answer"));

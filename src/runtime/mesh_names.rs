@@ -167,13 +167,13 @@ impl MeshNames {
                 .chain(words.iter().map(String::as_str))
         };
         let others = component.uses.iter();
-        let others = others.filter(|one| one.component != component.name);
-        let callees = others.zip(1..).map(|(one, number)| Callee {
-            name: one.name.clone(),
-            component: one.component.clone(),
+        let others = others.filter(|dependency| dependency.component != component.name);
+        let callees = others.zip(1..).map(|(dependency, number)| Callee {
+            name: dependency.name.clone(),
+            component: dependency.component.clone(),
             address: address(number),
-            ports: (one.ports.iter().map(|port| port.get()))
-                .chain(texts().flat_map(|text| one.ports_in(text)))
+            ports: (dependency.ports.iter().map(|port| port.get()))
+                .chain(texts().flat_map(|text| dependency.ports_in(text)))
                 .collect(),
         });
         let invokes = component.kind == Kind::Function && !variables.contains_key(LAMBDA_VARIABLE);
@@ -202,9 +202,15 @@ impl MeshNames {
         &'a self,
         spec: &'a InstanceSpec,
     ) -> impl Iterator<Item = (&'a ServiceDependency, Ipv4Addr)> {
-        spec.component.uses.iter().map(|one| {
-            let callee = self.callees.iter().find(|callee| callee.name == one.name);
-            (one, callee.map_or(Ipv4Addr::LOCALHOST, |one| one.address))
+        spec.component.uses.iter().map(|dependency| {
+            let callee = self
+                .callees
+                .iter()
+                .find(|callee| callee.name == dependency.name);
+            (
+                dependency,
+                callee.map_or(Ipv4Addr::LOCALHOST, |callee| callee.address),
+            )
         })
     }
 
@@ -213,16 +219,16 @@ impl MeshNames {
     /// images give variables like `REDIS_PORT` their own meaning.
     pub(super) fn variables(&self, spec: &InstanceSpec, own_port: u16) -> Vec<(String, String)> {
         let mut all = Vec::new();
-        for (one, address) in self.hosts(spec).filter(|_| self.is_on_host) {
+        for (dependency, address) in self.hosts(spec).filter(|_| self.is_on_host) {
             let port = match address {
                 Ipv4Addr::LOCALHOST => own_port,
                 _ => CALL_PORT,
             };
-            let prefix = one.variable_prefix();
+            let prefix = dependency.variable_prefix();
             let (host, set) = (format!("{prefix}_HOST"), spec.variables());
             // Set the `_PORT` variable only if the user has not pointed `_HOST` elsewhere, where
             // the mesh port would be wrong.
-            if set.get(&*host).is_none_or(|host| *host == one.name) {
+            if set.get(&*host).is_none_or(|host| *host == dependency.name) {
                 all.push((format!("{prefix}_PORT"), port.to_string()));
             }
             all.push((host, address.to_string()));
@@ -252,12 +258,17 @@ impl MeshNames {
         }
         if matches!(spec.component.workload, Workload::Command(_)) {
             let mut hosts = String::new();
-            for (one, address) in self.hosts(spec) {
-                _ = writeln!(hosts, "{address} {}", one.name);
+            for (dependency, address) in self.hosts(spec) {
+                _ = writeln!(hosts, "{address} {}", dependency.name);
             }
             // Strip mesh names from the host's entries, since some resolvers return the addresses
             // of all matching lines.
-            let is_ours = |word: &str| spec.component.uses.iter().any(|one| one.name == word);
+            let is_ours = |word: &str| {
+                spec.component
+                    .uses
+                    .iter()
+                    .any(|dependency| dependency.name == word)
+            };
             for line in fs::read_to_string("/etc/hosts").unwrap_or_default().lines() {
                 let words = line.split_whitespace().filter(|word| !is_ours(word));
                 _ = writeln!(hosts, "{}", words.collect::<Vec<_>>().join(" "));

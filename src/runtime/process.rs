@@ -344,10 +344,10 @@ mod tests {
             command.env("MAELSTROM_CLUSTER_ID", owner.cluster.to_string());
             command.spawn().expect("a process")
         };
-        let (mut one, mut other) = (spawn("db-00000001"), spawn("db-00000002"));
+        let (mut killed, mut other) = (spawn("db-00000001"), spawn("db-00000002"));
         kill(&"db-00000001".parse().expect("an id"), &owner);
         // `kill` may already have reaped the child.
-        assert!(!matches!(one.try_wait(), Ok(None)), "it was killed");
+        assert!(!matches!(killed.try_wait(), Ok(None)), "it was killed");
         assert!(matches!(other.try_wait(), Ok(None)), "it is another one");
         other.kill().expect("it runs");
         other.wait().expect("it has ended");

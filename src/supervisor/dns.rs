@@ -122,15 +122,15 @@ impl DnsTable {
     /// without a dot may also be a host on the LAN, so only the answer tells.
     fn leaks(&self, response: &[u8]) -> bool {
         let is_container = |name: String| name.contains('.') && self.hides(&name);
-        let leaks = |one: &Record| {
-            if let RData::PTR(name) = &one.data {
+        let leaks = |record: &Record| {
+            if let RData::PTR(name) = &record.data {
                 return is_container(key(&name.0));
             }
             let is_local = |ip| match ip {
                 IpAddr::V4(ip) => is_on_link(ip),
-                IpAddr::V6(_) => one.ttl == DOCKER_TTL,
+                IpAddr::V6(_) => record.ttl == DOCKER_TTL,
             };
-            self.hides(&key(&one.name)) && one.data.ip_addr().is_some_and(is_local)
+            self.hides(&key(&record.name)) && record.data.ip_addr().is_some_and(is_local)
         };
         Message::from_vec(response).is_ok_and(|response| response.answers.iter().any(leaks))
     }

@@ -265,7 +265,9 @@ fn read_client(input: &SyncSender<Bytes>, terminal: Option<&OwnedFd>) {
                 Ok(()) => {}
                 Err(_) => return,
             },
-            Ok(Some(Frame::Resize(size))) => terminal.into_iter().for_each(|one| resize(one, size)),
+            Ok(Some(Frame::Resize(size))) => terminal
+                .into_iter()
+                .for_each(|terminal| resize(terminal, size)),
             Ok(Some(_)) => {}
             Ok(None) => match io::stdin().read(&mut buffer) {
                 Ok(count @ 1..) => received.extend_from_slice(&buffer[..count]),

@@ -88,6 +88,6 @@ pub(super) async fn serve<F>(
 /// Compares all bytes, so that the time taken does not reveal how much of a guess is right.
 fn is_same(sent: &[u8], secret: &str) -> bool {
     let pairs = sent.iter().zip(secret.as_bytes());
-    let difference = pairs.fold(0, |bits, (one, other)| bits | (one ^ other));
+    let difference = pairs.fold(0, |bits, (a, b)| bits | (a ^ b));
     sent.len() == secret.len() && difference == 0
 }

@@ -47,10 +47,14 @@ impl DataStream {
     #[must_use]
     pub fn into_halves(self) -> (DataReader, Box<dyn AsyncWrite + Send + Unpin>) {
         // The closures only keep the usage guard alive while either half exists.
-        let (one, other) = (Arc::clone(&self.usage), self.usage);
+        let (read_guard, write_guard) = (Arc::clone(&self.usage), self.usage);
         (
-            Box::new(InspectReader::new(self.receive, move |_: &[u8]| _ = &one)),
-            Box::new(InspectWriter::new(self.send, move |_: &[u8]| _ = &other)),
+            Box::new(InspectReader::new(self.receive, move |_: &[u8]| {
+                _ = &read_guard;
+            })),
+            Box::new(InspectWriter::new(self.send, move |_: &[u8]| {
+                _ = &write_guard;
+            })),
         )
     }
 

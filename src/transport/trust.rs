@@ -153,7 +153,8 @@ impl TlsIdentity {
     /// expired.
     pub(super) fn is_expired_for(&self, chain: &[CertificateDer<'static>], wall: Wall) -> bool {
         let is_ended = |der: &CertificateDer<'_>| {
-            webpki::EndEntityCert::try_from(der).is_ok_and(|one| one.serial() == EXPIRED_SERIAL)
+            webpki::EndEntityCert::try_from(der)
+                .is_ok_and(|certificate| certificate.serial() == EXPIRED_SERIAL)
         };
         let live = Vec::from_iter(chain.iter().filter(|der| !is_ended(der)).cloned());
         let verify = || {
@@ -464,10 +465,10 @@ mod tests {
             )
             .expect("trust")
         };
-        let one = trust(1, 2, 3, 1_800_000_000_000);
-        assert_eq!(one.authority.der(), trust(1, 2, 4, 0).authority.der());
-        assert_ne!(one.authority.der(), trust(1, 5, 3, 0).authority.der());
-        assert_ne!(one.authority.der(), trust(6, 2, 3, 0).authority.der());
+        let original = trust(1, 2, 3, 1_800_000_000_000);
+        assert_eq!(original.authority.der(), trust(1, 2, 4, 0).authority.der());
+        assert_ne!(original.authority.der(), trust(1, 5, 3, 0).authority.der());
+        assert_ne!(original.authority.der(), trust(6, 2, 3, 0).authority.der());
     }
 
     #[test]

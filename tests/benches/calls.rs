@@ -66,7 +66,9 @@ fn main() -> anyhow::Result<()> {
             let value = median(rounds.iter().map(|round| round[at][column]));
             lines.put(&format!("calls.{route}_{name}"), value, 0);
         }
-        let ratios = rounds.iter().map(|one| one[2][column] / one[1][column]);
+        let ratios = rounds
+            .iter()
+            .map(|round| round[2][column] / round[1][column]);
         lines.put(&format!("calls.{name}_vs_haproxy"), median(ratios), 2);
     }
     lines.print();

@@ -356,8 +356,8 @@ struct LinkCut([u16; 2]);
 
 impl LinkCut {
     fn change(&self, action: &str) -> anyhow::Result<()> {
-        let [one, other] = self.0.map(|port| port.to_string());
-        for (from, to) in [(&one, &other), (&other, &one)] {
+        let [first, other] = self.0.map(|port| port.to_string());
+        for (from, to) in [(&first, &other), (&other, &first)] {
             let rule = [
                 "INPUT", "-p", "udp", "--sport", from, "--dport", to, "-j", "DROP",
             ];

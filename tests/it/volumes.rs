@@ -48,20 +48,20 @@ fn fill(directory: &Path) {
     assert!(status.expect("it runs").success());
 }
 
-fn assert_same(one: &Path, other: &Path) {
+fn assert_same(root: &Path, other: &Path) {
     for name in [".", "empty", "big", "twin", "link"] {
-        let [one, other] = [one, other].map(|directory| {
+        let [metadata, other] = [root, other].map(|directory| {
             let path = directory.join(name);
             let meta = path.symlink_metadata().expect(name);
             let links = meta.is_file().then(|| meta.nlink());
             let mode = meta.permissions().mode();
             (meta.uid(), meta.gid(), mode, links, path.read_link().ok())
         });
-        assert_eq!(one, other, "{name}");
+        assert_eq!(metadata, other, "{name}");
     }
-    let [one, other] =
-        [one, other].map(|directory| std::fs::read(directory.join("big")).expect("a file"));
-    assert!(one == other);
+    let [content, other] =
+        [root, other].map(|directory| std::fs::read(directory.join("big")).expect("a file"));
+    assert!(content == other);
 }
 
 fn check(node: &Daemon, args: &[&str], code: i32, part: &str) {

@@ -182,7 +182,7 @@ impl Engine {
         let all: Vec<Value> = serde_json::from_slice(&response)?;
         Ok(all
             .iter()
-            .filter_map(|one| one["Id"].as_str().map(str::to_owned))
+            .filter_map(|container| container["Id"].as_str().map(str::to_owned))
             .collect())
     }
 

@@ -118,8 +118,8 @@ impl Hosts {
     }
 
     /// Partitions the two groups.
-    pub fn split(&self, one: &[usize], other: &[usize]) {
-        for a in one {
+    pub fn split(&self, side: &[usize], other: &[usize]) {
+        for a in side {
             for b in other {
                 self.cut(*a, *b);
                 self.cut(*b, *a);

@@ -31,9 +31,9 @@ pub struct NetworkFaults {
 
 impl NetworkFaults {
     /// Drops all packets between the two groups, in both directions.
-    pub fn split(&self, one: &[u16], other: &[u16]) {
+    pub fn split(&self, side: &[u16], other: &[u16]) {
         let mut cut = self.cut.lock().expect("not poisoned");
-        for a in one {
+        for a in side {
             for b in other {
                 cut.insert((*a, *b));
                 cut.insert((*b, *a));

@@ -104,8 +104,9 @@ pub fn orphans(testbed: &Testbed) {
 fn differences(testbed: &Testbed) -> Vec<String> {
     let mut known = BTreeMap::new();
     for node in &testbed.nodes {
-        for one in node.list("/v1/instances", API_TIMEOUT).unwrap_or_default() {
-            if let (Some(handle), Some(id)) = (one["handle"].as_str(), one["id"].as_str()) {
+        for instance in node.list("/v1/instances", API_TIMEOUT).unwrap_or_default() {
+            if let (Some(handle), Some(id)) = (instance["handle"].as_str(), instance["id"].as_str())
+            {
                 known.insert(handle.to_owned(), id.to_owned());
             }
         }

@@ -123,8 +123,11 @@ impl TestNetwork {
         }
     }
 
-    pub fn split(&self, one: &[usize], other: &[usize]) {
-        for (a, b) in one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b))) {
+    pub fn split(&self, side: &[usize], other: &[usize]) {
+        for (a, b) in side
+            .iter()
+            .flat_map(|a| other.iter().map(move |b| (*a, *b)))
+        {
             self.cut(a, b);
             self.cut(b, a);
         }

@@ -44,7 +44,11 @@ pub fn take_sample(testbed: &Testbed) -> Sample {
         .filter_map(|index| testbed.nodes[*index].list("/v1/instances", SAMPLE_TIMEOUT));
     // Count only instances that have a runtime handle, that is, a process or a container.
     let instances = instances
-        .map(|all| all.iter().filter(|one| one["handle"].is_string()).count())
+        .map(|all| {
+            all.iter()
+                .filter(|instance| instance["handle"].is_string())
+                .count()
+        })
         .max()
         .unwrap_or_default();
     Sample {

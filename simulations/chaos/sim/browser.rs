@@ -106,10 +106,10 @@ impl Simulation {
             return;
         }
         let (name, cookie) = (browser.component.clone(), browser.cookie.clone());
-        let mut websockets = self.machines.iter().flat_map(|one| &one.websockets);
+        let mut websockets = self.machines.iter().flat_map(|machine| &machine.websockets);
         let opens_websocket = browser.has_websocket
             && now >= browser.connects_until
-            && !websockets.any(|one| one.browser == index);
+            && !websockets.any(|websocket| websocket.browser == index);
         let caller = browser.caller;
         let host = caller.unwrap_or_else(|| self.rng.below(self.machines.len() as u64) as Host);
         let next = now.after(Duration::from_millis(self.rng.below(browser.pause_ms)));
@@ -140,7 +140,7 @@ impl Simulation {
             request.dispatch = DispatchState::new(DispatchScope::Cluster, cookie.clone());
             let callee = self
                 .process(host)
-                .and_then(|one| one.components.component(&name));
+                .and_then(|process| process.components.component(&name));
             if let (Some((callee, _)), Some(_)) = (callee, caller) {
                 (request.dispatch, request.may_wait) = (DispatchState::call(&callee), true);
             }
@@ -181,7 +181,7 @@ impl Simulation {
         let host = self
             .machines
             .iter()
-            .position(|one| one.instances.contains_key(id))?;
+            .position(|machine| machine.instances.contains_key(id))?;
         let process = self.machines[host].process.as_ref()?;
         let serves = matches!(
             process.state_of(id)?,
@@ -201,7 +201,7 @@ impl Simulation {
             let status = process.node.view().status();
             let is_known = status
                 .instance_reports(&request.component)
-                .any(|one| one.id == cookie.as_str());
+                .any(|report| report.id == cookie.as_str());
             visit.expected = self.serving_process(cookie).filter(|_| is_known);
         }
     }
@@ -245,7 +245,7 @@ impl Simulation {
         let is_new = request.dispatch.instance().is_none();
         match got
             .map(|permit| &permit.endpoint)
-            .filter(|one| one.is_retiring())
+            .filter(|endpoint| endpoint.is_retiring())
         {
             Some(endpoint) if is_new => {
                 let text = format!("request {} got {}", request.id, endpoint.instance);
@@ -255,8 +255,10 @@ impl Simulation {
             None => {
                 let live = self
                     .process(host)
-                    .map(|one| one.endpoint_sets.get(&request.component).live());
-                if is_new && live.is_some_and(|live| live.iter().any(|one| one.is_retiring())) {
+                    .map(|process| process.endpoint_sets.get(&request.component).live());
+                if is_new
+                    && live.is_some_and(|live| live.iter().any(|endpoint| endpoint.is_retiring()))
+                {
                     self.coverage.note("new client passed a retiring instance");
                 }
             }
@@ -298,7 +300,9 @@ impl Simulation {
         for mut websocket in std::mem::take(&mut self.machines[host].websockets) {
             let (ingress, start) = websocket.ingress;
             let is_wanted = now < self.browsers[websocket.browser].until
-                && self.process(ingress).is_some_and(|one| one.start == start);
+                && self
+                    .process(ingress)
+                    .is_some_and(|process| process.start == start);
             let is_over = websocket
                 .grace
                 .is_over(&websocket.permit.endpoint, None, now);
@@ -318,7 +322,7 @@ impl Simulation {
         let (id, state) = (
             &endpoint.instance,
             self.process(host)
-                .and_then(|one| one.state_of(&endpoint.instance)),
+                .and_then(|process| process.state_of(&endpoint.instance)),
         );
         let stays = state == Some(InstanceState::Ready);
         websocket.sweeps += u32::from(!stays);
@@ -343,7 +347,7 @@ impl Simulation {
     /// Closes the WebSockets of an instance that exited.
     pub fn break_websockets(&mut self, host: Host, id: &InstanceId) {
         let all = std::mem::take(&mut self.machines[host].websockets).into_iter();
-        let (closed, open) = all.partition(|one| one.permit.endpoint.instance == *id);
+        let (closed, open) = all.partition(|websocket| websocket.permit.endpoint.instance == *id);
         self.machines[host].websockets = open;
         self.close_websockets(host, closed);
     }
@@ -363,8 +367,14 @@ impl Simulation {
 
     /// Checks that all browser sessions have ended and all WebSockets are closed.
     pub fn check_visits(&self) -> Result<(), String> {
-        let is_open = self.browsers.iter().any(|one| self.net.now() < one.until)
-            || self.machines.iter().any(|one| !one.websockets.is_empty());
+        let is_open = self
+            .browsers
+            .iter()
+            .any(|browser| self.net.now() < browser.until)
+            || self
+                .machines
+                .iter()
+                .any(|machine| !machine.websockets.is_empty());
         if is_open {
             Err("pages are open".to_owned())
         } else {

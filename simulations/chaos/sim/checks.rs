@@ -244,7 +244,7 @@ impl Simulation {
             let since = self.last_down.max(machine.resumed.unwrap_or_default());
             let process = machine.process.as_ref();
             now.since(since) > FREEZE_DEADLINE
-                && process.is_some_and(|one| one.node.membership().is_frozen())
+                && process.is_some_and(|process| process.node.membership().is_frozen())
         };
         if let Some(host) = self.machines.iter().position(waits) {
             let text = format!("host {host} still waits for lost nodes");
@@ -308,7 +308,9 @@ impl Simulation {
     fn start_first(&mut self) {
         let name = component(0);
         for host in 0..self.machines.len() {
-            let is_stopped = self.process(host).is_some_and(|one| one.is_stopped(&name));
+            let is_stopped = self
+                .process(host)
+                .is_some_and(|process| process.is_stopped(&name));
             if is_stopped && self.order(host, 0, |overrides| overrides.stop(false)) {
                 return;
             }
@@ -354,10 +356,12 @@ impl Simulation {
         }
         self.queues.iter_mut().for_each(|queue| queue.calm(now));
         // Do what an operator would: set all nodes to active.
-        let live_host = self
-            .machines
-            .iter()
-            .position(|machine| machine.process.as_ref().is_some_and(|one| !one.stops));
+        let live_host = self.machines.iter().position(|machine| {
+            machine
+                .process
+                .as_ref()
+                .is_some_and(|process| !process.stops)
+        });
         let Some(live_host) = live_host else { return };
         let soon = now.after(Duration::from_secs(1));
         self.run_until(soon);
@@ -409,8 +413,8 @@ impl Simulation {
                     }
                 }
                 for name in sent.loads.keys() {
-                    let [own, mut reported] =
-                        [other, process].map(|one| one.node.view().status().counters(name, *id));
+                    let [own, mut reported] = [other, process]
+                        .map(|observer| observer.node.view().status().counters(name, *id));
                     if process.node.owner(name) != Some(process.id) {
                         // Ignore the bake time counters on this node, because only the component's
                         // owner receives them. All other counters must match.
@@ -458,7 +462,7 @@ impl Simulation {
                     machine
                         .waiting
                         .values()
-                        .map(|one| &one.component)
+                        .map(|request| &request.component)
                         .collect::<Vec<_>>(),
                     &process.forwarded,
                 );
@@ -507,7 +511,7 @@ impl Simulation {
         let rows = |host: Host| -> BTreeMap<_, _> {
             let process = self.machines[host].process.iter();
             process
-                .flat_map(|one| one.writer.replica().registry().registers())
+                .flat_map(|process| process.writer.replica().registry().registers())
                 .map(|(key, row)| (key.clone(), row))
                 .collect()
         };
@@ -543,8 +547,9 @@ impl Simulation {
                 let state = membership.state(other.id);
                 if state != Some(State::Alive) {
                     let theirs = other.process.as_ref();
-                    let theirs = theirs.map(|one| one.node.membership());
-                    let theirs = theirs.map(|one| (one.me(), one.state(process.id)));
+                    let theirs = theirs.map(|process| process.node.membership());
+                    let theirs =
+                        theirs.map(|membership| (membership.me(), membership.state(process.id)));
                     let me = membership.me();
                     return Err(format!(
                         "host {host} ({me}) sees {} as {state:?}; and that {theirs:?}",
@@ -617,7 +622,7 @@ impl Simulation {
                 .machines
                 .iter()
                 .flat_map(|machine| machine.instances.values())
-                .find(|one| is_old(one))
+                .find(|instance| is_old(instance))
             {
                 let views = self
                     .machines
@@ -722,7 +727,7 @@ impl Simulation {
         let names: Vec<_> = self.machines[0]
             .process
             .iter()
-            .flat_map(|one| one.components.all().keys().cloned().collect::<Vec<_>>())
+            .flat_map(|process| process.components.all().keys().cloned().collect::<Vec<_>>())
             .collect();
         // Check cold starts only if every machine can fit all components. Otherwise a new instance
         // may be displaced by other components starting at the same time.
@@ -742,7 +747,7 @@ impl Simulation {
             let names: Vec<_> = self
                 .process(host)
                 .into_iter()
-                .flat_map(|one| one.components.all().keys().cloned().collect::<Vec<_>>())
+                .flat_map(|process| process.components.all().keys().cloned().collect::<Vec<_>>())
                 .collect();
             for name in names {
                 let request = self.new_request(
@@ -834,18 +839,19 @@ impl Simulation {
                 let needs = maelstrom::placement::scheduler::needs(component);
                 // Compare plans only between nodes with identical views: desired counts decrease
                 // over time and propagate with a delay.
-                let view_of = |one: &Process| {
+                let view_of = |process: &Process| {
                     let statuses: Vec<_> = self
                         .machines
                         .iter()
-                        .map(|machine| format!("{:?}", one.status_of(machine.id)))
+                        .map(|machine| format!("{:?}", process.status_of(machine.id)))
                         .collect();
-                    (one.node.nodes().clone(), statuses)
+                    (process.node.nodes().clone(), statuses)
                 };
-                let plans = |one: &Process| {
+                let plans = |process: &Process| {
                     (
-                        one.node.owner(name),
-                        one.node
+                        process.node.owner(name),
+                        process
+                            .node
                             .view()
                             .placement()
                             .first(name, &needs, &[], |_| true),
@@ -881,7 +887,7 @@ impl Simulation {
             machine
                 .instances
                 .values()
-                .map(|one| one.memory)
+                .map(|instance| instance.memory)
                 .sum::<u64>()
         };
         self.machines

@@ -452,7 +452,8 @@ impl Simulation {
     fn finish_jobs(&mut self, host: Host) {
         let now = self.net.now();
         let instances = self.machines[host].instances.values();
-        let is_running = |one: &&Instance| one.kind == ComponentKind::Job && one.handled > 0;
+        let is_running =
+            |instance: &&Instance| instance.kind == ComponentKind::Job && instance.handled > 0;
         let jobs = instances.filter(is_running);
         let ends: Vec<_> = jobs.map(|job| (job.busy_until, job.id.clone())).collect();
         for (at, id) in ends {
@@ -568,7 +569,11 @@ impl Simulation {
         if hosts.collect::<BTreeSet<_>>().len() == self.machines.len() {
             self.coverage.note("none of the first nodes was left");
         }
-        if self.machines.iter().all(|one| one.disk.known.is_newcomer) {
+        if self
+            .machines
+            .iter()
+            .all(|machine| machine.disk.known.is_newcomer)
+        {
             self.coverage.note("no voter was left");
         }
     }
@@ -639,10 +644,10 @@ impl Simulation {
         let name = component(index);
         let found = self.process(host).and_then(|process| {
             let mut all = process.node.instances().iter();
-            let activation = all.find(|one| one.component().name == name)?;
+            let activation = all.find(|activation| activation.component().name == name)?;
             let instance = activation
                 .instances()
-                .find(|one| one.address.is_some() && one.in_flight == 0)?;
+                .find(|instance| instance.address.is_some() && instance.in_flight == 0)?;
             (activation.component().kind == maelstrom::model::component::Kind::Service)
                 .then_some(instance.id)
         });
@@ -721,8 +726,8 @@ impl Simulation {
         let has_conflict = |sim: &Self| {
             let process = sim.machines[host].process.as_ref();
             process
-                .and_then(|one| one.writer.replica().registry().register(&key))
-                .is_some_and(|one| one.siblings().len() > 1)
+                .and_then(|process| process.writer.replica().registry().register(&key))
+                .is_some_and(|register| register.siblings().len() > 1)
         };
         let had_conflict = has_conflict(self);
         if self.write(host, rows) {
@@ -749,7 +754,9 @@ impl Simulation {
         // Resolve names against all machines, because a real daemon also stores the names of nodes
         // that are down.
         let machines = self.machines.iter();
-        let names = machines.map(|one| (one.id, host_name(one.named))).collect();
+        let names = machines
+            .map(|machine| (machine.id, host_name(machine.named)))
+            .collect();
         let may_have_forgotten = self.has_disk_rollbacks && self.volumes.contains_key(name);
         let process = self.process(host)?;
         if process.bindings.contains_key(name) {

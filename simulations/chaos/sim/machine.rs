@@ -210,8 +210,9 @@ impl Simulation {
             Kind::PROJECT_NODE => {
                 process.project_node = row.and_then(|row| serde_json::from_slice(&row.bytes).ok());
                 let mut direct = Vec::from_iter(process.components.all().values().cloned());
-                direct.retain(|(one, _)| one.direct_project().is_some());
-                let names = Vec::from_iter(direct.iter().map(|(one, _)| one.name.clone()));
+                direct.retain(|(component, _)| component.direct_project().is_some());
+                let names =
+                    Vec::from_iter(direct.iter().map(|(component, _)| component.name.clone()));
                 for (name, known) in names.iter().zip(direct) {
                     let new = with_overrides(process, known);
                     process.components.all().insert(name.clone(), new);
@@ -272,7 +273,7 @@ impl Simulation {
                 .machines
                 .iter()
                 .enumerate()
-                .flat_map(|(at, one)| one.instances.values().map(move |i| (at, i)));
+                .flat_map(|(at, machine)| machine.instances.values().map(move |i| (at, i)));
             if let Some((at, other)) = others.clone().find(|(_, other)| other.component == *name) {
                 let text = format!(
                     "{} starts on host {host} while {} runs on host {at}",
@@ -307,7 +308,7 @@ impl Simulation {
     fn is_in_use(&self, host: Host, id: &InstanceId) -> bool {
         let machine = &self.machines[host];
         let flights = machine.flights.values().filter(|flight| flight.runs);
-        let websockets = machine.websockets.iter().map(|one| &one.permit);
+        let websockets = machine.websockets.iter().map(|websocket| &websocket.permit);
         let mut permits = flights.map(|flight| &flight.permit).chain(websockets);
         permits.any(|permit| permit.endpoint.instance == *id)
     }
@@ -464,7 +465,7 @@ impl Simulation {
         let is_this = machine
             .process
             .as_ref()
-            .is_some_and(|one| *one.node.membership().me() == peer && !one.stops);
+            .is_some_and(|process| *process.node.membership().me() == peer && !process.stops);
         // Failure detection must be accurate only without partitions, at up to 10 % loss and 20 ms
         // delay. `--scenario churn` measures worse networks.
         let is_checkable =
@@ -543,12 +544,12 @@ impl Simulation {
             let fires = process
                 .schedule_workers
                 .get(source)
-                .is_some_and(|one| one.worker.is_leaving());
+                .is_some_and(|schedule| schedule.worker.is_leaving());
             fires
                 || process
                     .pollers
                     .get(source)
-                    .is_some_and(|one| one.is_stopping)
+                    .is_some_and(|poller| poller.is_stopping)
         };
         let others = (0..self.machines.len()).filter(|other| *other != by && is_healthy(*other));
         let last = others

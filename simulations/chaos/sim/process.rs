@@ -55,7 +55,8 @@ impl ComponentDefinitions for ComponentCatalog {
 
     fn has_minimum(&self, name: &ComponentName) -> bool {
         let all = self.all();
-        all.get(name).is_some_and(|(one, _)| one.min_instances > 0)
+        all.get(name)
+            .is_some_and(|(component, _)| component.min_instances > 0)
     }
 }
 
@@ -272,7 +273,9 @@ impl Process {
     /// Returns the state of a local instance.
     pub fn state_of(&self, id: &InstanceId) -> Option<InstanceState> {
         let mut instances = self.node.instances().get(&id.component())?.instances();
-        instances.find(|one| one.id == *id).map(|one| one.state)
+        instances
+            .find(|instance| instance.id == *id)
+            .map(|instance| instance.state)
     }
 
     /// Describes the state of a component, for debugging.
@@ -281,7 +284,7 @@ impl Process {
         let target = activation.map(Activation::target);
         let shown = activation.into_iter().flat_map(Activation::instances);
         let shown: Vec<_> = shown
-            .map(|one| (one.id.to_string(), one.state, one.in_flight))
+            .map(|instance| (instance.id.to_string(), instance.state, instance.in_flight))
             .collect();
         let status = self.node.view().status();
         let (owner, wanted, loads) = (

@@ -26,8 +26,8 @@ impl Simulation {
         let all = process.components.all();
         let direct = all
             .values()
-            .filter(|(one, _)| one.direct_project().is_some());
-        let members = Vec::from_iter(direct.map(|(one, _)| Arc::clone(one)));
+            .filter(|(component, _)| component.direct_project().is_some());
+        let members = Vec::from_iter(direct.map(|(component, _)| Arc::clone(component)));
         drop(all);
         let Some(first) = members.first() else {
             return;
@@ -46,10 +46,10 @@ impl Simulation {
             .node
             .membership()
             .members()
-            .filter(|one| one.state.is_live());
-        let live = BTreeSet::from_iter(live.map(|one| one.peer.node));
+            .filter(|member| member.state.is_live());
+        let live = BTreeSet::from_iter(live.map(|member| member.peer.node));
         let current = process.project_node.as_ref().map(|binding| binding.node);
-        let members = Vec::from_iter(members.iter().map(|one| &**one));
+        let members = Vec::from_iter(members.iter().map(|component| &**component));
         let Some(to) = relocate(&members, current, &view.placement(), &live, &[]) else {
             return;
         };
@@ -69,7 +69,7 @@ impl Simulation {
         let mut hosts = Vec::from_iter(0..self.machines.len());
         hosts.retain(|host| {
             let mut instances = self.machines[*host].instances.values();
-            instances.any(|one| is_direct(&one.component))
+            instances.any(|instance| is_direct(&instance.component))
         });
         if hosts.len() > 1 {
             return Err(format!("the direct services run on hosts {hosts:?}"));

@@ -118,7 +118,9 @@ impl Queue {
     pub fn calm(&mut self, now: Mono) {
         self.outage_until = now;
         self.dead.clear();
-        self.stored.iter_mut().for_each(|one| one.receives = 0);
+        self.stored
+            .iter_mut()
+            .for_each(|message| message.receives = 0);
     }
 
     fn send(&mut self, now: Mono, rng: &mut Rng) {
@@ -159,8 +161,10 @@ impl Queue {
             name: name.to_owned(),
             url: String::new(),
         });
-        let new = found.iter().filter(|one| poller.queue(&one.name).is_none());
-        let new = new.map(|one| (one.clone(), Some(self.attributes(&one.name))));
+        let new = found
+            .iter()
+            .filter(|queue| poller.queue(&queue.name).is_none());
+        let new = new.map(|queue| (queue.clone(), Some(self.attributes(&queue.name))));
         QueueListing {
             new: new.collect(),
             found: found.into(),
@@ -173,8 +177,8 @@ impl Queue {
         let locked: BTreeSet<Arc<str>> = self
             .stored
             .iter()
-            .filter(|one| one.visible > now)
-            .filter_map(|one| one.group.clone())
+            .filter(|message| message.visible > now)
+            .filter_map(|message| message.group.clone())
             .collect();
         let mut order: Vec<usize> = (0..self.stored.len()).collect();
         if !self.fifo {
@@ -184,31 +188,31 @@ impl Queue {
         }
         let mut dead = Vec::new();
         for at in order {
-            let one = &mut self.stored[at];
-            if one.visible > now
-                || one.position != position
-                || one
+            let stored = &mut self.stored[at];
+            if stored.visible > now
+                || stored.position != position
+                || stored
                     .group
                     .as_ref()
                     .is_some_and(|group| locked.contains(group))
             {
                 continue;
             }
-            if one.receives >= self.max_receives {
-                dead.push(one.seq);
+            if stored.receives >= self.max_receives {
+                dead.push(stored.seq);
                 continue;
             }
             if out.len() == max {
                 break;
             }
             self.next += 1;
-            (one.receipt, one.visible) = (self.next, now.after(VISIBILITY_TIMEOUT));
-            one.receives += 1;
-            out.push(message(one));
+            (stored.receipt, stored.visible) = (self.next, now.after(VISIBILITY_TIMEOUT));
+            stored.receives += 1;
+            out.push(message(stored));
             // Further messages of the same group may come with the same receive, in their order.
         }
         self.dead.extend(&dead);
-        self.stored.retain(|one| !dead.contains(&one.seq));
+        self.stored.retain(|message| !dead.contains(&message.seq));
         out
     }
 
@@ -222,7 +226,7 @@ impl Queue {
         let at = self
             .stored
             .iter()
-            .position(|one| one.receipt.to_string() == receipt);
+            .position(|message| message.receipt.to_string() == receipt);
         match at {
             Some(at) if self.stored[at].visible > now => {
                 apply(self, at);
@@ -233,12 +237,12 @@ impl Queue {
     }
 }
 
-fn message(one: &StoredMessage) -> Message {
+fn message(stored: &StoredMessage) -> Message {
     Message {
-        id: one.seq.to_string(),
-        receipt: one.receipt.to_string().into(),
-        receives: one.receives,
-        group: one.group.clone(),
+        id: stored.seq.to_string(),
+        receipt: stored.receipt.to_string().into(),
+        receives: stored.receives,
+        group: stored.group.clone(),
         sent: None,
         body: bytes::Bytes::new(),
         md5: String::new(),
@@ -321,7 +325,7 @@ impl Simulation {
                 Some(Output::Effect(name, effect)) => {
                     match poller.names[..DLQ_INDEX]
                         .iter()
-                        .position(|one| *one == name)
+                        .position(|candidate| *candidate == name)
                     {
                         Some(position) => self.queue_effect(host, source, (at, position), effect),
                         None => self.fail(
@@ -448,7 +452,9 @@ impl Simulation {
         self.oracle.delivered(queue, messages, id);
         match request {
             Some(mut request) => {
-                let seqs = messages.iter().filter_map(|one| one.id.parse().ok());
+                let seqs = messages
+                    .iter()
+                    .filter_map(|message| message.id.parse().ok());
                 request.messages = seqs.collect();
                 self.later(host, self.net.now(), SimTask::RequestArrival(request));
             }
@@ -489,10 +495,9 @@ impl Simulation {
                 .remove(&(source.clone(), me, attempt))
                 .unwrap_or_default();
             let queue = &mut self.queues[at];
-            let again = queue
-                .stored
-                .iter()
-                .filter(|one| again.contains(&one.seq) && one.visible > now && queue.fifo);
+            let again = queue.stored.iter().filter(|message| {
+                again.contains(&message.seq) && message.visible > now && queue.fifo
+            });
             let mut messages: Vec<Message> = again.map(message).collect();
             if messages.is_empty() {
                 messages = queue.receive(now, position(call), max, &mut self.rng);

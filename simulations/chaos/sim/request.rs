@@ -284,7 +284,8 @@ impl Simulation {
     /// Whether the proxy would balance the request across nodes and use it for outlier detection.
     fn is_balanced(&self, host: Host, request: &Request) -> bool {
         let process = self.machines[host].process.as_ref();
-        let component = process.and_then(|one| one.components.component(&request.component));
+        let component =
+            process.and_then(|process| process.components.component(&request.component));
         component.is_some_and(|(component, _)| component.kind != ComponentKind::Job)
             && matches!(request.kind, RequestKind::Client { .. })
             && !request.opens_websocket()
@@ -501,8 +502,8 @@ impl Simulation {
         };
         let is_good = !flight.request.fails && !is_error;
         let found = self.machines[host].instances.get(&instance);
-        let version = found.map(|one| one.version.clone());
-        match found.map(|one| one.kind) {
+        let version = found.map(|instance| instance.version.clone());
+        match found.map(|instance| instance.kind) {
             Some(ComponentKind::Job) => {
                 self.coverage.note("job ended");
                 let at = now.after(MS);
@@ -558,7 +559,8 @@ impl Simulation {
             let process = self
                 .process(host)
                 .filter(|_| matches!(end, RequestOutcome::Responded { .. }));
-            let load = process.map(|one| one.endpoint_sets.get(&request.component).events());
+            let load =
+                process.map(|process| process.endpoint_sets.get(&request.component).events());
             self.stream(host, node, Message::HopResult(request.hop, Ok(end), load));
         }
         self.tick(host);
@@ -600,7 +602,7 @@ impl Simulation {
         let name = forwarded.request.component.clone();
         if self
             .process(host)
-            .is_some_and(|one| one.endpoint_sets.get(&name).waiting() > 0)
+            .is_some_and(|process| process.endpoint_sets.get(&name).waiting() > 0)
         {
             self.later(
                 host,

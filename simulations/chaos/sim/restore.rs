@@ -89,7 +89,7 @@ impl Simulation {
     pub fn continue_restore(&mut self, host: Host, name: &ComponentName) {
         if let Some(mut restore) = self
             .process(host)
-            .and_then(|one| one.restoring.remove(name))
+            .and_then(|process| process.restoring.remove(name))
             && let Some(phase) = self.next_phase(host, name, &mut restore)
         {
             self.schedule_restore(host, name, Restore { phase, ..restore });

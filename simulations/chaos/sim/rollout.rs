@@ -245,8 +245,12 @@ impl Simulation {
             let process = self.machines[host].process.as_ref();
             revision.is_healthy()
                 || revision.outcome.is_none()
-                    && process.is_some_and(|one| {
-                        one.node.view().status().serves(name, &revision.fingerprint)
+                    && process.is_some_and(|process| {
+                        process
+                            .node
+                            .view()
+                            .status()
+                            .serves(name, &revision.fingerprint)
                     })
         };
         let is_healthy = |machine: &Machine| {
@@ -279,7 +283,7 @@ impl Simulation {
             (Outcome::Failed { .. }, None) => {
                 let mut earlier = all
                     .iter()
-                    .filter(|one| one.number < current.number && one.doc.is_some());
+                    .filter(|revision| revision.number < current.number && revision.doc.is_some());
                 // The rollout of a component that is scaled to zero is done if nothing starts it.
                 let is_done = now.since(self.put_at[version]) >= START_WINDOW / 2
                     && (self.watched()).is_some_and(|at| self.script.mix.components[at].min == 0);

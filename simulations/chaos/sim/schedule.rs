@@ -152,7 +152,7 @@ impl Simulation {
         }
         if let Some(schedule) = self
             .process(host)
-            .and_then(|one| one.schedule_workers.get_mut(name))
+            .and_then(|process| process.schedule_workers.get_mut(name))
         {
             let due = schedule.worker.poll_timeout();
             if due != std::mem::replace(&mut schedule.wakes_at, due)

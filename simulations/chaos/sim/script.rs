@@ -466,7 +466,10 @@ impl Script {
         let mut rng = root.child("turnover");
         // A volume would be lost with its node, and hosts behind NAT need the seed nodes. The other
         // two kinds of scenario need a cluster that is left alone after the faults.
-        let has_data = config.components.iter().any(|one| one.home.is_some());
+        let has_data = config
+            .components
+            .iter()
+            .any(|profile| profile.home.is_some());
         let needs_nodes = has_data || !config.behind_routers.is_empty() || is_short || is_quiet;
         if rng.below(3) == 0 && !needs_nodes {
             // These nodes would vote again without being removed; see `draw_fault`.
@@ -820,7 +823,11 @@ fn draw_data(config: &mut ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
 /// Generates volume moves for the node-bound component, if any, with concurrent requests and daemon
 /// kills.
 fn draw_moves(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let Some(component) = config.components.iter().position(|one| one.home.is_some()) else {
+    let Some(component) = config
+        .components
+        .iter()
+        .position(|profile| profile.home.is_some())
+    else {
         return Vec::new();
     };
     let mut steps = Vec::new();
@@ -858,7 +865,8 @@ fn draw_moves(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng)
 /// move, a crash of its target, or a former owner that is partitioned and may reboot.
 fn draw_restores(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
     let mut components = config.components.iter().enumerate();
-    let Some((component, mut owner)) = components.find_map(|(at, one)| Some((at, one.home?)))
+    let Some((component, mut owner)) =
+        components.find_map(|(at, profile)| Some((at, profile.home?)))
     else {
         return Vec::new();
     };
@@ -910,9 +918,9 @@ fn draw_restores(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut R
 
 /// Generates browser sessions, with concurrent deploys and other traffic.
 fn draw_visits(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng) -> Vec<Step> {
-    let services =
-        (0..config.components.len()).filter(|one| config.components[*one].kind == Kind::Service);
-    let Some(component) = services.max_by_key(|one| config.components[*one].max) else {
+    let services = (0..config.components.len())
+        .filter(|index| config.components[*index].kind == Kind::Service);
+    let Some(component) = services.max_by_key(|index| config.components[*index].max) else {
         return Vec::new();
     };
     let draw = |rng: &mut Rng| {
@@ -949,7 +957,8 @@ fn draw_calls(config: &ScenarioConfig, hosts: usize, end_ms: u64, rng: &mut Rng)
     let services = config.components.iter().enumerate();
     let services =
         services.filter(|(_, profile)| profile.kind == Kind::Service && !profile.rolls_back);
-    let Some((component, callee)) = services.min_by_key(|(_, one)| (one.home.is_none(), one.min))
+    let Some((component, callee)) =
+        services.min_by_key(|(_, profile)| (profile.home.is_none(), profile.min))
     else {
         return Vec::new();
     };

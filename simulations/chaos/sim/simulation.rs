@@ -630,7 +630,10 @@ impl Simulation {
             .hangs
             .is_some_and(|(since, _)| now.since(since) >= WRITE_TIMEOUT);
         let works = !machine.disk.rows.fails_writes && !hangs;
-        let is_full = self.machines.iter().all(|one| one.disk.rows.fails_writes);
+        let is_full = self
+            .machines
+            .iter()
+            .all(|machine| machine.disk.rows.fails_writes);
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
         if let Some(process) = self.process(host) {
             process.node.handle_disk(works);
@@ -672,7 +675,7 @@ impl Simulation {
         {
             let (node, is_present) = (
                 self.machines[other].id,
-                self.process(host).is_some_and(|one| one.stops),
+                self.process(host).is_some_and(|process| process.stops),
             );
             if !is_present {
                 self.stream(host, node, Message::Hello);

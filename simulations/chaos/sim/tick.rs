@@ -70,7 +70,7 @@ impl Simulation {
             let start = process.start;
             // Look up the process again for each output, because executing the previous output may
             // have triggered a power failure.
-            while let Some(process) = self.process(host).filter(|one| one.start == start)
+            while let Some(process) = self.process(host).filter(|process| process.start == start)
                 && let Some(output) = process.node.poll_output()
             {
                 is_quiet = false;
@@ -287,8 +287,10 @@ impl Simulation {
                 let ready = ms(self, 1, 50);
                 let instance = self.machines[host].instances.get(&id);
                 // A job reports ready only while still waiting for its event.
-                let has_event = |one: &Instance| one.kind == ComponentKind::Job && one.handled > 0;
-                if instance.is_some_and(|one| self.defects.contains_key(&one.version)) {
+                let has_event = |instance: &Instance| {
+                    instance.kind == ComponentKind::Job && instance.handled > 0
+                };
+                if instance.is_some_and(|instance| self.defects.contains_key(&instance.version)) {
                     self.hangs_at_start(host, id);
                 } else if !instance.is_some_and(has_event) {
                     self.later(host, ready, runtime(name, ActivationInput::Ready(id)));

@@ -129,7 +129,9 @@ impl Simulation {
 
     /// Advances a move on the source node.
     pub fn continue_move(&mut self, host: Host, name: &ComponentName) {
-        let transfer = self.process(host).and_then(|one| one.sending.remove(name));
+        let transfer = self
+            .process(host)
+            .and_then(|process| process.sending.remove(name));
         if let Some(transfer) = transfer.and_then(|transfer| self.step(host, name, transfer))
             && let Some(process) = self.process(host)
         {
@@ -191,7 +193,9 @@ impl Simulation {
     /// The number of instances on a host that mount the component's volume.
     pub fn writers(&self, host: Host, name: &ComponentName) -> usize {
         let instances = self.machines[host].instances.values();
-        instances.filter(|one| one.component == *name).count()
+        instances
+            .filter(|instance| instance.component == *name)
+            .count()
     }
 
     /// Fails this node's abandoned moves and corrects node bindings.
@@ -222,7 +226,9 @@ impl Simulation {
     pub fn write_move(&mut self, host: Host, name: &ComponentName, last: &VolumeMove) -> bool {
         self.note(host, || format!("writes {last:?}"));
         let key = |kind| Key::new(kind, name.as_str()).expect("a name");
-        let binding = self.process(host).and_then(|one| one.bindings.get(name));
+        let binding = self
+            .process(host)
+            .and_then(|process| process.bindings.get(name));
         let binding = binding.filter(|binding| binding.node != last.holder());
         let binding = binding.map(|binding| NodeBinding {
             node: last.holder(),

@@ -363,7 +363,7 @@ impl Simulation {
                 && self.machines[sender]
                     .process
                     .as_ref()
-                    .is_some_and(|one| one.start == envelope.from.1)
+                    .is_some_and(|process| process.start == envelope.from.1)
             {
                 // The target host is up but its daemon is not running, so the sender's connection
                 // is refused.

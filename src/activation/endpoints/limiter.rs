@@ -229,17 +229,19 @@ impl Limiter {
         let [low, middle, high] = [bucket - 2, bucket - 1, bucket].map(|bucket| {
             let known = self.latencies[bucket]
                 .into_iter()
-                .filter(|one| !one.is_zero());
+                .filter(|latency| !latency.is_zero());
             known.min().unwrap_or_default()
         });
-        let is_queueing = self.latencies[bucket].iter().all(|one| *one >= LATENCY_MIN)
+        let is_queueing = self.latencies[bucket]
+            .iter()
+            .all(|latency| *latency >= LATENCY_MIN)
             && (low * 13 / 10..low * 8).contains(&middle)
             && (middle * 13 / 10..middle * 4).contains(&high);
         if !is_queueing {
             return;
         }
         let per_request = sample.latency / sample.concurrency;
-        let unloaded = Some(self.latencies[0][0]).filter(|one| !one.is_zero());
+        let unloaded = Some(self.latencies[0][0]).filter(|latency| !latency.is_zero());
         let target = (unloaded.unwrap_or(low) * 2)
             .clamp(low, low * 2)
             .max(TARGET_MIN);
@@ -247,9 +249,9 @@ impl Limiter {
         let current = self
             .throttle
             .as_ref()
-            .map_or(in_flight, |one| match one.phase {
-                Phase::Steady { .. } => one.limit,
-                Phase::Probe { .. } => one.learned,
+            .map_or(in_flight, |throttle| match throttle.phase {
+                Phase::Steady { .. } => throttle.limit,
+                Phase::Probe { .. } => throttle.learned,
             });
         if limit < current - current / 4 {
             self.throttle = Some(Throttle {
@@ -269,7 +271,10 @@ impl Limiter {
     pub fn limit(&self) -> Option<u32> {
         let slow_start =
             (self.slow_start == SlowStart::Active).then(|| SLOW_START_LIMIT.max(self.floor()));
-        self.throttle.as_ref().map(|one| one.limit).or(slow_start)
+        self.throttle
+            .as_ref()
+            .map(|throttle| throttle.limit)
+            .or(slow_start)
     }
 
     /// Raises the limit if all permits are held and nothing completes, since long polls would block

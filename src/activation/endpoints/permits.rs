@@ -437,7 +437,7 @@ impl EndpointSet {
     /// Returns the metrics recorder of the revision with this fingerprint, creating it if needed.
     pub fn meter(&self, fingerprint: &str) -> Arc<Meter> {
         let mut meters = self.meters.lock();
-        if let Some(known) = meters.iter().find(|one| one.fingerprint == fingerprint) {
+        if let Some(known) = meters.iter().find(|meter| meter.fingerprint == fingerprint) {
             return Arc::clone(known);
         }
         let meter = Arc::new(Meter::new(fingerprint.to_owned()));
@@ -475,8 +475,10 @@ impl EndpointSet {
         let live = self.live.load();
         let usable = live
             .iter()
-            .filter(|one| !one.is_retiring() && one.health.is_available());
-        usable.min_by_key(|one| one.in_flight()).map(Arc::clone)
+            .filter(|endpoint| !endpoint.is_retiring() && endpoint.health.is_available());
+        usable
+            .min_by_key(|endpoint| endpoint.in_flight())
+            .map(Arc::clone)
     }
 
     pub fn set_outliers(&self, outliers: Vec<Outlier>) {
@@ -563,9 +565,9 @@ impl EndpointSet {
     pub fn acquire_waiting(&self, random: u64, must_serve: bool) -> Option<Arc<Endpoint>> {
         self.acquire_any(random).or_else(|| {
             let live = self.live.load();
-            let mut live = live
-                .iter()
-                .filter(|one| !one.is_ending() && (must_serve || !one.health.is_ejected()));
+            let mut live = live.iter().filter(|endpoint| {
+                !endpoint.is_ending() && (must_serve || !endpoint.health.is_ejected())
+            });
             let found = live.find(|endpoint| endpoint.try_acquire_sticky());
             found.map(Arc::clone)
         })

@@ -64,7 +64,10 @@ fn surplus_instance_retires_until_last_connection_closes() {
     harness.target(1, 0);
     assert!(harness.stops().is_empty());
     let live = endpoints.live();
-    let retiring: Vec<_> = live.iter().filter(|one| one.is_retiring()).collect();
+    let retiring: Vec<_> = live
+        .iter()
+        .filter(|endpoint| endpoint.is_retiring())
+        .collect();
     assert_eq!(retiring.len(), 1);
     assert!(!retiring[0].try_acquire() && retiring[0].try_acquire_sticky());
     retiring[0].release(harness.now.mono);

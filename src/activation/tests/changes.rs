@@ -127,7 +127,9 @@ fn old_instance_keeps_open_connections_while_new_clients_use_new_one() {
     assert!(harness.stops().is_empty() && !endpoint.try_connect(10));
     let granted = endpoints.try_acquire(0).expect("the new one is free");
     assert_eq!(granted.instance, new);
-    let again = endpoints.find(&old).filter(|one| one.try_acquire_sticky());
+    let again = endpoints
+        .find(&old)
+        .filter(|endpoint| endpoint.try_acquire_sticky());
     again
         .expect("its page comes back")
         .release(harness.now.mono);

@@ -133,7 +133,10 @@ fn blocked_start_is_reported_but_not_counted_as_failure() {
     harness.handle_input(ActivationInput::Started(id.clone(), address, "1".into()));
     let reason = "the program listens on port 8000".to_owned();
     harness.handle_input(ActivationInput::NotReady(id.clone(), reason.clone()));
-    let problem = harness.activation.problem().map(|one| one.reason.clone());
+    let problem = harness
+        .activation
+        .problem()
+        .map(|problem| problem.reason.clone());
     assert_eq!((problem, harness.activation.failures()), (Some(reason), 0));
     harness.handle_input(ActivationInput::Ready(id));
     assert_eq!(harness.activation.problem(), None);

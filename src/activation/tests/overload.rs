@@ -136,7 +136,7 @@ impl Load {
         while let Some(entry) = self
             .in_flight
             .first_entry()
-            .filter(|one| one.key().0 <= now)
+            .filter(|entry| entry.key().0 <= now)
         {
             let (mut request, outcome) = entry.remove();
             let sample = Sample {

@@ -73,7 +73,7 @@ impl Project {
             (Stage::Failed(_), _) if self.release.is_locked => vec![&self.release],
             (Stage::Done, Some(to)) => {
                 let earlier = self.succeeded().skip(1);
-                earlier.filter(|one| one.number > to).collect()
+                earlier.filter(|release| release.number > to).collect()
             }
             _ => Vec::new(),
         }
@@ -84,7 +84,7 @@ impl Project {
 pub fn restore_points<'a>(
     releases: impl IntoIterator<Item = &'a Release>,
 ) -> BTreeMap<&'a str, &'a str> {
-    let mut all = Vec::from_iter(releases.into_iter().flat_map(|one| &one.snapshots));
+    let mut all = Vec::from_iter(releases.into_iter().flat_map(|release| &release.snapshots));
     all.sort();
     all.dedup_by_key(|(volume, _)| *volume);
     all.into_iter()

@@ -216,8 +216,11 @@ impl Component {
             let fixed = self
                 .uses
                 .iter()
-                .filter(|one| self.peers.binary_search(one).is_err());
-            doc.insert("uses".to_owned(), fixed.map(|one| one.written()).collect());
+                .filter(|dependency| self.peers.binary_search(dependency).is_err());
+            doc.insert(
+                "uses".to_owned(),
+                fixed.map(|dependency| dependency.written()).collect(),
+            );
             doc.insert("peers".to_owned(), true.into());
         }
         let networks = self.project_networks();

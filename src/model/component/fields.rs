@@ -527,7 +527,11 @@ pub(super) fn fixed_port(
     match workload {
         Workload::Command(_) => port,
         Workload::Image(_) if network.as_deref() == Some("host") => port.or(NonZeroU16::new(PORT)),
-        Workload::Image(image) => image.container.publish.first().map(|one| one.host_port),
+        Workload::Image(image) => image
+            .container
+            .publish
+            .first()
+            .map(|mapping| mapping.host_port),
     }
 }
 

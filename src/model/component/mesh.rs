@@ -138,11 +138,11 @@ impl Component {
         let own = self
             .network_aliases
             .iter()
-            .map(|one| (one.name.clone(), self.name.clone()));
+            .map(|alias| (alias.name.clone(), self.name.clone()));
         let peers = self
             .peers
             .iter()
-            .map(|one| (one.name.clone(), one.component.clone()));
+            .map(|peer| (peer.name.clone(), peer.component.clone()));
         own.chain(peers).filter(|_| self.has_peers()).collect()
     }
 
@@ -292,7 +292,7 @@ impl ToDocValue for ServiceDependency {
 /// Reads `expose`, in ascending order.
 pub(super) fn read_ports(field: &Field<'_>, e: &mut Errors) -> Vec<NonZeroU16> {
     let items = field.items(e, "a list of ports");
-    let ports = items.iter().filter_map(|one| one.whole(e, 1..=65_535));
+    let ports = items.iter().filter_map(|item| item.whole(e, 1..=65_535));
     let ports: BTreeSet<NonZeroU16> = ports.collect();
     if ports.len() > EXPOSE_MAX {
         field.reject(e, "has too many ports", format!("at most {EXPOSE_MAX}"));

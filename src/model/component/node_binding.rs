@@ -88,7 +88,7 @@ impl Component {
             .container
             .volume_drivers
             .iter()
-            .find(|one| one.volume == volume)
+            .find(|driver| driver.volume == volume)
     }
 
     /// Returns the names of the volumes that the component mounts read-write.
@@ -151,7 +151,9 @@ impl Component {
     /// Whether a direct service keeps its project on its node, by data or a `node=NAME` constraint.
     pub fn anchors_project(&self) -> bool {
         let mut bindings = self.home.iter();
-        self.is_stateful() || self.named_node().is_some() || bindings.any(|one| one.locates_data())
+        self.is_stateful()
+            || self.named_node().is_some()
+            || bindings.any(|binding| binding.locates_data())
     }
 
     /// Whether the component will be bound to the node on which its first instance becomes ready.
@@ -178,7 +180,7 @@ impl Component {
     /// The value of the constraint `node=NAME`.
     pub fn named_node(&self) -> Option<&str> {
         let mut constraints = self.constraints.iter();
-        let found = constraints.find(|one| one.names_node())?;
+        let found = constraints.find(|constraint| constraint.names_node())?;
         Some(found.value.as_str())
     }
 
@@ -223,7 +225,10 @@ impl Component {
         all.max().unwrap_or_else(|| {
             // Image volumes are discovered during a start, possibly on another node than they are
             // then bound to. That node must not retry the start.
-            let is_elsewhere = self.home.as_ref().is_some_and(|one| one.node != node);
+            let is_elsewhere = self
+                .home
+                .as_ref()
+                .is_some_and(|binding| binding.node != node);
             if is_elsewhere && self.persistent_image_volumes().next().is_some() {
                 VolumeAccess::Stale
             } else {
@@ -321,7 +326,7 @@ mod tests {
             (on(1, None, "data"), on(2, n2, "data"), false),
             (on(1, n1, "data"), on(2, n2, "data"), false),
         ] {
-            let siblings = [&later, &earlier].map(|one| json!(one).to_string());
+            let siblings = [&later, &earlier].map(|binding| json!(binding).to_string());
             let read = NodeBinding::read(siblings.iter().map(String::as_bytes));
             let wanted = if is_kept { earlier } else { later };
             assert_eq!(read, Some(wanted), "{siblings:?}");

@@ -236,8 +236,8 @@ impl ContainerOptions {
             add(PrivilegeKind::Runtime, name);
         }
         // The options of the `local` driver can mount any path or device of the node.
-        for one in volume_drivers {
-            add(PrivilegeKind::VolumeDriver, &one.describe());
+        for driver in volume_drivers {
+            add(PrivilegeKind::VolumeDriver, &driver.describe());
         }
         let namespaces = ["pid", "ipc", "uts", "userns_mode", "cgroup"];
         for (field, mode) in namespaces

@@ -275,9 +275,9 @@ impl Component {
         }
         let field = top.get("cfg");
         let mut variables: BTreeSet<&str> = self.env.keys().map(String::as_str).collect();
-        let mut paths: BTreeSet<&str> = self.volumes.iter().map(|one| &*one.target).collect();
-        for one in &self.cfg {
-            if let Some(variable) = one.to.variable()
+        let mut paths: BTreeSet<&str> = self.volumes.iter().map(|volume| &*volume.target).collect();
+        for setting in &self.cfg {
+            if let Some(variable) = setting.to.variable()
                 && !variables.insert(variable)
             {
                 let problem = format!("sets the variable {variable} more than once");
@@ -287,7 +287,7 @@ impl Component {
                     "variable names that are unique across `cfg` and `env`",
                 );
             }
-            let InjectionMode::File { path, .. } = &one.to else {
+            let InjectionMode::File { path, .. } = &setting.to else {
                 continue;
             };
             if !paths.insert(path) {

@@ -809,7 +809,10 @@ fn a_setting_has_a_short_and_a_long_form_and_no_two_conflict() {
         variable: Some("K_FILE".into()),
     };
     assert_eq!(
-        both.cfg.iter().map(|one| &one.to).collect::<Vec<_>>(),
+        both.cfg
+            .iter()
+            .map(|setting| &setting.to)
+            .collect::<Vec<_>>(),
         [&wanted]
     );
     for (field, value) in [("env", json!({"A": 1})), ("volumes", json!(["/x:/etc/k"]))] {

@@ -164,7 +164,7 @@ fn check_options(kind: VolumeKind, text: &str) -> Result<String, ValueError> {
         VolumeKind::Tmpfs => text.bytes().all(is_plain),
         VolumeKind::Bind => text
             .split(',')
-            .all(|one| [CREATE, UNPINNED].contains(&one) || BIND_FLAGS.contains(&one)),
+            .all(|option| [CREATE, UNPINNED].contains(&option) || BIND_FLAGS.contains(&option)),
         VolumeKind::Volume | VolumeKind::Files => false,
     };
     let allowed = "tmpfs: mount options such as `size=64m,exec`; bind: `create`, `unpinned`, `z`, `Z` or a propagation mode; volume: `nocopy` or `file`";

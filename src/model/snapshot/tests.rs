@@ -60,7 +60,13 @@ fn hourly(hours: std::ops::Range<u32>, locations: &[Location]) -> SnapshotHistor
 }
 
 fn ids(history: &SnapshotHistory) -> String {
-    Vec::from_iter(history.snapshots.iter().map(|one| one.id.as_str())).join(" ")
+    Vec::from_iter(
+        history
+            .snapshots
+            .iter()
+            .map(|snapshot| snapshot.id.as_str()),
+    )
+    .join(" ")
 }
 
 #[test]

@@ -199,7 +199,9 @@ impl TriggerSection for Http {
                 "another hostname, such as example.com",
             );
         }
-        if self.options.cors_credentials && (cors.is_empty() || cors.iter().any(|one| one == "*")) {
+        if self.options.cors_credentials
+            && (cors.is_empty() || cors.iter().any(|origin| origin == "*"))
+        {
             let allowed =
                 "specific origins in `cors` (`*` would let any site send authenticated requests)";
             object.get("cors_credentials").reject(

@@ -61,7 +61,10 @@ pub(super) fn parse(text: &str) -> Result<String, ValueError> {
     };
     let path = text.strip_suffix('/').unwrap_or(text);
     let mut names = BTreeSet::new();
-    for segment in path.split('/').filter(|one| one.contains(['{', '}'])) {
+    for segment in path
+        .split('/')
+        .filter(|segment| segment.contains(['{', '}']))
+    {
         let Some(name) = Segment::parameter_name(segment).filter(is_name) else {
             return reject(format!("has the invalid parameter `{segment}`"));
         };

@@ -20,9 +20,9 @@ pub fn relocate(
     live: &BTreeSet<NodeId>,
     avoid: &[NodeId],
 ) -> Option<NodeId> {
-    if members.iter().any(|one| one.anchors_project()) {
-        let anchored = members.iter().filter(|one| one.anchors_project());
-        let nodes = Vec::from_iter(anchored.filter_map(|one| Some(one.home.as_ref()?.node)));
+    if members.iter().any(|member| member.anchors_project()) {
+        let anchored = members.iter().filter(|member| member.anchors_project());
+        let nodes = Vec::from_iter(anchored.filter_map(|member| Some(member.home.as_ref()?.node)));
         let is_elsewhere = nodes.iter().all(|node| Some(*node) != current);
         return nodes.first().copied().filter(|_| is_elsewhere);
     }

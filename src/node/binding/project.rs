@@ -48,7 +48,7 @@ impl Group<'_> {
     fn has_direct_services(&self) -> bool {
         self.components
             .iter()
-            .any(|one| one.direct_project().is_some())
+            .any(|component| component.direct_project().is_some())
     }
 
     /// Whether the components stay where they are placed, unlike those that the scheduler places.
@@ -76,7 +76,13 @@ impl NodeDirectory<'_> {
             group.anchors = self.anchors(group, data, placement)?;
         }
         // Groups with the least choice go first, so that the others can follow them.
-        groups.sort_by_key(|one| (!one.is_pinned(), one.anchors.is_empty(), one.anchors.len()));
+        groups.sort_by_key(|group| {
+            (
+                !group.is_pinned(),
+                group.anchors.is_empty(),
+                group.anchors.len(),
+            )
+        });
         let mut result = ProjectPlacement::default();
         let mut assigned: BTreeMap<NodeId, Vec<&Component>> = BTreeMap::new();
         let everywhere = BTreeSet::from_iter(self.status.nodes.keys().copied());
@@ -97,8 +103,8 @@ impl NodeDirectory<'_> {
             let publishers = group
                 .components
                 .iter()
-                .filter(|one| one.workload.publishes_ports());
-            let current = publishers.filter_map(|one| self.running(one));
+                .filter(|component| component.workload.publishes_ports());
+            let current = publishers.filter_map(|component| self.running(component));
             let mut favorites = direct_node
                 .filter(|_| group.has_direct_services())
                 .into_iter()
@@ -108,12 +114,16 @@ impl NodeDirectory<'_> {
                 .chain(preferred);
             let best_for = |all: &[&Component]| {
                 let avoid = Vec::from_iter(everywhere.difference(&eligible).copied());
-                let has_images = |node| all.iter().all(|one| self.status.has_image(one)(node));
+                let has_images = |node| {
+                    all.iter()
+                        .all(|component| self.status.has_image(component)(node))
+                };
                 placement.first(&all.first()?.name, &combined_needs(all), &avoid, has_images)
             };
-            let remaining = groups[index..].iter().filter(|one| one.is_pinned());
-            let remaining =
-                Vec::from_iter(remaining.flat_map(|one| one.components.iter().copied()));
+            let remaining = groups[index..].iter().filter(|group| group.is_pinned());
+            let remaining = Vec::from_iter(
+                remaining.flat_map(|component| component.components.iter().copied()),
+            );
             let node = favorites
                 .find(|node| eligible.contains(node))
                 .or_else(|| best_for(&remaining))
@@ -132,13 +142,14 @@ impl NodeDirectory<'_> {
             for component in &group.components {
                 let binding = self.planned_binding(component, group, node);
                 // Constraints can separate components that only share a host path.
-                let binding = binding.filter(|one| {
-                    !one.volumes.is_empty()
-                        || !placement.violates_constraints(one.node, &combined_needs(&[component]))
+                let binding = binding.filter(|binding| {
+                    !binding.volumes.is_empty()
+                        || !placement
+                            .violates_constraints(binding.node, &combined_needs(&[component]))
                 });
                 result
                     .bindings
-                    .extend(binding.map(|one| (component.name.clone(), one)));
+                    .extend(binding.map(|binding| (component.name.clone(), binding)));
             }
         }
         Ok(result)
@@ -157,13 +168,17 @@ impl NodeDirectory<'_> {
         placement: &PlacementSnapshot,
     ) -> Result<BTreeSet<NodeId>, VolumeNodeConflict> {
         let components = || group.components.iter();
-        let mut anchors = BTreeSet::from_iter(components().filter_map(|one| self.fixed_node(one)));
-        if components().any(|one| one.named_node().is_some()) {
+        let mut anchors =
+            BTreeSet::from_iter(components().filter_map(|component| self.fixed_node(component)));
+        if components().any(|component| component.named_node().is_some()) {
             return Ok(anchors);
         }
         if !anchors.is_empty() {
             // A bound component must not get an empty copy of a volume that exists elsewhere.
-            let volumes = group.sources.iter().filter(|one| !one.starts_with('/'));
+            let volumes = group
+                .sources
+                .iter()
+                .filter(|source| !source.starts_with('/'));
             let mut holders = volumes.filter_map(|volume| data.nodes.get(*volume));
             return match holders.find(|nodes| nodes.is_disjoint(&anchors)) {
                 Some(nodes) => Err(VolumeNodeConflict(&anchors | nodes)),
@@ -187,7 +202,7 @@ impl NodeDirectory<'_> {
             }
             anchors.retain(|node| nodes.contains(node));
         }
-        let mut running = components().filter_map(|one| self.running(one));
+        let mut running = components().filter_map(|component| self.running(component));
         let running = running.find(|node| anchors.contains(node));
         Ok(running.map_or(anchors, |node| [node].into()))
     }
@@ -204,9 +219,9 @@ impl NodeDirectory<'_> {
         needs.reserve = needs
             .reserve
             .saturating_add(combined_needs(neighbors).reserve);
-        let lacks_image = |one: &&Component| {
-            let has_image = self.status.has_image(one);
-            matches!(&one.workload, Workload::Image(image) if image.pull == PullPolicy::Never)
+        let lacks_image = |component: &&Component| {
+            let has_image = self.status.has_image(component);
+            matches!(&component.workload, Workload::Image(image) if image.pull == PullPolicy::Never)
                 && !has_image(node)
                 && self.status.nodes.keys().copied().any(has_image)
         };
@@ -239,18 +254,26 @@ impl NodeDirectory<'_> {
 /// Returns what a node needs to run the minimum instances of all these components, ignoring their
 /// bindings and `node=NAME` constraints.
 pub fn combined_needs(components: &[&Component]) -> NodeRequirements<'static> {
-    let constraints = components.iter().flat_map(|one| &one.constraints);
-    let reserves = components.iter().map(|one| {
-        let count = one.min_instances.clamp(1, one.max_per_node.get());
-        one.memory_reserve.saturating_mul(count.into())
+    let constraints = components
+        .iter()
+        .flat_map(|component| &component.constraints);
+    let reserves = components.iter().map(|component| {
+        let count = component
+            .min_instances
+            .clamp(1, component.max_per_node.get());
+        component.memory_reserve.saturating_mul(count.into())
     });
     NodeRequirements {
-        engine: (components.first()).map_or(Engine::Docker, |one| needs(one).engine),
+        engine: (components.first()).map_or(Engine::Docker, |component| needs(component).engine),
         constraints: Cow::Owned(
             constraints
-                .filter(|one| !one.names_node())
+                .filter(|constraint| !constraint.names_node())
                 .cloned()
-                .chain(components.iter().flat_map(|one| one.engine_constraints()))
+                .chain(
+                    components
+                        .iter()
+                        .flat_map(|component| component.engine_constraints()),
+                )
                 .collect(),
         ),
         reserve: reserves.fold(0, u64::saturating_add),
@@ -271,7 +294,7 @@ fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a
             pinning.extend(shared.filter(|volume| {
                 let users = components
                     .iter()
-                    .filter(|one| one.data_sources().any(|source| source == *volume));
+                    .filter(|component| component.data_sources().any(|source| source == *volume));
                 users.count() > 1
             }));
         }
@@ -279,7 +302,7 @@ fn groups<'a>(components: &'a [Component], data: &DataLocations) -> Vec<Group<'a
     let mut groups: Vec<Group<'a>> = Vec::new();
     for component in components {
         let touches = |sources: &BTreeSet<&str>, source: &str| {
-            sources.iter().any(|one| overlaps(one, source))
+            sources.iter().any(|other| overlaps(other, source))
         };
         let sources = BTreeSet::from_iter(
             component

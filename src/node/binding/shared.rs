@@ -42,23 +42,26 @@ impl NodeDirectory<'_> {
         }
         let mut volumes = component.kept_volumes();
         let binds_early = component.kind == Kind::Job || component.max_instances.get() > 1;
-        let is_per_node = component.is_global && sharers.components.iter().all(|one| one.is_global);
+        let is_per_node =
+            component.is_global && sharers.components.iter().all(|sharer| sharer.is_global);
         let is_needed = (!sharers.volumes.is_empty() && !is_per_node)
             || (binds_early && component.awaits_binding());
         if !is_needed || component.named_node().is_some() {
             return Ok(None);
         }
         volumes.extend(sharers.volumes.iter().map(String::as_str));
-        let others = sharers.components.iter().map(|one| &**one);
+        let others = sharers.components.iter().map(|sharer| &**sharer);
         let mut all: Vec<&Component> = others.chain([component]).collect();
-        all.sort_by_key(|one| &one.name);
-        let bindings = all.iter().filter_map(|one| Some(one.home.as_ref()?.node));
+        all.sort_by_key(|member| &member.name);
+        let bindings = all
+            .iter()
+            .filter_map(|member| Some(member.home.as_ref()?.node));
         let bindings: BTreeSet<NodeId> = bindings.collect();
         if bindings.len() > 1 {
             return Err(VolumeNodeConflict(bindings));
         }
         let node = (bindings.first().copied())
-            .or_else(|| all.iter().find_map(|one| self.running(one)))
+            .or_else(|| all.iter().find_map(|member| self.running(member)))
             .or_else(|| self.node_with_volumes(&volumes))
             .or_else(|| self.fitting(&all, placement));
         Ok(node.map(|node| {
@@ -107,7 +110,7 @@ impl NodeDirectory<'_> {
             let constraints = together.constraints.to_mut();
             constraints.extend(other.constraints.iter().cloned());
         }
-        let has_images = |node| all.iter().all(|one| self.status.has_image(one)(node));
+        let has_images = |node| all.iter().all(|member| self.status.has_image(member)(node));
         placement.first(&first.name, &together, &[], has_images)
     }
 }

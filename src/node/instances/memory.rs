@@ -33,7 +33,7 @@ impl InstanceManager {
         let Some(claim) = self.claims.get(name) else {
             return left.saturating_sub(self.claimed());
         };
-        let overdue = self.sum(|one| one.overdue_memory(now));
+        let overdue = self.sum(|activation| activation.overdue_memory(now));
         let committed = self.totals.reserved.saturating_sub(overdue);
         let taken = committed.max(self.sum(Activation::measured_memory));
         left.max(self.capacity.saturating_sub(taken))
@@ -58,7 +58,7 @@ impl InstanceManager {
             name.clone(),
             ActivationInput::InsufficientMemory { left, capacity },
         );
-        let staying = taken.saturating_sub(self.sum(|one| one.leaving(now)));
+        let staying = taken.saturating_sub(self.sum(|activation| activation.leaving(now)));
         let mut missing = staying.saturating_add(reserve).saturating_sub(capacity);
 
         let evicted = select(self.evictable_for(&name, now), &mut missing);
@@ -93,7 +93,10 @@ impl InstanceManager {
             || self.get(name).is_some_and(Activation::is_below_minimum);
         let is_scaling_out = self.get(name).is_some_and(Activation::is_scaling_out);
         let mut candidates = Vec::new();
-        for other in self.iter().filter(|one| one.component().name != *name) {
+        for other in self
+            .iter()
+            .filter(|activation| activation.component().name != *name)
+        {
             let idle = other.evictable(is_urgent).into_iter();
             candidates.extend(
                 idle.filter(|(_, id, _)| !(is_scaling_out && other.is_last_in_use(id, now))),
@@ -113,7 +116,10 @@ impl InstanceManager {
         now: Mono,
     ) -> Vec<WorkItem> {
         let (mut steps, mut candidates) = (Vec::new(), Vec::new());
-        for other in self.iter().filter(|one| one.component().name != *name) {
+        for other in self
+            .iter()
+            .filter(|activation| activation.component().name != *name)
+        {
             candidates.extend(other.preemptible(evicted, now));
             let pending = other.preempted_memory(now);
             if pending > 0 {
@@ -123,7 +129,9 @@ impl InstanceManager {
             }
         }
         candidates.sort();
-        let candidates = candidates.into_iter().map(|one| (one.id, one.reserve));
+        let candidates = candidates
+            .into_iter()
+            .map(|candidate| (candidate.id, candidate.reserve));
         let preempt = |id: InstanceId| {
             WorkItem::Apply(id.component(), ActivationInput::Preempt(id, name.clone()))
         };

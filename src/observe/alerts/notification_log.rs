@@ -109,7 +109,7 @@ impl NotificationLog {
     /// Merges two concurrently written logs.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
-        let attempt = |one: &Self| one.failed.as_ref().map(|(at, _)| *at).or(one.delivered);
+        let attempt = |log: &Self| log.failed.as_ref().map(|(at, _)| *at).or(log.delivered);
         if attempt(&other) > attempt(&self) {
             self.failed = other.failed;
         }

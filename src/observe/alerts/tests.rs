@@ -259,7 +259,7 @@ fn conflicting_notifications_are_resent() {
         ledger.mark_notified(&entries);
         ledger
     };
-    let is_notified = |one: NotificationLog, other| one.merge(other).marks["test/a"].is_told;
+    let is_notified = |log: NotificationLog, other| log.merge(other).marks["test/a"].is_told;
     assert!(is_notified(told(None), told(None)));
     assert!(!is_notified(told(None), told(Some(Wall(2)))));
     assert!(!is_notified(told(Some(Wall(2))), told(None)));

@@ -192,7 +192,9 @@ impl MergedEventLog {
                 .get(node)
                 .filter(|_| *node != requester && !self.departed.contains(node));
             let mut past = Vec::from_iter(entries.values());
-            past.retain(|one| now.is_none_or(|(incarnation, _)| one.incarnation < *incarnation));
+            past.retain(|entry| {
+                now.is_none_or(|(incarnation, _)| entry.incarnation < *incarnation)
+            });
             let runs =
                 past.chunk_by(|a, b| (a.incarnation, a.number + 1) == (b.incarnation, b.number));
             for run in runs {

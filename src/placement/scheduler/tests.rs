@@ -236,7 +236,12 @@ fn a_global_component_has_one_instance_on_each_node_whatever_their_sizes_and_the
     cluster.update_nodes();
     cluster.demand(1, 700);
     let counts = |cluster: &Cluster| {
-        Vec::from_iter(cluster.targets.values().map(|one| (one.count, one.warm)))
+        Vec::from_iter(
+            cluster
+                .targets
+                .values()
+                .map(|target| (target.count, target.warm)),
+        )
     };
     assert_eq!(counts(&cluster), [(1, 1); 5]);
     cluster.kill(NodeId(3));

@@ -195,7 +195,10 @@ impl BodyBuffers {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             watched.append(&mut self.responses.lock());
-            watched.retain(|one| one.upgrade().is_some_and(|one| self.check(&mut one.lock())));
+            watched.retain(|weak| {
+                weak.upgrade()
+                    .is_some_and(|response| self.check(&mut response.lock()))
+            });
         }
     }
 

@@ -59,12 +59,12 @@ pub(super) fn apply(options: &RouteOptions, origin: Option<HeaderValue>, respons
     response.remove(header::ACCESS_CONTROL_ALLOW_CREDENTIALS);
     headers::vary(response, "origin");
     let Some(mut origin) = origin else { return };
-    if options.cors.iter().any(|one| one == "*") {
+    if options.cors.iter().any(|allowed| allowed == "*") {
         origin = HeaderValue::from_static("*");
     } else if options
         .cors
         .iter()
-        .all(|one| one.as_bytes() != origin.as_bytes())
+        .all(|allowed| allowed.as_bytes() != origin.as_bytes())
     {
         return;
     }

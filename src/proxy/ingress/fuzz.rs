@@ -67,7 +67,7 @@ pub(crate) fn path(data: &[u8]) {
     let others = ROUTES.other_policies(route, Some("GET"), "a", path);
     let mut applied = others.iter().chain([route]);
     assert!(
-        applied.any(|one| one.source == protected.source),
+        applied.any(|route| route.source == protected.source),
         "{path} resolves to {resolved}"
     );
 }

@@ -112,7 +112,7 @@ impl Spool {
         }
         let (length, at) = (
             self.excess.len() as u64,
-            self.stored.as_ref().map_or(0, |one| one.written),
+            self.stored.as_ref().map_or(0, |spill| spill.written),
         );
         if self.lacks_disk || at + length > FILE_MAX {
             return false;
@@ -121,7 +121,7 @@ impl Spool {
         let quota = self
             .stored
             .as_mut()
-            .map_or(&mut first, |one| &mut one.quota);
+            .map_or(&mut first, |spill| &mut spill.quota);
         if !quota.grow(length) {
             if let Some(logs) = &self.disk.logs {
                 logs.limited(
@@ -131,7 +131,7 @@ impl Spool {
             }
             return false;
         }
-        let file = self.stored.as_ref().map(|one| Arc::clone(&one.file));
+        let file = self.stored.as_ref().map(|spill| Arc::clone(&spill.file));
         let (dir, data) = (Arc::clone(&self.disk.dir), self.excess.clone());
         let write = move || {
             let create = || DescriptorClass::Client.admit(tempfile::tempfile_in(dir)?);

@@ -160,7 +160,7 @@ impl Host {
         let path = target
             .template
             .as_ref()
-            .map_or(&target.prefix, |one| &one.path);
+            .map_or(&target.prefix, |template| &template.path);
         if target.guards.is_some() && !path.is_empty() {
             let policies = &mut self.indexes.get_or_insert_default().policies;
             policies
@@ -393,8 +393,9 @@ impl Table {
 
     /// The route whose restrictions a prefix route inherits, like a nested `location` in nginx.
     fn inherited_policy(&self, at: u32, route: &RouteTarget) -> Option<&Arc<RouteTarget>> {
-        let restricts = |one: &RouteTarget| {
-            one.guards
+        let restricts = |target: &RouteTarget| {
+            target
+                .guards
                 .as_deref()
                 .is_some_and(AccessPolicy::restricts_access)
         };
@@ -920,8 +921,8 @@ mod tests {
                     .filter(|route| route.overlaps(&request))
                     .map(|route| route.path)
                     .max_by(|a, b| Segment::split(a).cmp(Segment::split(b)));
-                let found = table.lookup("GET", "h", &path).and_then(|one| one.template.as_ref());
-                prop_assert_eq!(found.map(|one| one.path.clone()), expected, "{}", path);
+                let found = table.lookup("GET", "h", &path).and_then(|route| route.template.as_ref());
+                prop_assert_eq!(found.map(|template| template.path.clone()), expected, "{}", path);
             }
         }
 

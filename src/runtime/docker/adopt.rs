@@ -84,7 +84,7 @@ pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, 
     }
     _ = shared.exited_before_adoption.set(exited);
     shared.files.sweep(|id| shared.table.contains(id));
-    all.sort_by(|one, other| one.id.cmp(&other.id));
+    all.sort_by(|a, b| a.id.cmp(&b.id));
     Ok(all)
 }
 

@@ -294,11 +294,11 @@ fn options(container: &ContainerOptions, is_on_host: bool) -> HostConfig {
 fn add_volume_drivers(container: &ContainerOptions, host_config: &mut HostConfig) {
     for mount in host_config.mounts.iter_mut().flatten() {
         let mut drivers = container.volume_drivers.iter();
-        if let Some(one) = drivers.find(|one| mount.source.as_ref() == Some(&one.volume)) {
+        if let Some(driver) = drivers.find(|driver| mount.source.as_ref() == Some(&driver.volume)) {
             mount.volume_options.get_or_insert_default().driver_config =
                 Some(MountVolumeOptionsDriverConfig {
-                    name: Some(one.driver.clone()),
-                    options: Some(one.options.clone().into_iter().collect()),
+                    name: Some(driver.driver.clone()),
+                    options: Some(driver.options.clone().into_iter().collect()),
                 });
         }
     }
@@ -348,7 +348,7 @@ pub(super) fn add_mesh_names(
     env.extend(variables.map(|(name, value)| format!("{name}={value}")));
     let host_config = body.host_config.get_or_insert_default();
     let hosts = names.hosts(spec);
-    let hosts = hosts.map(|(one, address)| format!("{}:{address}", one.name));
+    let hosts = hosts.map(|(dependency, address)| format!("{}:{address}", dependency.name));
     host_config
         .extra_hosts
         .get_or_insert_default()
@@ -469,7 +469,7 @@ pub(super) fn mount_supervisor(body: &mut ContainerCreateBody, binary: &Path) {
     let mounts = mounts_of(body);
     if mounts
         .iter()
-        .all(|one| one.target.as_deref() != Some(SUPERVISOR))
+        .all(|mount| mount.target.as_deref() != Some(SUPERVISOR))
     {
         mounts.push(read_only(binary, SUPERVISOR));
     }
@@ -576,7 +576,11 @@ fn mount(volume: &Volume, host_config: &mut HostConfig) {
     } = volume;
     let mode = if volume.read_only { "ro" } else { "rw" };
     let (typ, source) = match volume.kind {
-        VolumeKind::Bind if [CREATE, "z", "Z"].iter().any(|one| volume.has_option(one)) => {
+        VolumeKind::Bind
+            if [CREATE, "z", "Z"]
+                .iter()
+                .any(|option| volume.has_option(option)) =>
+        {
             let mode = Vec::from_iter(volume.bind_flags().chain([mode])).join(",");
             let binds = host_config.binds.get_or_insert_default();
             return binds.push(format!("{source}:{target}:{mode}"));
@@ -661,7 +665,7 @@ pub(super) fn has_ip(inspected: &ContainerInspectResponse, ip: IpAddr) -> bool {
         .flat_map(|settings| &settings.networks);
     let endpoints = networks.flat_map(|networks| networks.values());
     let mut assigned = endpoints
-        .flat_map(|one| [&one.ip_address, &one.global_ipv6_address])
+        .flat_map(|endpoint| [&endpoint.ip_address, &endpoint.global_ipv6_address])
         .flatten();
     assigned.any(|text| text.parse() == Ok(ip))
 }

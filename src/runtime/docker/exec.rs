@@ -73,7 +73,7 @@ fn root_overrides_permissions(spec: &InstanceSpec) -> bool {
     };
     let lists = |all: &[String]| {
         all.iter()
-            .any(|one| one == "ALL" || one.ends_with("DAC_OVERRIDE"))
+            .any(|capability| capability == "ALL" || capability.ends_with("DAC_OVERRIDE"))
     };
     !lists(&image.container.cap_drop) || lists(&image.container.cap_add)
 }

@@ -49,7 +49,9 @@ pub(super) async fn load(
         "Layers": Vec::from_iter(manifest.layers.iter().map(Digest::hex)),
     }]);
     let all = std::collections::BTreeSet::from_iter(manifest.blobs());
-    let files = all.iter().map(|one| (one.hex(), blobs.store().path(*one)));
+    let files = all
+        .iter()
+        .map(|digest| (digest.hex(), blobs.store().path(*digest)));
     let archive = archive(files.collect(), index.to_string().into());
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
     let call = client.call("load", LOAD_TIMEOUT, async |docker| {
@@ -67,7 +69,11 @@ pub(super) async fn load(
     }
     if !error.unavailable {
         let store = blobs.store().clone();
-        on_disk(move || all.iter().for_each(|one| store.remove_if_damaged(*one))).await;
+        on_disk(move || {
+            all.iter()
+                .for_each(|digest| store.remove_if_damaged(*digest))
+        })
+        .await;
     }
     Err(error.at(Phase::Pull))
 }

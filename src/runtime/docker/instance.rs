@@ -283,10 +283,10 @@ mod tests {
 
     #[test]
     fn oom_requires_unrequested_sigkill() {
-        let one = instance();
-        one.set_out_of_memory();
-        assert!(!one.set_ended(Some(1)));
-        assert!(!one.exit().out_of_memory);
+        let killed = instance();
+        killed.set_out_of_memory();
+        assert!(!killed.set_ended(Some(1)));
+        assert!(!killed.exit().out_of_memory);
         let other = instance();
         other.set_out_of_memory();
         assert!(!other.set_ended(Some(137)));

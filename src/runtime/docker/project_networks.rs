@@ -54,11 +54,14 @@ impl NetworkOwner {
                 node,
                 project: component.direct_project()?.clone(),
                 name: name.to_owned(),
-                is_internal: component.internal_networks.iter().any(|one| one == name),
+                is_internal: component
+                    .internal_networks
+                    .iter()
+                    .any(|internal| internal == name),
             })
         };
         let mut all = Vec::from_iter(component.project_networks().into_keys().filter_map(owner));
-        all.sort_by_key(|one| one.is_internal);
+        all.sort_by_key(|network| network.is_internal);
         all
     }
 
@@ -198,8 +201,14 @@ async fn ensure(shared: &Shared, owner: &NetworkOwner) -> Result<(String, Ipv4Ad
         let all = list(shared).await?;
         let own = all
             .iter()
-            .filter(|one| NetworkOwner::read(one, shared).as_ref() == Some(owner))
-            .find_map(|one| Some((one.id.clone()?, subnets(one).next()?, bridge(one)?.clone())));
+            .filter(|network| NetworkOwner::read(network, shared).as_ref() == Some(owner))
+            .find_map(|network| {
+                Some((
+                    network.id.clone()?,
+                    subnets(network).next()?,
+                    bridge(network)?.clone(),
+                ))
+            });
         match own {
             Some(found) => break found,
             None => match create(shared, owner, &all).await {
@@ -228,16 +237,17 @@ fn bridge(network: &Network) -> Option<&String> {
 /// against them, and a bridge would make such a network unreachable.
 fn host_routes() -> Vec<Ipv4Net> {
     let routes = procfs::net::route().unwrap_or_default().into_iter();
-    let routes = routes.filter_map(|one| Ipv4Net::with_netmask(one.destination, one.mask).ok());
-    Vec::from_iter(routes.filter(|one| one.prefix_len() >= ROUTE_PREFIX_MIN))
+    let routes =
+        routes.filter_map(|route| Ipv4Net::with_netmask(route.destination, route.mask).ok());
+    Vec::from_iter(routes.filter(|route| route.prefix_len() >= ROUTE_PREFIX_MIN))
 }
 
 /// The first /24 of `pool` that overlaps nothing in `taken`.
 fn free_subnet(pool: Ipv4Net, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
-    pool.subnets(24).ok()?.find(|one| {
+    pool.subnets(24).ok()?.find(|subnet| {
         !taken
             .iter()
-            .any(|other| other.contains(one) || one.contains(other))
+            .any(|other| other.contains(subnet) || subnet.contains(other))
     })
 }
 
@@ -265,7 +275,7 @@ async fn create(
     let is_free = !owner.name.starts_with(SHARED_NETWORK)
         && existing
             .iter()
-            .all(|one| one.name.as_ref() != Some(&owner.name));
+            .all(|network| network.name.as_ref() != Some(&owner.name));
     let labels = [
         (LABEL_CLUSTER, shared.owner.cluster.to_string()),
         (LABEL_NODE, owner.node.to_string()),

@@ -48,12 +48,13 @@ pub(super) async fn uses(client: &Client) -> Result<BTreeMap<String, bool>, Call
     let containers = call.await?;
     let mounts = containers
         .iter()
-        .filter(|one| {
-            !one.labels
+        .filter(|container| {
+            !container
+                .labels
                 .as_ref()
                 .is_some_and(|labels| labels.contains_key(LABEL_IMPORT))
         })
-        .flat_map(|one| one.mounts.iter().flatten());
+        .flat_map(|container| container.mounts.iter().flatten());
     let used: BTreeSet<&str> = mounts.filter_map(|mount| mount.name.as_deref()).collect();
     let names = names.into_iter();
     Ok(names
@@ -125,7 +126,7 @@ pub(super) async fn compose_mounts(
             let source = [mount.name, mount.source]
                 .into_iter()
                 .flatten()
-                .find(|one| !one.is_empty());
+                .find(|source| !source.is_empty());
             if source.is_some() && mount.rw != Some(false) {
                 found.push(ComposeMount {
                     container: name.clone(),

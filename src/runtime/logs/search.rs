@@ -208,8 +208,11 @@ impl LogFilter {
 
     /// Whether a line meets all conditions but `grep`.
     fn matches_line(&self, line: &RawLine<'_>) -> bool {
-        let is_of =
-            |one: &Option<InstanceId>| one.as_ref().is_none_or(|one| one.as_str() == line.instance);
+        let is_of = |filter: &Option<InstanceId>| {
+            filter
+                .as_ref()
+                .is_none_or(|id| id.as_str() == line.instance)
+        };
         let is_in = |span: &LogTimeRange| {
             is_of(&span.instance) && (span.since..=span.until).contains(&line.at)
         };
@@ -232,13 +235,13 @@ impl Search {
             .filter(|grep| !is_plain(grep))
             .map(Regex::new)
             .transpose()?;
-        let one = match selection.spans.as_slice() {
+        let instance = match selection.spans.as_slice() {
             [span] => span.instance.as_ref(),
             _ => selection.instance.as_ref(),
         };
         let needle = grep
             .filter(is_plain)
-            .or_else(|| one.map(InstanceId::as_str));
+            .or_else(|| instance.map(InstanceId::as_str));
         let needle = needle.map(|needle| Finder::new(needle).into_owned());
         Ok(Self {
             selection,

@@ -244,10 +244,8 @@ mod tests {
     #[test]
     fn the_start_time_of_a_process_does_not_change() {
         let own = rustix::process::getpid().as_raw_nonzero().get();
-        assert!(
-            stat(own).is_some_and(|one| one.starttime > 0
-                && Some(one.starttime) == stat(own).map(|two| two.starttime))
-        );
+        assert!(stat(own).is_some_and(|first| first.starttime > 0
+            && Some(first.starttime) == stat(own).map(|second| second.starttime)));
         assert!(!all().contains(&own));
     }
 

@@ -229,7 +229,7 @@ fn describe(inode: &Inode, known: [Option<&Content>; 2]) -> io::Result<Entry> {
             let (file, mut head) = (inode.open(OFlags::RDONLY)?, Vec::new());
             (&file).take(BINARY_PROBE).read_to_end(&mut head)?;
             let may_match = known.iter().any(
-                |one| matches!(one, Some(Content::File { size: other, .. }) if *other == size),
+                |content| matches!(content, Some(Content::File { size: other, .. }) if *other == size),
             );
             let hash = if may_match {
                 Digest::of(head.as_slice().chain(file).take(size))?.0
@@ -281,8 +281,9 @@ pub(crate) fn apply(
         live,
         ..
     } = &found;
-    let answer = resolution.and_then(|one| one.answer);
-    let is_expected = resolution.is_some_and(|one| one.fingerprint == found.fingerprint);
+    let answer = resolution.and_then(|resolution| resolution.answer);
+    let is_expected =
+        resolution.is_some_and(|resolution| resolution.fingerprint == found.fingerprint);
     if !is_new && !is_expected && base.entries.is_empty() && !live.is_empty() {
         // A restore of another volume has replaced the content on purpose.
         return Ok(record(volume, &[BASE, SEEN], seed.index)?);
@@ -292,7 +293,7 @@ pub(crate) fn apply(
         for path in &merge.conflicts {
             paths.extend(
                 ancestors(path)
-                    .filter(|one| !live.is_directory(one))
+                    .filter(|ancestor| !live.is_directory(ancestor))
                     .map(OsStr::to_owned),
             );
             paths.insert(path.clone());

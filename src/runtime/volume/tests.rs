@@ -358,8 +358,9 @@ fn swapping_entries_for_links_and_fifos_neither_leaks_nor_blocks() {
         scope.spawn(|| {
             while !stop.is_cancelled() {
                 for pair in [["a", "b"], ["c", "d"], ["e", "f"]] {
-                    let [one, other] = pair.map(|name| sandbox.path("live").join(name));
-                    rustix::fs::renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE).unwrap();
+                    let [path, other] = pair.map(|name| sandbox.path("live").join(name));
+                    rustix::fs::renameat_with(CWD, path, CWD, other, RenameFlags::EXCHANGE)
+                        .unwrap();
                 }
             }
         });

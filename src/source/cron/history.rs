@@ -362,7 +362,7 @@ impl RunHistory {
         self.ended.retain(|ended| {
             ended.planned <= horizon && (ended.at <= latest_now || ended.held.is_some())
         });
-        for ended in self.ended.iter_mut().filter(|one| one.at > latest_now) {
+        for ended in self.ended.iter_mut().filter(|run| run.at > latest_now) {
             ended.at = now;
         }
         // Drop future-dated runs along with their results, or a merge with a stale replica would
@@ -497,7 +497,7 @@ impl RunHistory {
         let ended: Vec<FinishedAttempt> = self.ended.into_iter().chain(other.ended).collect();
         // Collect the finished attempts before pruning, because even the oldest results close open
         // runs.
-        let closed: BTreeSet<RunKey> = ended.iter().map(|one| (one.id(), one.attempt)).collect();
+        let closed: BTreeSet<RunKey> = ended.iter().map(|run| (run.id(), run.attempt)).collect();
         let is_closed = |run: &Run| {
             let mut later = closed.range(run.key()..=(run.id(), u32::MAX));
             later.next().is_some()

@@ -225,7 +225,7 @@ impl PollerTask {
     /// expire.
     fn list(&mut self) {
         let (clients, settings) = (self.clients.clone(), self.poller.settings().clone());
-        let known = BTreeSet::from_iter(self.poller.queues().map(|one| one.found.name.clone()));
+        let known = BTreeSet::from_iter(self.poller.queues().map(|queue| queue.found.name.clone()));
         self.problems.retain(|name, _| known.contains(name));
         let list = async move {
             let found = inspect::find(&clients.calls, &settings).await?;
@@ -296,7 +296,7 @@ impl PollerTask {
                 });
             }
             Effect::SendToDeadLetterQueue { call, message } => {
-                let redrive = attributes.and_then(|one| one.redrive.clone());
+                let redrive = attributes.and_then(|attributes| attributes.redrive.clone());
                 self.work.spawn(async move {
                     let (client, redrive) = (&clients.calls, redrive.as_ref());
                     let sent = calls::send_to_dead_letter_queue(client, &found, redrive, &message);
@@ -304,7 +304,9 @@ impl PollerTask {
                 });
             }
             Effect::Deliver { delivery, messages } => {
-                let arn = attributes.map(|one| one.arn.clone()).unwrap_or_default();
+                let arn = attributes
+                    .map(|attributes| attributes.arn.clone())
+                    .unwrap_or_default();
                 self.deliver(SourceQueue { queue: name, arn }, delivery, messages);
             }
             Effect::Cancel(delivery) => {
@@ -468,7 +470,10 @@ impl PollerTask {
             partition,
             allowed,
             in_flight: queue.consumer.in_flight() as u64,
-            backlog: queue.attributes.as_ref().map(|one| one.visible),
+            backlog: queue
+                .attributes
+                .as_ref()
+                .map(|attributes| attributes.visible),
             oldest_ms: (queue.consumer.oldest()).map(|sent| wall.0.saturating_sub(sent.0)),
             oldest_run_ms: queue.oldest_delivery().map(|at| millis(now.since(at))),
             orphans: queue.consumer.orphans() as u64,

@@ -96,7 +96,9 @@ pub(super) fn register(instance: &FunctionInstance, name: &str, events: &[String
     let extension = Extension::new(name, events);
     let id = extension.id.clone();
     instance.update(|state| {
-        state.extensions.retain(|one| one.name != extension.name);
+        state
+            .extensions
+            .retain(|existing| existing.name != extension.name);
         state.extensions.push(extension);
     });
     id
@@ -121,7 +123,10 @@ pub(super) async fn next(instance: &FunctionInstance, id: &str) -> Option<Bytes>
 }
 
 fn find<'a>(state: &'a mut FunctionState, id: &str) -> Option<&'a mut Extension> {
-    state.extensions.iter_mut().find(|one| one.id == id)
+    state
+        .extensions
+        .iter_mut()
+        .find(|extension| extension.id == id)
 }
 
 struct OnDrop<F: Fn()>(F);
@@ -156,7 +161,12 @@ pub(super) async fn start(
         tokio::task::spawn_local(monitor(Rc::clone(instance), name, process));
     }
     let all_registered = |state: &mut FunctionState| {
-        let is_registered = |name: &String| state.extensions.iter().any(|one| one.name == *name);
+        let is_registered = |name: &String| {
+            state
+                .extensions
+                .iter()
+                .any(|extension| extension.name == *name)
+        };
         state.external.keys().all(is_registered).then_some(())
     };
     instance.until(all_registered).await;

@@ -164,8 +164,9 @@ impl FunctionInstance {
                 return None;
             }
             let now = clock::now();
-            let is_wanted = |one: &Invocation| {
-                !one.reply.is_closed() && one.expires.is_none_or(|expires| expires > now)
+            let is_wanted = |invocation: &Invocation| {
+                !invocation.reply.is_closed()
+                    && invocation.expires.is_none_or(|expires| expires > now)
             };
             std::iter::from_fn(|| state.waiting.pop_front()).find(is_wanted)
         };
@@ -347,7 +348,7 @@ impl FunctionInstance {
             if has_run {
                 state.overrun.insert(id.to_owned());
             } else {
-                state.extensions.iter_mut().for_each(|one| one.give_up(id));
+                state.extensions.iter_mut().for_each(|extension| extension.give_up(id));
             }
             let is_stuck = !has_run && state.generation == generation && state.pending_polls == 0;
             if is_stuck {

@@ -45,7 +45,7 @@ impl FunctionInstance {
                 state
                     .extensions
                     .iter_mut()
-                    .for_each(|one| one.shut_down(deadline));
+                    .for_each(|extension| extension.shut_down(deadline));
             });
             let ended = self.until(|state| state.external.is_empty().then_some(()));
             _ = tokio::time::timeout(EXTENSION_GRACE, ended).await;

@@ -84,7 +84,11 @@ impl FunctionState {
     }
 
     pub(super) fn extensions_have_started(&self) -> bool {
-        let has_started = |name: &String| self.extensions.iter().any(|one| one.has_started(name));
+        let has_started = |name: &String| {
+            self.extensions
+                .iter()
+                .any(|extension| extension.has_started(name))
+        };
         self.external.keys().all(has_started)
     }
 
@@ -128,7 +132,7 @@ impl FunctionState {
         self.pending_polls = 0;
         self.overrun.clear();
         self.extensions
-            .retain(|one| self.external.contains_key(&one.name));
+            .retain(|extension| self.external.contains_key(&extension.name));
         let events = self.running.keys().cloned().collect();
         (std::mem::replace(&mut self.runtime, next), events)
     }

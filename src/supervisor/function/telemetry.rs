@@ -87,8 +87,8 @@ impl Telemetry {
         }
         let mut subscribers = self.0.borrow_mut();
         // Replace any subscription from a previous runtime process and stop its task.
-        let earlier = subscribers.extract_if(.., |one| one.uri == uri);
-        earlier.for_each(|one| one.added.notify_one());
+        let earlier = subscribers.extract_if(.., |subscriber| subscriber.uri == uri);
+        earlier.for_each(|subscriber| subscriber.added.notify_one());
         if subscribers.len() >= SUBSCRIBERS_MAX {
             return Err(SubscribeError::TooMany);
         }
@@ -108,8 +108,9 @@ impl Telemetry {
     /// Whether all records have been delivered.
     pub(super) fn is_idle(&self) -> bool {
         let subscribers = self.0.borrow();
-        let is_idle =
-            |one: &Rc<Subscriber>| !one.is_sending.get() && one.records.borrow().is_empty();
+        let is_idle = |subscriber: &Rc<Subscriber>| {
+            !subscriber.is_sending.get() && subscriber.records.borrow().is_empty()
+        };
         subscribers.iter().all(is_idle)
     }
 
@@ -132,12 +133,20 @@ impl Telemetry {
     }
 
     fn has_subscriber(&self, kind: &str) -> bool {
-        self.0.borrow().iter().any(|one| one.wants(kind))
+        self.0
+            .borrow()
+            .iter()
+            .any(|subscriber| subscriber.wants(kind))
     }
 
     fn add(&self, kind: &str, name: &str, record: &Json) {
         let time = Timestamp::now().iso();
-        for subscriber in self.0.borrow().iter().filter(|one| one.wants(kind)) {
+        for subscriber in self
+            .0
+            .borrow()
+            .iter()
+            .filter(|subscriber| subscriber.wants(kind))
+        {
             let mut records = subscriber.records.borrow_mut();
             if records.len() >= RECORDS_MAX {
                 records.pop_front();

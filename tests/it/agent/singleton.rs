@@ -11,10 +11,10 @@ use crate::support::heartbeat_log::HeartbeatLog;
 fn ready(nodes: &[Daemon], witness: &HeartbeatLog) -> Option<(String, String)> {
     let id = witness.last()?;
     let all = nodes[0].instances();
-    let one = all
+    let ready = all
         .iter()
         .find(|instance| instance["id"] == *id && instance["state"] == "ready")?;
-    Some((id, one["node"].as_str()?.to_owned()))
+    Some((id, ready["node"].as_str()?.to_owned()))
 }
 
 /// Waits until an instance other than `before` is ready, and returns its id and node.

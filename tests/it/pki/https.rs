@@ -420,10 +420,10 @@ fn custom_certificate_is_served_and_sessions_resume_on_another_node() {
     testbed.maelctl(&format!("cert put *.own.test --cert {cert} --key {key}"), 0);
     testbed.maelctl("es put own -c shop --http-host a.own.test --hsts 1d", 0);
     testbed.until_served("a.own.test", "own.pem");
-    let [one, other] = &testbed.cluster.nodes[..] else {
+    let [first, other] = &testbed.cluster.nodes[..] else {
         panic!("two nodes")
     };
-    let response = testbed.curl(one, "https://a.own.test:PORT/", "own.pem");
+    let response = testbed.curl(first, "https://a.own.test:PORT/", "own.pem");
     assert!(
         response.contains("strict-transport-security: max-age=86400"),
         "{response}"
@@ -432,7 +432,7 @@ fn custom_certificate_is_served_and_sessions_resume_on_another_node() {
         testbed.view("a.own.test").is_null(),
         "nothing is ordered for it"
     );
-    let response = testbed.curl(one, "https://unknown.test:PORT/", "own.pem");
+    let response = testbed.curl(first, "https://unknown.test:PORT/", "own.pem");
     assert!(response.contains("alert"), "the handshake ends: {response}");
 
     let connect = |node: &Daemon, flag: &str| {
@@ -455,7 +455,7 @@ fn custom_certificate_is_served_and_sessions_resume_on_another_node() {
     testbed
         .cluster
         .until("the other node resumes the session", || {
-            connect(one, "-sess_out").contains("New, TLSv1.2")
+            connect(first, "-sess_out").contains("New, TLSv1.2")
                 && connect(other, "-sess_in").contains("Reused, TLSv1.2")
         });
     testbed.maelctl("cert rm --yes *.own.test", 0);

@@ -483,7 +483,10 @@ async fn the_port_and_the_health_check_default_to_those_of_the_image() {
     let listening = node.runtime.listening(&spec.id).await;
     let listening = listening.expect("the engine is on this machine");
     assert_eq!(
-        listening.iter().map(|one| one.port()).collect::<Vec<_>>(),
+        listening
+            .iter()
+            .map(|address| address.port())
+            .collect::<Vec<_>>(),
         [3000]
     );
     assert_eq!(node.runtime.queued(&spec.id, 3000).await, Some(0));
@@ -901,12 +904,12 @@ impl DockerProxy {
         let listener = tokio::net::UnixListener::bind(path).expect("a socket");
         let task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
-            while let Ok((mut one, _)) = listener.accept().await {
+            while let Ok((mut client, _)) = listener.accept().await {
                 connections.spawn(async move {
                     let mut other = tokio::net::UnixStream::connect(image::socket())
                         .await
                         .expect("Docker answers");
-                    _ = tokio::io::copy_bidirectional(&mut one, &mut other).await;
+                    _ = tokio::io::copy_bidirectional(&mut client, &mut other).await;
                 });
             }
         });

@@ -60,7 +60,7 @@ impl RuntimeFixture for ProcessFixture {
                 let environ = std::fs::read(entry.path().join("environ")).unwrap_or_default();
                 if environ
                     .split(|byte| *byte == 0)
-                    .any(|one| one == mark.as_bytes())
+                    .any(|variable| variable == mark.as_bytes())
                 {
                     left.push(format!("process {}", entry.file_name().display()));
                 }

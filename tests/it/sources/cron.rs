@@ -127,13 +127,13 @@ fn every_run_fires_despite_restarts_and_at_most_once_never_duplicates() {
         .map(|delivery| delivery.header("idempotency-key"))
         .collect();
     assert_eq!(identities.len(), times.len());
-    let one = often.first().expect("some");
-    assert_eq!(one.header("maelstrom-cron-source"), "often");
+    let delivery = often.first().expect("some");
+    assert_eq!(delivery.header("maelstrom-cron-source"), "often");
     assert_eq!(
-        one.header("maelstrom-run-id"),
-        one.header("idempotency-key")
+        delivery.header("maelstrom-run-id"),
+        delivery.header("idempotency-key")
     );
-    assert_eq!(one.header("maelstrom-attempt"), "1");
+    assert_eq!(delivery.header("maelstrom-attempt"), "1");
 }
 
 #[test]

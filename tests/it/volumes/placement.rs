@@ -18,8 +18,8 @@ fn service(volumes: &[&str]) -> Value {
 fn await_instances(cluster: &Cluster, count: usize, node: &str) {
     cluster.until(&format!("{count} instances are ready on {node}"), || {
         let mut all = cluster.nodes[0].instances();
-        all.retain(|one| one["component"] != "shop-lazy");
-        let is_there = |one: &Value| one["state"] == "ready" && one["node"] == node;
+        all.retain(|instance| instance["component"] != "shop-lazy");
+        let is_there = |instance: &Value| instance["state"] == "ready" && instance["node"] == node;
         all.len() == count && all.iter().all(is_there)
     });
 }
@@ -44,7 +44,7 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
         Vec::from_iter(machines.engines.iter().map(|engine| {
             let entries = engine.volumes().read_dir().expect("a directory").flatten();
             entries
-                .filter(|one| one.path().join("_data").exists())
+                .filter(|entry| entry.path().join("_data").exists())
                 .count()
         }))
     };
@@ -112,7 +112,10 @@ fn the_volumes_of_a_project_share_a_node_and_leave_it_together() {
     node.until("n2 is proposed", || laptop.run(node, &drain).0 == 0);
     let snapshots = node.get_json("/v1/snapshots");
     let mut items = snapshots["items"].as_array().into_iter().flatten();
-    assert!(items.any(|one| one["trigger"] == "restore"), "{snapshots}");
+    assert!(
+        items.any(|snapshot| snapshot["trigger"] == "restore"),
+        "{snapshots}"
+    );
     await_instances(&cluster, 4, "n2");
 
     // --yes consents to the move.

@@ -47,7 +47,10 @@ impl Scenario {
             ..Queue::new(false)
         };
         (0..self.messages).for_each(|_| queue.send(now, &mut rng));
-        queue.stored.iter_mut().for_each(|one| one.position = 0);
+        queue
+            .stored
+            .iter_mut()
+            .for_each(|message| message.position = 0);
         let name = queue.names()[0];
         let sqs = serde_json::json!({"queue": name, "batch": self.batch});
         let doc = serde_json::json!({"component": "api", "sqs": sqs});
@@ -120,7 +123,10 @@ impl Scenario {
 #[test]
 fn a_backlog_survives_an_outage_of_its_handler() {
     let failures = [Outcome::Failed, Outcome::Rejected, Outcome::TimedOut];
-    for (failure, batch) in failures.iter().flat_map(|one| [(one, 1), (one, 10)]) {
+    for (failure, batch) in failures
+        .iter()
+        .flat_map(|outcome| [(outcome, 1), (outcome, 10)])
+    {
         let scenario = Scenario {
             messages: 200,
             batch,

@@ -90,7 +90,10 @@ pub struct PolledQueue {
 impl PolledQueue {
     /// When the oldest delivery in progress began.
     pub fn oldest_delivery(&self) -> Option<Mono> {
-        self.deliveries.values().next().map(|one| one.started_at)
+        self.deliveries
+            .values()
+            .next()
+            .map(|delivery| delivery.started_at)
     }
 
     fn is_at_limit(&self) -> bool {
@@ -172,7 +175,10 @@ impl Poller {
             // are not redelivered.
             let known = self.queues.values().map(|queue| &queue.attributes);
             let all = known.chain(listing.new.iter().map(|(_, attributes)| attributes));
-            for redrive in all.flatten().filter_map(|one| one.redrive.as_ref()) {
+            for redrive in all
+                .flatten()
+                .filter_map(|attributes| attributes.redrive.as_ref())
+            {
                 listing.found.retain(|queue| queue.name != redrive.name());
             }
         }
@@ -532,7 +538,7 @@ mod tests {
             }),
             ..QueueAttributes::default()
         };
-        let new = found.clone().map(|one| (one, Some(attributes.clone())));
+        let new = found.clone().map(|queue| (queue, Some(attributes.clone())));
         QueueListing {
             found: found.collect(),
             new: new.collect(),

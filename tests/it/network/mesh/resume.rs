@@ -32,7 +32,7 @@ fn a_stream_survives_upgrades_and_outages() {
     let interrupt = || {
         let (mut rng, mut successors) = (Rng::from_seed(1), [None, None]);
         let mut upgrades = [0; 2];
-        let [one, other] = [0, 1].map(|index| [cluster.nodes[index].ports.peer]);
+        let [first, other] = [0, 1].map(|index| [cluster.nodes[index].ports.peer]);
         for round in 0..count {
             let kind = if round < 4 { round } else { rng.below(4) };
             let upgraded: &[usize] = [&[0][..], &[1], &[0, 1], &[]][kind as usize];
@@ -54,7 +54,7 @@ fn a_stream_survives_upgrades_and_outages() {
                 std::mem::forget(successors[index].replace(SuccessorProcess::of(node)));
             }
             if upgraded.is_empty() {
-                cluster.weather.split(&one, &other);
+                cluster.weather.split(&first, &other);
                 thread::sleep(Duration::from_millis(if round < 4 {
                     30_000
                 } else {

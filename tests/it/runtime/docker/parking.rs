@@ -182,7 +182,7 @@ async fn a_successor_adopts_claimed_containers_and_removes_parked_ones() {
         .await;
     let adopted = successor.adopt().await.expect("a list");
     assert_eq!(
-        Vec::from_iter(adopted.iter().map(|one| &one.id)),
+        Vec::from_iter(adopted.iter().map(|instance| &instance.id)),
         [&claimed.id]
     );
     until_removed(&parked).await;

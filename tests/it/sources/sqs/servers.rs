@@ -99,8 +99,8 @@ async fn check(kind: Kind) {
                 .await
                 .iter()
                 .all(|other| {
-                    got.iter().all(|one| {
-                        attribute(one, "MessageGroupId") != attribute(other, "MessageGroupId")
+                    got.iter().all(|message| {
+                        attribute(message, "MessageGroupId") != attribute(other, "MessageGroupId")
                     })
                 })
         );

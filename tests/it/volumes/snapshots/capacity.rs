@@ -65,12 +65,14 @@ fn with_reflinks_a_snapshot_gives_way_to_a_volume_that_is_overwritten() {
         let all = procfs::process::all_processes()
             .expect("processes")
             .flatten();
-        let mut children = all.filter(|one| {
-            one.stat()
+        let mut children = all.filter(|process| {
+            process
+                .stat()
                 .is_ok_and(|stat| stat.ppid == fleet.node(0).pid().cast_signed())
         });
-        let backup = children.find(|one| {
-            one.cmdline()
+        let backup = children.find(|process| {
+            process
+                .cmdline()
                 .is_ok_and(|line| line.iter().any(|word| word == "backup"))
         });
         Pid::from_raw(backup?.pid)

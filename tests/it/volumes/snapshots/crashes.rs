@@ -167,8 +167,12 @@ fn an_upgrade_waits_for_a_move() {
     assert_eq!(fleet.read(2, "db"), "moved");
 
     let snapshots = fleet.snapshots(0, "data");
-    let displaced = snapshots.iter().find(|one| one["trigger"] == "restore");
-    let id = displaced.and_then(|one| one["id"].as_str()).expect("an ID");
+    let displaced = snapshots
+        .iter()
+        .find(|snapshot| snapshot["trigger"] == "restore");
+    let id = displaced
+        .and_then(|snapshot| snapshot["id"].as_str())
+        .expect("an ID");
     fleet.ok(0, &format!("volume restore data --at {id} --yes"));
     assert_eq!(fleet.read(2, "db"), "left");
 }

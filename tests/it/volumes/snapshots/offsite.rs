@@ -117,7 +117,9 @@ async fn a_drill_recovers_an_uploaded_image_and_a_volume_while_production_runs()
     fleet.write(0, "p_data", "second");
     fleet.ok(0, "volume snapshot p_data");
     let uploads = bucket.snapshots("volume=p_data");
-    let id = uploads.last().and_then(|one| one["short_id"].as_str());
+    let id = uploads
+        .last()
+        .and_then(|snapshot| snapshot["short_id"].as_str());
     fleet.until("a state backup lists the snapshot", || {
         let args = [
             "dump",
@@ -240,7 +242,10 @@ async fn pruning_spares_recent_uploads_and_the_data_of_other_clusters() {
     await_task(&node, "prune");
     await_task(&node, "check");
     let left = bucket.snapshots("planted");
-    let mut left = Vec::from_iter(left.iter().filter_map(|one| one["tags"][0].as_str()));
+    let mut left = Vec::from_iter(
+        left.iter()
+            .filter_map(|snapshot| snapshot["tags"][0].as_str()),
+    );
     left.sort_unstable();
     assert_eq!(left, ["foreign", "inherited", "recent", "state"]);
 

@@ -65,7 +65,8 @@ fn the_schedule_replicates_changes_and_prunes_expired_snapshots() {
         latest = await_snapshot(&fleet, owner, |next| next["id"] != latest["id"]);
     }
     // After the full hour, the first snapshot may be retained as an hourly one.
-    let [first_hour, last_hour] = [&first, &latest].map(|one| one["taken"].as_str()?.get(..13));
+    let [first_hour, last_hour] =
+        [&first, &latest].map(|snapshot| snapshot["taken"].as_str()?.get(..13));
     if first_hour == last_hour {
         assert_eq!(fleet.snapshots(owner, "data").len(), 3);
         fleet.until("the first snapshot's data is deleted", || {
