@@ -215,7 +215,7 @@ impl ComposeFiles {
             .unwrap_or_default()
             .split(',');
         let profiles = if options.profiles.is_empty() {
-            listed.map(|one| one.trim().to_owned()).collect()
+            listed.map(|profile| profile.trim().to_owned()).collect()
         } else {
             options.profiles.iter().cloned().collect()
         };

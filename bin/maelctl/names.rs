@@ -78,7 +78,7 @@ fn fetch_items<T>(list: impl AsyncFn(&Client) -> Result<List<T>, ClientError>) -
     let ClientConfig { nodes, token } =
         ClientConfig::choose(None, &nodes?, token.as_deref()).ok()?;
     // Skip completion over ssh: the login is too slow and may prompt for a password.
-    if nodes.iter().any(|one| matches!(one, Target::Ssh { .. })) {
+    if nodes.iter().any(|node| matches!(node, Target::Ssh { .. })) {
         return None;
     }
     let client = Client::new(nodes, token.as_deref()).ok()?;

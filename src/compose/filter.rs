@@ -30,10 +30,14 @@ pub struct Filter {
 impl Filter {
     /// `top` has the top-level keys.
     pub(super) fn new(files: &ComposeFiles, top: &Node, services: &[Service<'_>]) -> Self {
-        let env_files = services.iter().flat_map(|one| one.node.list("env_file"));
-        let env_files = env_files.filter_map(|one| one.get("path").unwrap_or(one).text());
+        let env_files = services
+            .iter()
+            .flat_map(|service| service.node.list("env_file"));
+        let env_files = env_files.filter_map(|entry| entry.get("path").unwrap_or(entry).text());
         let secrets = top.entries_at("secrets");
-        let secrets = secrets.iter().filter_map(|(_, one)| one.get_text("file"));
+        let secrets = secrets
+            .iter()
+            .filter_map(|(_, secret)| secret.get_text("file"));
         let named = env_files.chain(secrets).chain([".env"]);
         let named = named.filter_map(|path| files.local_path(path).canonicalize().ok());
         Self {
@@ -115,8 +119,8 @@ impl Rules {
     pub(super) fn verdict(&self, path: &Path, is_dir: bool) -> Option<bool> {
         let mut matches = self.1.iter().rev().map(|file| file.matched(path, is_dir));
         matches
-            .find(|one| !one.is_none())
-            .map(|one| one.is_ignore())
+            .find(|matched| !matched.is_none())
+            .map(|matched| matched.is_ignore())
     }
 }
 

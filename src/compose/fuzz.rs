@@ -93,7 +93,7 @@ pub(crate) fn image(data: &[u8]) -> io::Result<()> {
             assert!(
                 contents
                     .iter()
-                    .any(|one| one.is_none_or(|one| one.as_ref() == blob.digest.0))
+                    .any(|expected| expected.is_none_or(|digest| digest.as_ref() == blob.digest.0))
             );
         }
     }

@@ -35,9 +35,9 @@ pub fn check_inputs(
     let secrets = spec
         .components
         .values()
-        .flat_map(|one| one.secrets.values().flatten());
+        .flat_map(|component| component.secrets.values().flatten());
     let secrets = Vec::from_iter(
-        secrets.filter_map(|one| String::from_utf8(BASE64_STANDARD.decode(one).ok()?).ok()),
+        secrets.filter_map(|encoded| String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()),
     );
     for (name, Input { value, location }) in diagnostics.inputs.take() {
         if value.is_empty() {

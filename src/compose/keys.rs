@@ -107,7 +107,7 @@ fn choices(path: &str, value: &Node) -> Option<&'static str> {
         .filter(|word| !word.is_empty())?;
     allowed
         .split(", ")
-        .all(|one| one != word)
+        .all(|choice| choice != word)
         .then_some(allowed)
 }
 
@@ -174,7 +174,7 @@ pub(super) fn check(
                     value
                         .entries()
                         .iter()
-                        .for_each(|(_, one)| below(one, format!("{path}.*.")));
+                        .for_each(|(_, child)| below(child, format!("{path}.*.")));
                 } else if has_below(&format!("{path}.")) {
                     below(value, format!("{path}."));
                 }

@@ -108,7 +108,7 @@ impl Loader<'_> {
         let mut paths: Vec<_> = entry
             .list("env_file")
             .iter()
-            .map(|one| self.path(one))
+            .map(|file| self.path(file))
             .collect::<Option<_>>()?;
         if paths.is_empty() && dir.join(".env").is_file() {
             paths.push(dir.join(".env"));

@@ -49,7 +49,7 @@ pub(super) fn short_options(mount: &Node) -> impl Iterator<Item = &str> {
 
 impl<'a> Mount<'a> {
     fn is_nocopy(&self) -> bool {
-        self.node.is_on("volume.nocopy") || short_options(self.node).any(|one| one == NOCOPY)
+        self.node.is_on("volume.nocopy") || short_options(self.node).any(|option| option == NOCOPY)
     }
 
     /// Parses a mount in short or long syntax. Returns `None` for a tmpfs or an invalid mount.
@@ -65,7 +65,7 @@ impl<'a> Mount<'a> {
             Some([source, target, mode]) if !mode.contains('/') => (
                 Some(*source),
                 *target,
-                mode.split(',').any(|one| one == "ro"),
+                mode.split(',').any(|option| option == "ro"),
             ),
             Some(_) => return None,
             None if node.get_text("type") == Some("tmpfs") => return None,
@@ -76,7 +76,7 @@ impl<'a> Mount<'a> {
             ),
         };
         let is_path = node.get_text("type") == Some("bind")
-            || source.is_some_and(|one| one.starts_with(['.', '/', '~']));
+            || source.is_some_and(|source| source.starts_with(['.', '/', '~']));
         let target = normal(Path::new(target)).to_string_lossy().into_owned();
         (source != Some("")).then_some(Self {
             node,
@@ -97,7 +97,7 @@ impl<'a> Mount<'a> {
             && let Some(device) = bind_device(declared).filter(|path| !path.starts_with('/'))
         {
             let options = declared.get_text("driver_opts.o").unwrap_or_default();
-            self.read_only |= options.split(',').any(|one| one == "ro");
+            self.read_only |= options.split(',').any(|option| option == "ro");
             self.source = Some(device);
             self.is_path = true;
         }
@@ -181,11 +181,15 @@ pub(super) fn translate(
     top: &Node,
     project: &mut Project,
 ) {
-    let nodes = BTreeMap::from_iter(services.iter().map(|one| (one.name, one.node.clone())));
+    let nodes = BTreeMap::from_iter(
+        services
+            .iter()
+            .map(|service| (service.name, service.node.clone())),
+    );
     let mut mounts = Vec::from_iter(
         services
             .iter()
-            .map(|one| mounts_of(one.name, &nodes, &mut BTreeSet::new())),
+            .map(|service| mounts_of(service.name, &nodes, &mut BTreeSet::new())),
     );
     for (_, mount) in mounts.iter_mut().flatten() {
         mount.resolve_device(top);
@@ -199,7 +203,7 @@ pub(super) fn translate(
     let writable = BTreeSet::from_iter(writable.map(|(path, _)| path.as_path()));
     let mut volumes = BTreeMap::new();
     for (path, mount) in &local {
-        if path.ancestors().any(|one| writable.contains(one)) {
+        if path.ancestors().any(|ancestor| writable.contains(ancestor)) {
             volumes
                 .entry(path.clone())
                 .or_insert_with(|| local_volume_name(path, mount, files, top));
@@ -331,7 +335,8 @@ impl MountTranslator<'_> {
             }
         }
         for (owner, mount) in mounts {
-            let unknown = short_options(mount.node).find(|one| !one.is_empty() && !is_mode(one));
+            let unknown =
+                short_options(mount.node).find(|option| !option.is_empty() && !is_mode(option));
             if let Some(unknown) = unknown {
                 let access = if mount.read_only {
                     "read-only"

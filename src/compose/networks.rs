@@ -37,14 +37,14 @@ impl Service<'_> {
             if self.doc.get("image").is_none() {
                 continue;
             }
-            let name = network.and_then(|one| {
-                let name = one
+            let name = network.and_then(|network| {
+                let name = network
                     .get_text("name")
-                    .or_else(|| one.get_text("external.name"));
-                name.or_else(|| one.is_on("external").then_some(key.as_str()))
+                    .or_else(|| network.get_text("external.name"));
+                name.or_else(|| network.is_on("external").then_some(key.as_str()))
             });
             let name = name.map_or_else(|| format!("{project}_{key}"), str::to_owned);
-            if network.is_some_and(|one| one.is_on("internal")) {
+            if network.is_some_and(|network| network.is_on("internal")) {
                 self.push("internal_networks", entry, name.clone());
             }
             let aliases = entry.list("aliases").iter().filter_map(Node::text);

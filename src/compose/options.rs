@@ -28,23 +28,23 @@ impl Service<'_> {
             let all = keys
                 .split(' ')
                 .filter_map(move |key| Some((key, node.get(key)?)));
-            all.filter(|(_, one)| one.text() != Some(""))
+            all.filter(|(_, value)| value.text() != Some(""))
         };
-        for (key, one) in given(FLAG_KEYS) {
-            self.set(key, one, one.is_true());
+        for (key, value) in given(FLAG_KEYS) {
+            self.set(key, value, value.is_true());
         }
-        for (key, one) in given(LIST_KEYS) {
-            let items = one.items().iter().filter(|item| item.text() != Some(""));
-            self.set(key, one, Json::from_iter(items.map(Node::json)));
+        for (key, value) in given(LIST_KEYS) {
+            let items = value.items().iter().filter(|item| item.text() != Some(""));
+            self.set(key, value, Json::from_iter(items.map(Node::json)));
         }
-        for (key, one) in given(SCALAR_KEYS) {
-            self.set(key, one, one.json());
+        for (key, value) in given(SCALAR_KEYS) {
+            self.set(key, value, value.json());
         }
-        for (key, one) in given(NAMESPACE_KEYS).chain(given("network_mode")) {
-            match one.text().unwrap_or_default() {
-                mode if mode.contains(':') => self.reject_shared_namespace(key, one, mode),
-                mode if key == "network_mode" => self.read_network_mode(one, mode),
-                _ => self.set(key, one, one.json()),
+        for (key, value) in given(NAMESPACE_KEYS).chain(given("network_mode")) {
+            match value.text().unwrap_or_default() {
+                mode if mode.contains(':') => self.reject_shared_namespace(key, value, mode),
+                mode if key == "network_mode" => self.read_network_mode(value, mode),
+                _ => self.set(key, value, value.json()),
             }
         }
         self.read_limits(node);
@@ -131,15 +131,15 @@ impl Service<'_> {
     }
 
     fn read_gpus(&mut self, node: &Node) {
-        for one in node.list("gpus") {
-            let mut request = one.json();
+        for device in node.list("gpus") {
+            let mut request = device.json();
             if let Some(Json::Array(capabilities)) = request.get_mut("capabilities") {
                 capabilities.push("gpu".into());
             }
-            self.push("gpus", one, request);
+            self.push("gpus", device, request);
         }
-        for one in node.list("deploy.resources.reservations.devices") {
-            self.push("gpus", one, one.json());
+        for device in node.list("deploy.resources.reservations.devices") {
+            self.push("gpus", device, device.json());
         }
     }
 

@@ -118,9 +118,9 @@ fn parse(node: &Node) -> Option<Vec<PublishedPort>> {
         target,
         published: published.get(index).copied(),
         address,
-        is_udp: protocol.is_some_and(|one| one.eq_ignore_ascii_case("udp")),
+        is_udp: protocol.is_some_and(|protocol| protocol.eq_ignore_ascii_case("udp")),
     };
-    let is_known = |one: &str| ["tcp", "udp"].contains(&&*one.to_ascii_lowercase());
+    let is_known = |protocol: &str| ["tcp", "udp"].contains(&&*protocol.to_ascii_lowercase());
     protocol.is_none_or(is_known).then_some(())?;
     Some(range(target)?.into_iter().enumerate().map(port).collect())
 }
@@ -195,7 +195,7 @@ impl Service<'_> {
             if source.get("http.redirect").is_some() {
                 continue;
             }
-            let given = number(section.and_then(|one| one.get("port")));
+            let given = number(section.and_then(|section| section.get("port")));
             let port = given.or(main).or_else(|| self.only_port(&source));
             routed.extend(port.filter(|_| section.is_some()));
             let Some(port) = port.filter(|port| declared.contains(port)) else {
@@ -240,10 +240,11 @@ impl Service<'_> {
             return;
         }
         let explicit = self.node.list("x-maelstrom.publish").iter();
-        let explicit = Vec::from_iter(explicit.filter_map(|one| PortMapping::parse(one.text()?)));
+        let explicit =
+            Vec::from_iter(explicit.filter_map(|entry| PortMapping::parse(entry.text()?)));
         for port in self.ports() {
-            let is_same = |one: &PortMapping| {
-                (one.container_port.get(), one.is_udp) == (port.target, port.is_udp)
+            let is_same = |mapping: &PortMapping| {
+                (mapping.container_port.get(), mapping.is_udp) == (port.target, port.is_udp)
             };
             if explicit.iter().any(is_same) || (!port.is_udp && routed.contains(&port.target)) {
                 continue;
@@ -274,13 +275,13 @@ impl Service<'_> {
         let protocol = if port.is_udp { "/udp" } else { "" };
         let mapping = port.mapping().map_or_else(
             || format!("{target}:{target}{protocol}"),
-            |one| one.to_string(),
+            |mapping| mapping.to_string(),
         );
         let mut text = format!("port {target}{protocol} is not published, because {reason}");
         if self
             .http_candidates()
             .iter()
-            .any(|one| one.target == target)
+            .any(|candidate| candidate.target == target)
         {
             text += "; to route it, add `--host HOST` or `x-maelstrom: {http: {host: HOST}}`";
         } else if !port.is_udp {
@@ -297,9 +298,11 @@ impl Service<'_> {
 /// Keeps the entries that are open to all, or else those on the loopback interface, which are meant
 /// for a reverse proxy. A port on another address, such as that of a VPN, must not become public.
 fn preferred<T>(mut all: Vec<T>, port: impl Fn(&T) -> &PublishedPort) -> Vec<T> {
-    let has_public = all.iter().any(|one| port(one).bound_address().is_none());
-    all.retain(|one| {
-        let address = port(one).bound_address();
+    let has_public = all
+        .iter()
+        .any(|entry| port(entry).bound_address().is_none());
+    all.retain(|entry| {
+        let address = port(entry).bound_address();
         address.is_none_or(|address| address.is_loopback() && !has_public)
     });
     all
@@ -307,7 +310,10 @@ fn preferred<T>(mut all: Vec<T>, port: impl Fn(&T) -> &PublishedPort) -> Vec<T> 
 
 /// Gives the project's `host` to the only port that could serve it, unless the file has its own routes.
 pub(super) fn route_host(services: &mut [Service<'_>], kinds: &[Kind], host: &str) {
-    if services.iter().any(|one| one.has_own_source("http")) {
+    if services
+        .iter()
+        .any(|service| service.has_own_source("http"))
+    {
         return;
     }
     let servers = (0..services.len()).filter(|index| kinds[*index] != Kind::Worker);

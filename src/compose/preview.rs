@@ -86,9 +86,9 @@ impl Preview {
     /// Rewrites the top-level keys that would be shared with production.
     pub(super) fn isolate(top: &mut Node) {
         for key in ["volumes.*", "networks.*"] {
-            top.visit(key, &mut |one| {
-                if !is_external(one) {
-                    one.take("name");
+            top.visit(key, &mut |resource| {
+                if !is_external(resource) {
+                    resource.take("name");
                 }
             });
         }
@@ -116,10 +116,10 @@ impl Preview {
         if builds {
             rename_images(&files.name, project);
         }
-        for (name, one) in &mut project.spec.components {
+        for (name, member) in &mut project.spec.components {
             let Ok(Ok(component)) = name
                 .parse()
-                .map(|name| Component::parse(&name, &one.definition))
+                .map(|name| Component::parse(&name, &member.definition))
             else {
                 continue;
             };
@@ -130,11 +130,15 @@ impl Preview {
                 .filter(|doc| doc["component"] == **name);
             let logins =
                 routes.flat_map(|doc| [&doc["http"]["basic_auth"], &doc["http"]["bearer_auth"]]);
-            let named = component.cfg.iter().map(|one| one.name.as_str());
+            let named = component.cfg.iter().map(|setting| setting.name.as_str());
             for setting in named.chain(logins.filter_map(Json::as_str)) {
-                one.secrets.entry(setting.to_owned()).or_default();
+                member.secrets.entry(setting.to_owned()).or_default();
             }
-            for (setting, value) in one.secrets.iter_mut().filter(|(_, value)| value.is_none()) {
+            for (setting, value) in member
+                .secrets
+                .iter_mut()
+                .filter(|(_, value)| value.is_none())
+            {
                 let variable = variable_of(setting);
                 match files.variables.get(&variable) {
                     Some(text) if diagnostics.charge(text.len()) => *value = Some(BASE64_STANDARD.encode(text)),
@@ -164,10 +168,10 @@ impl Preview {
         );
         let shortest = hosts
             .iter()
-            .map(|one| one.trim_start_matches("*."))
-            .min_by_key(|one| one.len());
+            .map(|name| name.trim_start_matches("*."))
+            .min_by_key(|name| name.len());
         let old = shortest
-            .filter(|_| hosts.iter().all(|one| subdomain(one, host).is_none()))
+            .filter(|_| hosts.iter().all(|name| subdomain(name, host).is_none()))
             .unwrap_or(host);
         let new = match &project.spec.host {
             Some(_) => format!("{}.{host}", self.name),
@@ -176,9 +180,9 @@ impl Preview {
             }
             None => format!("{}.{old}", self.name),
         };
-        let renamed = BTreeMap::from_iter(hosts.iter().map(|one| {
-            let start = subdomain(one, old).map_or_else(|| format!("{one}."), str::to_owned);
-            (one.clone(), format!("{start}{new}"))
+        let renamed = BTreeMap::from_iter(hosts.iter().map(|name| {
+            let start = subdomain(name, old).map_or_else(|| format!("{name}."), str::to_owned);
+            (name.clone(), format!("{start}{new}"))
         }));
         let rename = |value: &mut Json| {
             let text = value.as_str().unwrap_or_default().to_ascii_lowercase();
@@ -194,7 +198,7 @@ impl Preview {
             .filter_map(|doc| doc.get_mut("http"))
         {
             http["host"] = host_of(http)
-                .and_then(|one| renamed.get(&one))
+                .and_then(|name| renamed.get(&name))
                 .unwrap_or(&new)
                 .as_str()
                 .into();
@@ -219,12 +223,12 @@ fn rename_images(name: &str, project: &mut Project) {
     for (image, build) in std::mem::take(&mut project.builds) {
         let image = image.trim_end_matches(":latest");
         let tag = format!("{name}:{:016x}", hash64(image.as_bytes()));
-        for one in project.spec.components.values_mut() {
-            if one.definition["image"]
+        for component in project.spec.components.values_mut() {
+            if component.definition["image"]
                 .as_str()
                 .is_some_and(|used| used.trim_end_matches(":latest") == image)
             {
-                one.definition["image"] = tag.as_str().into();
+                component.definition["image"] = tag.as_str().into();
             }
         }
         project.builds.insert(tag, build);

@@ -124,28 +124,31 @@ impl Service<'_> {
         let node = self.node.clone();
         for (key, field) in DIRECT_MAPPED_KEYS {
             let is_limit = ["pids_limit", "cpu"].contains(&field);
-            match node.get(key).map(|one| (one, one.text())) {
-                Some((one, Some(""))) if key == "entrypoint" => self.set(field, one, json!([""])),
-                Some((one, None)) if key == "entrypoint" && one.items().is_empty() => {
-                    self.set(field, one, json!([""]))
+            match node.get(key).map(|value| (value, value.text())) {
+                Some((value, Some(""))) if key == "entrypoint" => {
+                    self.set(field, value, json!([""]))
+                }
+                Some((value, None)) if key == "entrypoint" && value.items().is_empty() => {
+                    self.set(field, value, json!([""]))
                 }
                 Some((_, Some(text)))
                     if text.is_empty() || is_limit && text.parse().is_ok_and(|n: f64| n <= 0.0) => {
                 }
-                Some((one, _)) => self.set(field, one, one.json()),
+                Some((value, _)) => self.set(field, value, value.json()),
                 None => {}
             }
         }
-        for (field, one) in BYTE_SIZE_KEYS
+        for (field, value) in BYTE_SIZE_KEYS
             .iter()
             .filter_map(|(key, field)| Some((field, node.get(key)?)))
         {
-            match one.text().and_then(bytes) {
+            match value.text().and_then(bytes) {
                 Some(0) => {}
-                Some(bytes) => self.set(field, one, bytes),
-                None => self
-                    .diagnostics
-                    .error(one, "invalid size: expected a value such as `512m` or `2g`"),
+                Some(bytes) => self.set(field, value, bytes),
+                None => self.diagnostics.error(
+                    value,
+                    "invalid size: expected a value such as `512m` or `2g`",
+                ),
             }
         }
         if let Some(labels) = node.get("labels") {
@@ -174,8 +177,8 @@ impl Service<'_> {
 
     fn read_lists(&mut self, node: &Node) {
         if let Some(all) = node.get("ulimits") {
-            let limit = |(name, one): &(String, Node)| {
-                let [soft, hard] = ["soft", "hard"].map(|key| one.key_or_text(key));
+            let limit = |(name, ulimit): &(String, Node)| {
+                let [soft, hard] = ["soft", "hard"].map(|key| ulimit.key_or_text(key));
                 (name.clone(), Json::from(format!("{soft}:{hard}")))
             };
             self.set(
@@ -184,11 +187,11 @@ impl Service<'_> {
                 Json::from_iter(all.entries().iter().map(limit)),
             );
         }
-        for one in node.list("extra_hosts") {
-            let addresses = one
+        for entry in node.list("extra_hosts") {
+            let addresses = entry
                 .entries()
                 .iter()
-                .flat_map(|(name, all)| all.items().iter().map(move |one| (name, one)));
+                .flat_map(|(name, all)| all.items().iter().map(move |address| (name, address)));
             for (name, address) in addresses {
                 self.push(
                     "extra_hosts",
@@ -196,36 +199,37 @@ impl Service<'_> {
                     format!("{name}:{}", address.text().unwrap_or_default()),
                 );
             }
-            if !one.is_map() {
-                self.push("extra_hosts", one, one.json());
+            if !entry.is_map() {
+                self.push("extra_hosts", entry, entry.json());
             }
         }
-        for one in node.list("devices") {
+        for device in node.list("devices") {
             // A Container Device Interface name, such as `nvidia.com/gpu=all`.
-            if let Some(name) = one
+            if let Some(name) = device
                 .text()
                 .filter(|text| !text.starts_with('/') && text.contains('='))
             {
                 let request = json!({"driver": "cdi", "device_ids": [name], "capabilities": []});
-                self.push("gpus", one, request);
+                self.push("gpus", device, request);
                 continue;
             }
             let parts = ["source", "target", "permissions"]
                 .iter()
-                .filter_map(|key| one.get_text(key));
+                .filter_map(|key| device.get_text(key));
             self.push(
                 "devices",
-                one,
-                one.text()
+                device,
+                device
+                    .text()
                     .map_or_else(|| Vec::from_iter(parts).join(":"), str::to_owned),
             );
         }
-        for one in node.list("deploy.placement.constraints") {
-            let text = one.text().unwrap_or_default().replace(' ', "");
+        for constraint in node.list("deploy.placement.constraints") {
+            let text = constraint.text().unwrap_or_default().replace(' ', "");
             match (text.strip_prefix("node.labels."), text.strip_prefix("node.hostname")) {
-                (Some(label), _) => self.push("constraints", one, label),
-                (_, Some(name)) => self.push("constraints", one, format!("node{name}")),
-                _ => self.diagnostics.warn(one, "this placement constraint is ignored: only `node.hostname` and `node.labels.NAME` are supported"),
+                (Some(label), _) => self.push("constraints", constraint, label),
+                (_, Some(name)) => self.push("constraints", constraint, format!("node{name}")),
+                _ => self.diagnostics.warn(constraint, "this placement constraint is ignored: only `node.hostname` and `node.labels.NAME` are supported"),
             }
         }
     }
@@ -306,18 +310,18 @@ impl Service<'_> {
         files: &ComposeFiles,
     ) -> BTreeMap<String, String> {
         let mut all = BTreeMap::new();
-        for one in list {
-            let path = one.key_or_text("path");
+        for entry in list {
+            let path = entry.key_or_text("path");
             let file = files.local_path(path);
             if !self.may_read(&file, &files.dir) {
                 continue;
             }
             let has_content = file.metadata().is_ok_and(|found| found.len() > 0);
             self.diagnostics
-                .input(path, has_content.then_some(path), Some(&one.location));
+                .input(path, has_content.then_some(path), Some(&entry.location));
             match read_text(&file) {
                 Ok(text) if !self.diagnostics.charge(text.len()) => break,
-                Ok(text) if one.get_text("format") == Some("raw") => {
+                Ok(text) if entry.get_text("format") == Some("raw") => {
                     let pairs = text
                         .lines()
                         .filter(|line| !line.starts_with('#'))
@@ -326,12 +330,12 @@ impl Service<'_> {
                 }
                 Ok(text) => parse_env_file(&text, path, lookup, &mut all, self.diagnostics),
                 Err(_)
-                    if one
+                    if entry
                         .get("required")
                         .is_some_and(|required| !required.is_true()) => {}
                 Err(error) => self
                     .diagnostics
-                    .error(one, format!("cannot read {path}: {error}")),
+                    .error(entry, format!("cannot read {path}: {error}")),
             }
         }
         all
@@ -585,7 +589,7 @@ pub(super) fn is_secret(name: &str, value: &str) -> bool {
     let has_password = login.is_some_and(|(login, _)| login.contains(':'))
         || ["password=", "pwd="]
             .iter()
-            .any(|one| value.to_ascii_lowercase().contains(one));
+            .any(|marker| value.to_ascii_lowercase().contains(marker));
     (is_named && !upper.ends_with("_FILE") || has_password) && fits_setting(name, value)
 }
 

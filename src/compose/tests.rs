@@ -350,7 +350,7 @@ volumes:
     let requested = project
         .permissions
         .iter()
-        .map(|one| format!("{}={}", one.kind, one.value));
+        .map(|permission| format!("{}={}", permission.kind, permission.value));
     assert_eq!(
         Vec::from_iter(requested),
         [
@@ -402,7 +402,7 @@ fn a_second_file_and_extends_are_merged_as_by_docker_compose() {
             .as_array()
             .into_iter()
             .flatten()
-            .map(|one| &one["source"]),
+            .map(|mount| &mount["source"]),
     );
     assert_eq!(
         json!([
@@ -586,14 +586,18 @@ fn mounts(project: &Project, service: &str) -> String {
         .as_array()
         .into_iter()
         .flatten();
-    let all = all.map(|one| {
-        let source = &one[if one["type"] == "volume" {
+    let all = all.map(|mount| {
+        let source = &mount[if mount["type"] == "volume" {
             "source"
         } else {
             "type"
         }];
-        let mode = if one["read_only"] == true { ":ro" } else { "" };
-        format!("{source}:{}{mode}", one["target"]).replace('"', "")
+        let mode = if mount["read_only"] == true {
+            ":ro"
+        } else {
+            ""
+        };
+        format!("{source}:{}{mode}", mount["target"]).replace('"', "")
     });
     Vec::from_iter(all).join(" ")
 }
@@ -812,7 +816,7 @@ fn outside_paths_are_listed_and_not_read_without_consent() {
         let declared = json!({"s": {"file": file}});
         let text = json!({"services": {"a": service}, "secrets": declared, "configs": declared});
         let project = good(&[("compose.yaml", &text.to_string())]);
-        let kinds = Vec::from_iter(project.permissions.iter().map(|one| one.kind));
+        let kinds = Vec::from_iter(project.permissions.iter().map(|permission| permission.kind));
         assert_eq!(kinds, [PermissionKind::LocalPaths], "{service}");
         assert!(
             project.blobs.is_empty() && project.builds.is_empty() && project.folders.is_empty()

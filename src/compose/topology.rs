@@ -116,7 +116,7 @@ impl Service<'_> {
     fn constraints(&self) -> BTreeSet<String> {
         let translated = self.doc["constraints"].as_array().into_iter().flatten();
         let own = self.node.list("x-maelstrom.constraints").iter();
-        let all = translated.filter_map(|one| one.as_str());
+        let all = translated.filter_map(|constraint| constraint.as_str());
         all.chain(own.filter_map(Node::text))
             .map(|text| text.replace("==", "="))
             .collect()
@@ -206,8 +206,8 @@ impl<'n> Topology<'_, 'n> {
     /// Whether each service is a direct service, given their `kinds`.
     pub(super) fn direct(&self, kinds: &[Kind]) -> Vec<bool> {
         let all = self.services.iter().zip(kinds);
-        let constraints = Vec::from_iter(all.map(|(one, kind)| {
-            (!self.is_preview && !one.needs_mesh(*kind)).then(|| one.constraints())
+        let constraints = Vec::from_iter(all.map(|(service, kind)| {
+            (!self.is_preview && !service.needs_mesh(*kind)).then(|| service.constraints())
         }));
         let is_shared = |own: &BTreeSet<String>| {
             constraints

@@ -106,7 +106,7 @@ impl ComposeFiles {
             services: &services,
             is_preview: self.preview.is_some(),
         };
-        let kinds = Vec::from_iter(services.iter().map(|one| topology.kind(one)));
+        let kinds = Vec::from_iter(services.iter().map(|service| topology.kind(service)));
         let runs = |(service, kind): (&Service<'_>, &Kind)| match service.extension("run") {
             Some(run) => run.is_true(),
             None => {
@@ -121,7 +121,7 @@ impl ComposeFiles {
                 .map_err(|error| diagnostics.fail(format!("the hostname {error}")))
                 .ok()?;
             let direct = topology.direct(&kinds);
-            let peers = Vec::from_iter(services.iter().map(|one| topology.peers(one)));
+            let peers = Vec::from_iter(services.iter().map(|service| topology.peers(service)));
             if project.spec.host.is_some() {
                 ports::route_host(&mut services, &kinds, &host);
             }
@@ -175,7 +175,7 @@ impl ComposeFiles {
             let has_none = profiles.peek().is_none();
             if !(has_none
                 || self.profiles.contains("*")
-                || profiles.any(|one| self.profiles.contains(one)))
+                || profiles.any(|profile| self.profiles.contains(profile)))
             {
                 diagnostics.note(
                     node,
@@ -263,9 +263,12 @@ impl ComposeFiles {
             after.insert(service.component.clone(), before);
         }
         if let Some(names) = find_cycle(&after) {
-            let members =
-                Vec::from_iter(services.iter().filter(|one| names.contains(&one.component)));
-            let names = Vec::from_iter(members.iter().map(|one| one.name)).join(", ");
+            let members = Vec::from_iter(
+                services
+                    .iter()
+                    .filter(|service| names.contains(&service.component)),
+            );
+            let names = Vec::from_iter(members.iter().map(|service| service.name)).join(", ");
             let text =
                 format!("dependency cycle between {names}; remove one of the `depends_on` entries");
             members
@@ -452,7 +455,7 @@ impl Service<'_> {
             merge(&mut doc, &node.json());
             if let Some(auth) = node.get_text("http.forward_auth")
                 && let Some(end) = auth.find([':', '/'])
-                && let Some(service) = services.iter().find(|one| one.name == &auth[..end])
+                && let Some(service) = services.iter().find(|service| service.name == &auth[..end])
             {
                 doc["http"]["forward_auth"] =
                     format!("{}{}", service.component, &auth[end..]).into();
@@ -461,7 +464,7 @@ impl Service<'_> {
                 .get_text("sqs.endpoint")
                 .and_then(|url| url.strip_prefix("http://"))
                 && let (host, tail) = rest.split_at(rest.find([':', '/']).unwrap_or(rest.len()))
-                && let Some(service) = services.iter().find(|one| one.name == host)
+                && let Some(service) = services.iter().find(|service| service.name == host)
             {
                 doc["sqs"]["endpoint"] = format!("http://{}{tail}", service.component).into();
             }

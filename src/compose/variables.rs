@@ -119,10 +119,13 @@ impl Variables {
                     .filter(|(name, value)| name != "PWD" && is_secret(name, value))
                     .collect()
             }
-            Value::List(items) => items.iter().flat_map(|one| self.secrets_in(one)).collect(),
+            Value::List(items) => items
+                .iter()
+                .flat_map(|item| self.secrets_in(item))
+                .collect(),
             Value::Map(entries) => entries
                 .iter()
-                .flat_map(|(_, one)| self.secrets_in(one))
+                .flat_map(|(_, value)| self.secrets_in(value))
                 .collect(),
         }
     }
@@ -319,7 +322,7 @@ fn interpolate_tree(
         Value::Map(entries) => Value::Map(
             entries
                 .iter()
-                .map(|(key, one)| (key.clone(), child(one)))
+                .map(|(key, value)| (key.clone(), child(value)))
                 .collect(),
         ),
     })

@@ -297,7 +297,7 @@ impl Node {
             Value::List(items) => items.iter().map(Self::json).collect(),
             Value::Map(entries) => entries
                 .iter()
-                .map(|(key, one)| (key.clone(), one.json()))
+                .map(|(key, value)| (key.clone(), value.json()))
                 .collect(),
         }
     }
@@ -365,7 +365,7 @@ impl Node {
                 Value::List(items) => items.iter().map(Self::size).sum(),
                 Value::Map(entries) => entries
                     .iter()
-                    .map(|(key, one)| key.len() + one.size())
+                    .map(|(key, value)| key.len() + value.size())
                     .sum(),
             }
     }
@@ -374,7 +374,7 @@ impl Node {
         let inner = match &self.value {
             Value::Null | Value::Text(_) => None,
             Value::List(items) => items.iter().map(Self::depth).max(),
-            Value::Map(entries) => entries.iter().map(|(_, one)| one.depth()).max(),
+            Value::Map(entries) => entries.iter().map(|(_, value)| value.depth()).max(),
         };
         1 + inner.unwrap_or(0)
     }

@@ -80,7 +80,7 @@ impl Definitions {
     pub(crate) fn project_named_in<'a>(&self, name: &'a str, own: Option<&str>) -> &'a str {
         let exists = |project: &str| {
             own == Some(project)
-                || self.projects.keys().any(|one| one.as_str() == project)
+                || self.projects.keys().any(|name| name.as_str() == project)
                 || self.members(project).next().is_some()
         };
         let prefixes = || name.match_indices('_').map(|(end, _)| &name[..end]);

@@ -126,17 +126,17 @@ mod tests {
     #[test]
     fn restores_only_cascade_deleted_sources_of_surviving_component() {
         for (changed_at, expected) in [(500, vec!["web"]), (300, vec![])] {
-            let mut one = Registry::restore(NodeId(1), Hlc::default(), []);
+            let mut first = Registry::restore(NodeId(1), Hlc::default(), []);
             edit(
-                &mut one,
+                &mut first,
                 vec![
                     (100, component("a")),
                     (101, source("web")),
                     (102, source("old")),
                 ],
             );
-            let mut two = Registry::restore(NodeId(2), Hlc::default(), rows(&one));
-            let before = edit(&mut two, vec![(changed_at, component("b"))]);
+            let mut second = Registry::restore(NodeId(2), Hlc::default(), rows(&first));
+            let before = edit(&mut second, vec![(changed_at, component("b"))]);
             let removals = vec![
                 (
                     200,
@@ -147,17 +147,17 @@ mod tests {
                     components::remove("shop".parse().expect("a name"), WritePrecondition::Any),
                 ),
             ];
-            edit(&mut one, removals);
+            edit(&mut first, removals);
             // The rows arrive one by one, the component before or after its sources.
             let mut removed = CascadeDeletes::default();
             let mut restored = Vec::new();
-            for (key, register) in rows(&one) {
-                two.merge(key.clone(), register);
-                removed.note(&two, &before, &[key]);
-                restored.extend(removed.restore(&two));
+            for (key, register) in rows(&first) {
+                second.merge(key.clone(), register);
+                removed.note(&second, &before, &[key]);
+                restored.extend(removed.restore(&second));
             }
             let restored = restored.into_iter().map(|(_, edit)| (600, edit));
-            let after = edit(&mut two, restored.collect());
+            let after = edit(&mut second, restored.collect());
             let names = after.sources.keys().map(|name| name.as_str());
             assert_eq!(names.collect::<Vec<_>>(), expected);
         }

@@ -203,18 +203,18 @@ impl Catalog {
     ) -> Result<Vec<SettingValue>, SettingError> {
         let definitions = self.read();
         let mut values = Vec::new();
-        for one in definitions.settings.resolve(component) {
-            let key = || one.key.clone();
-            let row = one.setting.and_then(Setting::row);
+        for resolved in definitions.settings.resolve(component) {
+            let key = || resolved.key.clone();
+            let row = resolved.setting.and_then(Setting::row);
             let row = row.ok_or_else(|| SettingError::Missing {
                 key: key(),
                 component: component.name.clone(),
             })?;
-            let row_key = SettingRows::key(&one.key.row_name())
+            let row_key = SettingRows::key(&resolved.key.row_name())
                 .map_err(|error| SettingError::Key(key(), error))?;
             let plain = self.cluster_key.decrypt(&row_key, row);
             let plain = plain.map_err(|error| SettingError::Decrypt(key(), error))?;
-            let value = SettingValue::new(one.to.to, &plain);
+            let value = SettingValue::new(resolved.to.to, &plain);
             values.push(value.map_err(|error| SettingError::Value(key(), error))?);
         }
         Ok(values)

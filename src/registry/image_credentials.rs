@@ -64,7 +64,7 @@ impl Catalog {
         let stored = self
             .read()
             .component(name)
-            .and_then(|one| Some(login(&one.value)?.password.clone()));
+            .and_then(|entry| Some(login(&entry.value)?.password.clone()));
         given.password =
             match stored.filter(|stored| self.password(&key, stored).as_ref() == Some(&plain)) {
                 Some(stored) => stored,

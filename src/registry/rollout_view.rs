@@ -35,7 +35,7 @@ pub(crate) fn status(
     };
     drop(definitions);
     let view = cluster.status();
-    let bake_reports = counters.values().filter_map(|one| one.bake.as_ref());
+    let bake_reports = counters.values().filter_map(|entry| entry.bake.as_ref());
     let bake = BakeReport::sum(&revision.fingerprint, bake_reports);
     let (mut state, nodes) = progress(
         &revision,

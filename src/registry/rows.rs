@@ -215,7 +215,7 @@ impl Definitions {
         let read = parallel_map(&rows, |(key, register)| {
             ParsedRow::read(key, Some(register))
         });
-        read.into_iter().flatten().for_each(|one| all.set(one));
+        read.into_iter().flatten().for_each(|row| all.set(row));
         // Discard the change set: all components are reconciled at startup anyway.
         all.node_bindings.take_changed();
         all
@@ -298,7 +298,7 @@ fn values(register: &Register) -> impl Iterator<Item = &[u8]> {
     let rows = register
         .siblings()
         .iter()
-        .filter_map(|one| one.row.as_ref());
+        .filter_map(|sibling| sibling.row.as_ref());
     let rows = rows.filter(|row| row.format == ROW_FORMAT);
     rows.map(|row| &*row.bytes)
 }

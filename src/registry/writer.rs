@@ -434,7 +434,7 @@ impl WriterThread {
 
     /// Swaps definitions into the catalog, blocking readers only for the swap.
     fn define(&self, read: Vec<Option<ParsedRow>>, keys: &[Key]) {
-        let set = |all: &mut Definitions| read.into_iter().flatten().for_each(|one| all.set(one));
+        let set = |all: &mut Definitions| read.into_iter().flatten().for_each(|row| all.set(row));
         if are_history_rows(keys) {
             self.catalog.note(set)
         } else {

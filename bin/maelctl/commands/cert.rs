@@ -92,17 +92,21 @@ pub(crate) async fn run(command: CertCommand, context: &Context) -> Result<(), F
 async fn ls(context: &Context) -> Result<(), Failure> {
     let list = context.client.certificates().await?;
     let until = |at: &Option<String>| optional(at.as_ref().map(|at| context.until(at)));
-    let kind = |one: &CertificateView| if one.own { "own" } else { "acme" };
+    let kind = |certificate: &CertificateView| if certificate.own { "own" } else { "acme" };
     let table = context
-        .table(&list.items, |one| &one.name)
-        .column("NAME", |one| &one.name)
+        .table(&list.items, |certificate| &certificate.name)
+        .column("NAME", |certificate| &certificate.name)
         .column("KIND", kind)
-        .column("STATE", |one| &one.state)
-        .column("EXPIRES", |one| until(&one.expires_at))
-        .column("NEXT RETRY", |one| until(&one.next_try_at))
-        .wide("ISSUER", |one| optional(one.issuer.as_ref()))
-        .wide("NODE", |one| optional(one.node.as_ref()))
-        .long("ERROR", 110, |one| optional(one.error.as_ref()));
+        .column("STATE", |certificate| &certificate.state)
+        .column("EXPIRES", |certificate| until(&certificate.expires_at))
+        .column("NEXT RETRY", |certificate| until(&certificate.next_try_at))
+        .wide("ISSUER", |certificate| {
+            optional(certificate.issuer.as_ref())
+        })
+        .wide("NODE", |certificate| optional(certificate.node.as_ref()))
+        .long("ERROR", 110, |certificate| {
+            optional(certificate.error.as_ref())
+        });
     let empty = "no certificates; nodes started with --https automatically request a certificate for each route's hostname";
     context.list(&list, &table, empty)
 }

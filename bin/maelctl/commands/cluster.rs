@@ -104,7 +104,7 @@ pub(super) fn describe_rotation(view: &RotationView, context: &Context) -> Strin
             "\n\nAnyone with an old backup or data directory can still read the following \
             secrets. Rotate each secret and store its new value:",
         );
-        text.extend(view.exposed.iter().map(|one| format!("\n  {one}")));
+        text.extend(view.exposed.iter().map(|secret| format!("\n  {secret}")));
     }
     text
 }

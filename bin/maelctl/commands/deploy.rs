@@ -268,8 +268,11 @@ impl DeployArgs {
 
     /// Warns about the changes that a dry run cannot detect.
     fn warn_if_incomplete(&self, project: &Project, consent: &Consent, context: &Context) {
-        let mut local = project.permissions.iter().filter(|one| one.kind.is_local());
-        if local.any(|one| !consent.covers(one)) {
+        let mut local = project
+            .permissions
+            .iter()
+            .filter(|permission| permission.kind.is_local());
+        if local.any(|permission| !consent.covers(permission)) {
             context.print_status("warning: the plan is incomplete: it omits local paths and builds that you have not approved; if you trust the Compose file, add `--allow local-paths,build`");
         }
         if !self.build && !self.no_build && !project.builds.is_empty() {
@@ -306,7 +309,12 @@ fn show_dry_run(
 ) -> Result<(), Failure> {
     context.warn_all(&plan.warnings);
     let mut lines = vec![release::plan_text(plan, Detail::Full)];
-    lines.extend(artifacts.permissions.iter().map(|one| format!("  ! {one}")));
+    lines.extend(
+        artifacts
+            .permissions
+            .iter()
+            .map(|permission| format!("  ! {permission}")),
+    );
     let mut value = serde_json::json!(plan);
     value["permissions"] = serde_json::json!(artifacts.permissions);
     context.show(&value, &plan.name, lines.join("\n"))?;

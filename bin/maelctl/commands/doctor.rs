@@ -21,20 +21,20 @@ pub(super) const AFTER_HELP: &str = "\
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let diagnosis = context.client.doctor().await?;
-    let name = |one: &CheckResult| format!("{}/{}", one.check, one.subject);
+    let name = |check: &CheckResult| format!("{}/{}", check.check, check.subject);
     let table = context
         .table(&diagnosis.checks, name)
-        .column("CHECK", |one| one.check)
-        .column("SUBJECT", |one| &one.subject)
-        .column("STATE", |one| one.state)
-        .column("DETAIL", |one| &one.detail);
+        .column("CHECK", |check| check.check)
+        .column("SUBJECT", |check| &check.subject)
+        .column("STATE", |check| check.state)
+        .column("DETAIL", |check| &check.detail);
     let mut remedies = BTreeMap::<_, Vec<_>>::new();
-    for one in &diagnosis.checks {
-        if let Some(remedy) = &one.remedy {
+    for check in &diagnosis.checks {
+        if let Some(remedy) = &check.remedy {
             remedies
-                .entry((one.check, remedy))
+                .entry((check.check, remedy))
                 .or_default()
-                .push(name(one));
+                .push(name(check));
         }
     }
     let summary = match diagnosis.verdict {

@@ -125,7 +125,12 @@ async fn list(context: &Context) -> Result<(), Failure> {
             optional(project.expires_at.as_ref().map(|at| context.until(at)))
         })
         .column("URL", |project| {
-            optional(project.sources.values().find(|one| one.starts_with("http")))
+            optional(
+                project
+                    .sources
+                    .values()
+                    .find(|source| source.starts_with("http")),
+            )
         });
     context.list(
         &list,
@@ -247,8 +252,12 @@ async fn remove(name: &str, yes: bool, context: &Context) -> Result<(), Failure>
     let volumes = context.client.volumes().await?;
     context.warn_missing(&volumes.missing_nodes);
     let volumes = volumes.items.into_iter();
-    let volumes =
-        volumes.filter(|volume| volume.components.iter().any(|one| components.contains(one)));
+    let volumes = volumes.filter(|volume| {
+        volume
+            .components
+            .iter()
+            .any(|component| components.contains(component))
+    });
     let volumes = BTreeSet::from_iter(volumes.map(|volume| volume.name));
     let volumes = Vec::from_iter(volumes).join(" ");
     let view = context.client.remove_project(name).await?;

@@ -24,8 +24,11 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let component: Option<ComponentName> = component.and_then(|target| target.name.parse().ok());
     let mut list = context.client.instances(component.as_ref()).await?;
     if is_project {
-        list.items
-            .retain(|one| targets.iter().any(|target| target.name == one.component));
+        list.items.retain(|instance| {
+            targets
+                .iter()
+                .any(|target| target.name == instance.component)
+        });
     }
     let table = context
         .table(&list.items, |instance| &instance.id)
@@ -53,7 +56,10 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         .column("AGE", |instance| context.ago(&instance.started_at));
     let mut empty = "no instances; to start one, send a request or run `maelctl invoke NAME`";
     for name in targets.iter().map(|target| &target.name) {
-        if list.items.iter().all(|one| one.component != *name)
+        if list
+            .items
+            .iter()
+            .all(|instance| instance.component != *name)
             && let Ok(view) = context.client.component(name).await
             && view.stopped
         {

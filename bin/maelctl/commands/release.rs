@@ -90,7 +90,7 @@ pub(super) async fn begun(
 ) -> Result<(), Failure> {
     let name = &begun.name;
     let warnings = begun.warnings.iter();
-    context.warn_all(warnings.filter(|one| !shown.warnings.contains(one)));
+    context.warn_all(warnings.filter(|warning| !shown.warnings.contains(warning)));
     match begun.release.as_ref().zip(time) {
         Some((release, time)) => {
             let view = follow(name, release, &begun.changes, time, context).await?;
@@ -173,7 +173,7 @@ pub(super) async fn follow(
 /// Warns about the project's queues whose last poll failed. They do not fail the release, because a
 /// queue can be created only after its server is deployed.
 async fn warn_about_queues(view: &ProjectView, context: &Context) {
-    if !view.sources.values().any(|one| one == "a queue") {
+    if !view.sources.values().any(|source| source == "a queue") {
         return;
     }
     let sources = match context.client.sources().await {
@@ -215,27 +215,31 @@ async fn await_certificates(view: &ProjectView, context: &Context) {
                 ));
             }
         };
-        missing.retain(|one| {
-            hosts.contains(one.name.as_str())
-                && (one.expires_at.is_none() || one.state == CertificateState::Expired)
+        missing.retain(|certificate| {
+            hosts.contains(certificate.name.as_str())
+                && (certificate.expires_at.is_none()
+                    || certificate.state == CertificateState::Expired)
         });
         match missing
             .iter()
-            .find(|one| one.state == CertificateState::Ordering)
+            .find(|certificate| certificate.state == CertificateState::Ordering)
         {
             None => break,
-            Some(one) if second == 0 => {
-                context.print_status(&format!("waiting for a TLS certificate for {}", one.name))
-            }
+            Some(certificate) if second == 0 => context.print_status(&format!(
+                "waiting for a TLS certificate for {}",
+                certificate.name
+            )),
             Some(_) => {}
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    for one in missing {
-        let reason = one.error.unwrap_or_else(|| one.state.to_string());
+    for certificate in missing {
+        let reason = certificate
+            .error
+            .unwrap_or_else(|| certificate.state.to_string());
         context.print_status(&format!(
             "warning: {} has no valid certificate ({reason}); run `maelctl doctor` to diagnose the problem",
-            one.name
+            certificate.name
         ));
     }
 }
@@ -247,7 +251,7 @@ pub(super) fn is_address(trigger: &str) -> bool {
 
 /// The project's addresses, each on a new line.
 pub(super) async fn url_lines(view: &ProjectView, context: &Context) -> String {
-    let urls = view.sources.values().filter(|one| is_address(one));
+    let urls = view.sources.values().filter(|source| is_address(source));
     let port = context.client.nodes().await.ok().and_then(|nodes| {
         let own = nodes.items.into_iter().find(|node| node.own)?;
         Some(own.address.rsplit_once(':')?.1.to_owned()).filter(|port| port != "80")
@@ -323,7 +327,7 @@ async fn failure_log(
     // The rollback removes a new component, but not its logs.
     let serving = context.client.instances(name.as_ref()).await;
     let mut serving = serving.map(|list| list.items).unwrap_or_default();
-    serving.retain(|one| one.state == InstanceState::Ready);
+    serving.retain(|instance| instance.state == InstanceState::Ready);
     let query = LogQuery {
         tail: Some(SEARCHED_LOG_LINES),
         ..LogQuery::default()
@@ -333,7 +337,7 @@ async fn failure_log(
     while let Ok(Some(line)) = stream.next().await {
         // Compare at second precision; both timestamps are UTC.
         let is_recent = line.at.get(..19) >= began_at.get(..19);
-        if is_recent && serving.iter().all(|one| one.id != line.instance) {
+        if is_recent && serving.iter().all(|instance| instance.id != line.instance) {
             lines.push(line);
         }
     }

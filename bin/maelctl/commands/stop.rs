@@ -66,14 +66,14 @@ enum StopResponse {
 pub(crate) async fn stop(args: &Stop, context: &Context) -> Result<(), Failure> {
     let targets = targets::resolve(&args.names, context).await?;
     check_no_release(&args.names, context).await?;
-    let targets = targets::sorted(targets, |one, other| other.depends_on(one));
+    let targets = targets::sorted(targets, |target, other| other.depends_on(target));
     // Send all stop requests first, so that each waits only for the instances of its dependents.
     let mut responses = VecDeque::new();
     for target in &targets {
         let response = async {
             for dependent in targets
                 .iter()
-                .filter(|one| !args.no_wait && one.depends_on(target))
+                .filter(|other| !args.no_wait && other.depends_on(target))
             {
                 until_empty(&dependent.name, args.time, context).await?;
             }

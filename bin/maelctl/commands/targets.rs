@@ -95,7 +95,7 @@ pub(super) fn sorted(
 ) -> Vec<Target> {
     let mut sorted = Vec::new();
     while !targets.is_empty() {
-        let is_free = |one| !targets.iter().any(|other| waits_for(one, other));
+        let is_free = |target| !targets.iter().any(|other| waits_for(target, other));
         let next = targets.iter().position(is_free).unwrap_or_default();
         sorted.push(targets.remove(next));
     }

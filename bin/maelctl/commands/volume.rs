@@ -105,7 +105,9 @@ async fn list(context: &Context) -> Result<(), Failure> {
         .column("IN USE", usage)
         .column("SIZE", |volume| optional(volume.bytes.map(bytes)))
         .column("SNAPSHOT", |volume| {
-            optional(latest(volume).map(|one| format!("{} ago", context.ago(&one.verified))))
+            optional(
+                latest(volume).map(|snapshot| format!("{} ago", context.ago(&snapshot.verified))),
+            )
         })
         .column("STORED ON", |volume| {
             optional(latest(volume).map(snapshot::locations))
@@ -116,7 +118,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
                 volume
                     .protection
                     .as_ref()
-                    .map(|one| snapshot::describe(&one.policy)),
+                    .map(|protection| snapshot::describe(&protection.policy)),
             )
         });
     context.list(&list, &table, "no volumes")?;
@@ -147,7 +149,7 @@ fn usage(volume: &VolumeView) -> &'static str {
 
 fn backup_age(volume: &VolumeView, context: &Context) -> String {
     let protection = volume.protection.as_ref();
-    optional(protection.map(|one| match &one.backed_up_at {
+    optional(protection.map(|protection| match &protection.backed_up_at {
         Some(at) => format!("{} ago", context.ago(at)),
         None => "none".to_owned(),
     }))
@@ -165,7 +167,10 @@ fn explain_protection(volumes: &[VolumeView], context: &Context) {
             continue;
         };
         let mut warn = |reason: String| reasons.entry(reason).or_default().insert(&volume.name);
-        let freeze = protection.snapshot.as_ref().and_then(|one| one.freeze_ms);
+        let freeze = protection
+            .snapshot
+            .as_ref()
+            .and_then(|snapshot| snapshot.freeze_ms);
         let freeze = Duration::from_millis(freeze.unwrap_or(0));
         if (volume.missing
             || matches!(

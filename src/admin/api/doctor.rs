@@ -16,7 +16,7 @@ pub struct Diagnosis {
 impl Diagnosis {
     pub fn new(mut checks: Vec<CheckResult>) -> Self {
         checks.sort_by(|a, b| (a.check, &a.subject).cmp(&(b.check, &b.subject)));
-        let verdict = match checks.iter().map(|one| one.state).max() {
+        let verdict = match checks.iter().map(|check| check.state).max() {
             Some(CheckState::Failed) => Verdict::Problems,
             Some(CheckState::Ok) => Verdict::Healthy,
             Some(CheckState::Unknown | CheckState::Skipped) | None => Verdict::Unknown,

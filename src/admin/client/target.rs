@@ -120,7 +120,7 @@ fn ssh(text: &str) -> Result<Target, &'static str> {
     };
     let host = destination.rsplit('@').next().unwrap_or_default();
     if host.is_empty()
-        || [destination, host].iter().any(|one| one.starts_with('-'))
+        || [destination, host].iter().any(|part| part.starts_with('-'))
         || !is_plain(text)
     {
         return Err("invalid user or host");

@@ -70,7 +70,7 @@ export function bytes(count) {
 export const cores = (count) => `${count.toFixed(count > 0 && count < 0.1 ? 3 : 2)} cores`;
 
 /** `1 node`, `3 nodes` */
-export const counted = (count, one, many = `${one}s`) => `${whole(count)} ${count === 1 ? one : many}`;
+export const counted = (count, singular, plural = `${singular}s`) => `${whole(count)} ${count === 1 ? singular : plural}`;
 
 /** Joins the words of a command. Some come from the address, which somebody else may have written. */
 export function shell(...words) {

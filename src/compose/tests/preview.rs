@@ -85,7 +85,7 @@ fn preview_inherits_no_local_secret_or_name() {
     let hosts = BTreeSet::from_iter(
         sources
             .values()
-            .filter_map(|one| one["http"]["host"].as_str()),
+            .filter_map(|source| source["http"]["host"].as_str()),
     );
     assert_eq!(
         hosts,

@@ -194,8 +194,8 @@ async fn find_volume(
         return Err(error.note_missing(&context.cluster.names(&missing)));
     };
     if let Some(other) = found.pop() {
-        let (one, other) = (volume.node, other.node);
-        let message = format!("nodes {other} and {one} both have a volume named {name}");
+        let (node, other) = (volume.node, other.node);
+        let message = format!("nodes {other} and {node} both have a volume named {name}");
         return Err(conflict(message).hint("select a node with `--on NODE`"));
     }
     if volume

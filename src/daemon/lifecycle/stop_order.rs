@@ -69,7 +69,7 @@ fn clients<T: Ord + Clone>(
     depends_on: impl Fn(&T) -> Vec<T>,
     uses: impl Fn(&T) -> Vec<T>,
 ) -> Vec<Vec<usize>> {
-    let both = |one: &T| [depends_on(one), uses(one)].concat();
+    let both = |item: &T| [depends_on(item), uses(item)].concat();
     let declared = Vec::from_iter(running.iter().map(|name| reachable(name, &depends_on)));
     let used = Vec::from_iter(running.iter().map(|name| reachable(name, both)));
     let precedes = |client: usize, server: usize| {

@@ -177,21 +177,21 @@ impl Address {
 
     /// Whether some TCP connection would match both addresses.
     fn overlaps(&self, other: &Self) -> bool {
-        let (Self::Tcp(one), Self::Tcp(two)) = (self, other) else {
+        let (Self::Tcp(left), Self::Tcp(right)) = (self, other) else {
             return false;
         };
         let covers = |wide: IpAddr, ip: IpAddr| {
             wide == ip || (wide.is_unspecified() && (wide.is_ipv6() || ip.is_ipv4()))
         };
-        let shares_ip = covers(one.ip(), two.ip()) || covers(two.ip(), one.ip());
-        one.port() == two.port() && one.port() != 0 && shares_ip
+        let shares_ip = covers(left.ip(), right.ip()) || covers(right.ip(), left.ip());
+        left.port() == right.port() && left.port() != 0 && shares_ip
     }
 
     /// Whether binding one address may prevent binding the other.
     fn may_exclude(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Tcp(one), Self::Tcp(two)) | (Self::Udp(one), Self::Udp(two)) => {
-                one.port() == two.port()
+            (Self::Tcp(left), Self::Tcp(right)) | (Self::Udp(left), Self::Udp(right)) => {
+                left.port() == right.port()
             }
             _ => false,
         }

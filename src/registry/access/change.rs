@@ -97,11 +97,13 @@ impl<'a> Change<'a> {
         let members = current.iter().flat_map(|row| &row.members.components);
         let affected = members.chain(target.components.keys());
         self.before.require_readable(affected)?;
-        let present = current.iter().flat_map(|one| &one.members.settings);
+        let present = current
+            .iter()
+            .flat_map(|snapshot| &snapshot.members.settings);
         let wanted = target.members().settings;
         for name in present.chain(&wanted) {
             if let Some(key) = CfgKey::from_row_name(name)
-                && (key.component.iter()).any(|one| target.components.contains_key(one))
+                && (key.component.iter()).any(|component| target.components.contains_key(component))
             {
                 self.settings.insert(key, wanted.contains(name));
             }
@@ -147,6 +149,8 @@ impl<'a> Change<'a> {
             .keys()
             .chain(&self.operated)
             .chain(configured);
-        names.chain(sources.map(|one| &one.component)).collect()
+        names
+            .chain(sources.map(|source| &source.component))
+            .collect()
     }
 }

@@ -79,7 +79,8 @@ impl Definitions {
     /// A privileged component of a project, and its privilege. A release in progress counts with
     /// both the state that it applies and the state that it would go back to.
     fn privilege_of(&self, project: &str) -> Option<(ComponentName, &'static str)> {
-        let privilege = |one: &Component| Some((one.name.clone(), one.privilege()?));
+        let privilege =
+            |component: &Component| Some((component.name.clone(), component.privilege()?));
         let is_ours = |owner: &ReleaseOwner| match owner {
             ReleaseOwner::Project(name) => name.as_str() == project,
             ReleaseOwner::Component(name) => self.project_of(name) == project,
@@ -164,10 +165,10 @@ impl Change<'_> {
     /// A preview is deployed from the file that describes production, so this binds admins too.
     fn check_previews(&self) -> Result<(), Denied> {
         let is_preview = |project: &str| {
-            (self.is_preview && self.project.iter().any(|one| one.as_str() == project))
-                || (self.before.previews.0.keys()).any(|one| one.as_str() == project)
+            (self.is_preview && self.project.iter().any(|name| name.as_str() == project))
+                || (self.before.previews.0.keys()).any(|name| name.as_str() == project)
         };
-        for project in self.projects().into_iter().filter(|one| is_preview(one)) {
+        for project in self.projects().into_iter().filter(|name| is_preview(name)) {
             let scope = Scope::Preview(project);
             for new in self.components.values().flatten() {
                 // A host process has no isolation that a preview could keep.
@@ -191,7 +192,7 @@ impl Change<'_> {
                 && let Some(setting) = self
                     .new_references(project)
                     .iter()
-                    .find(|one| self.is_shared_setting(one))
+                    .find(|reference| self.is_shared_setting(reference))
             {
                 return Err(Denied {
                     message: format!(
@@ -259,19 +260,24 @@ impl Change<'_> {
         };
         let mut new = self.components.values().flatten();
         before.members(project).next().is_none()
-            && !new.any(|one| is_ours(&one.name) && has_leftovers(one))
+            && !new.any(|component| is_ours(&component.name) && has_leftovers(component))
     }
 
     /// Whether settings, image volumes or other projects' references await a new component.
     fn is_prepared(&self, name: &ComponentName) -> bool {
         let is_other = |user: &ComponentName| self.project_of(user) != self.project_of(name);
-        let components = self.old_components().filter(|one| is_other(&one.name));
-        let sources = self.old_sources().filter(|one| is_other(&one.component));
+        let components = self
+            .old_components()
+            .filter(|component| is_other(&component.name));
+        let sources = self
+            .old_sources()
+            .filter(|source| is_other(&source.component));
         let mut references = components
-            .flat_map(|one| self.of_component(one))
-            .chain(sources.flat_map(|one| self.of_source(one)));
+            .flat_map(|component| self.of_component(component))
+            .chain(sources.flat_map(|source| self.of_source(source)));
         self.before.settings.own(name).next().is_some()
             || !self.before.image_volumes.of(name).is_empty()
-            || references.any(|one| matches!(one, Reference::Component(used) if used == *name))
+            || references
+                .any(|reference| matches!(reference, Reference::Component(used) if used == *name))
     }
 }

@@ -134,8 +134,8 @@ impl Scope<'_> {
             Reference::Volume { name, .. } => {
                 let mut users = before.users(name);
                 // The image volumes of a removed component go to the next one of its name.
-                users.retain(|one| {
-                    before.component(one).is_some() || name.starts_with(NODE_VOLUME_PREFIX)
+                users.retain(|user| {
+                    before.component(user).is_some() || name.starts_with(NODE_VOLUME_PREFIX)
                 });
                 if users.is_empty() && name.starts_with(NODE_VOLUME_PREFIX) {
                     return deny("has a reserved name");
@@ -220,30 +220,40 @@ impl Change<'_> {
             Vec::from_iter(self.before.members(project)),
             Self::new(self.before),
         );
-        let sources = Vec::from_iter(self.old_sources().filter(|one| is_ours(&one.component)));
-        let granted = members.iter().flat_map(|one| unchanged.of_component(one));
-        let granted = granted.chain(sources.iter().flat_map(|one| unchanged.of_source(one)));
+        let sources = Vec::from_iter(
+            self.old_sources()
+                .filter(|source| is_ours(&source.component)),
+        );
+        let granted = members
+            .iter()
+            .flat_map(|member| unchanged.of_component(member));
+        let granted = granted.chain(
+            sources
+                .iter()
+                .flat_map(|source| unchanged.of_source(source)),
+        );
         let granted = Vec::from_iter(granted);
 
         // Without its own setting, an unchanged definition falls back to the shared one.
         let kept = members
             .iter()
-            .filter(|one| !self.components.contains_key(&one.name));
+            .filter(|member| !self.components.contains_key(&member.name));
         let components = kept.copied().chain(self.components.values().flatten());
-        let components = components.filter(|one| is_ours(&one.name));
-        let mut wanted = Vec::from_iter(components.flat_map(|one| self.of_component(one)));
+        let components = components.filter(|component| is_ours(&component.name));
+        let mut wanted =
+            Vec::from_iter(components.flat_map(|component| self.of_component(component)));
         let new_sources = self
             .sources
             .values()
             .flatten()
-            .filter(|one| is_ours(&one.component));
-        wanted.extend(new_sources.flat_map(|one| self.of_source(one)));
+            .filter(|source| is_ours(&source.component));
+        wanted.extend(new_sources.flat_map(|source| self.of_source(source)));
         // A release changes the settings before the sources, and its author can stall it in between.
         let remaining = sources
             .iter()
-            .filter(|one| !matches!(self.sources.get(&one.name), Some(None)));
-        let remaining = remaining.flat_map(|one| self.of_source(one));
-        wanted.extend(remaining.filter(|one| self.is_shared_setting(one)));
+            .filter(|source| !matches!(self.sources.get(&source.name), Some(None)));
+        let remaining = remaining.flat_map(|source| self.of_source(source));
+        wanted.extend(remaining.filter(|reference| self.is_shared_setting(reference)));
         wanted.extend(self.seeded.iter().map(|name| Reference::Volume {
             name,
             is_written: true,
@@ -263,22 +273,24 @@ impl Change<'_> {
         let volumes = component
             .volumes
             .iter()
-            .filter(|one| one.kind == VolumeKind::Volume);
-        let mut all = Vec::from_iter(volumes.map(|one| Reference::Volume {
-            name: &one.source,
-            is_written: !one.read_only || one.seed.is_some(),
+            .filter(|volume| volume.kind == VolumeKind::Volume);
+        let mut all = Vec::from_iter(volumes.map(|volume| Reference::Volume {
+            name: &volume.source,
+            is_written: !volume.read_only || volume.seed.is_some(),
         }));
         all.extend(
             component
                 .network_aliases
                 .iter()
-                .map(|one| Reference::Network {
-                    name: &one.network,
-                    alias: &one.name,
+                .map(|alias| Reference::Network {
+                    name: &alias.network,
+                    alias: &alias.name,
                 }),
         );
         let used = component.uses.iter().chain(&component.peers);
-        let callees = used.map(|one| &one.component).chain(&component.before);
+        let callees = used
+            .map(|dependency| &dependency.component)
+            .chain(&component.before);
         all.extend(
             callees
                 .chain(&component.dead_letter)
@@ -286,7 +298,7 @@ impl Change<'_> {
                 .map(Reference::Component),
         );
         all.extend(host_ports(component).map(Reference::Port));
-        let settings = component.cfg.iter().map(|one| &one.name);
+        let settings = component.cfg.iter().map(|setting| &setting.name);
         let settings = settings.filter(|name| !self.has_own_setting(&component.name, name));
         all.extend(settings.map(|name| Reference::Setting { name, queue: None }));
         all
@@ -330,7 +342,7 @@ impl Change<'_> {
         let history = self.before.snapshots.get(name);
         let snapshots = history.iter().flat_map(|history| &history.snapshots);
         let saved = snapshots
-            .flat_map(|one| &one.components)
+            .flat_map(|snapshot| &snapshot.components)
             .map(ToString::to_string);
         rows.map(|row| node_bindings::component_of(&row).to_owned())
             .chain(saved)
@@ -338,12 +350,15 @@ impl Change<'_> {
     }
 
     fn port_users(&self, port: u16) -> Vec<ComponentName> {
-        let listens = |source: &&Source| matches!(&source.trigger, Trigger::Tcp(tcp) if tcp.listen.is_some_and(|one| one.get() == port));
-        let sources = self.old_sources().filter(listens).map(|one| &one.component);
+        let listens = |source: &&Source| matches!(&source.trigger, Trigger::Tcp(tcp) if tcp.listen.is_some_and(|listen| listen.get() == port));
+        let sources = self
+            .old_sources()
+            .filter(listens)
+            .map(|source| &source.component);
         let programs = self.old_components();
-        let programs = programs.filter(|one| host_ports(one).any(|used| used == port));
+        let programs = programs.filter(|program| host_ports(program).any(|used| used == port));
         sources
-            .chain(programs.map(|one| &one.name))
+            .chain(programs.map(|program| &program.name))
             .cloned()
             .collect()
     }
@@ -362,7 +377,7 @@ impl Change<'_> {
             }
         };
         let routes = self.old_sources().filter(overlaps);
-        routes.map(|one| one.component.clone()).collect()
+        routes.map(|route| route.component.clone()).collect()
     }
 }
 

@@ -167,7 +167,7 @@ impl Model {
         members.extend(
             current
                 .as_ref()
-                .map(|one| one.members.clone())
+                .map(|project| project.members.clone())
                 .unwrap_or_default(),
         );
         Edit::from(BeginRelease {
@@ -560,13 +560,15 @@ fn violation(seed: u64, is_enforced: bool) -> Option<&'static str> {
         for project in PROJECTS {
             let members = Vec::from_iter(model.definitions.members(project));
             let other = if project == "shop" { "bank" } else { "shop" };
-            let is_privileged = members.iter().any(|one| one.host_paths().next().is_some());
-            if is_privileged && members.iter().any(|one| one.env["AUTHOR"] != "admin") {
+            let is_privileged = members
+                .iter()
+                .any(|member| member.host_paths().next().is_some());
+            if is_privileged && members.iter().any(|member| member.env["AUTHOR"] != "admin") {
                 return Some("a token's definition is in a privileged project");
             }
             if members
                 .iter()
-                .any(|one| one.to_doc().to_string().contains(other))
+                .any(|member| member.to_doc().to_string().contains(other))
             {
                 return Some("a definition crosses projects");
             }

@@ -138,10 +138,13 @@ pub(crate) fn save(
         let [old, new] = [before.failures, after.failures].map(|all| all.map(|all| all.reason));
         let issued = after
             .certificate
-            .filter(|one| Some(one) != before.certificate.as_ref());
+            .filter(|certificate| Some(certificate) != before.certificate.as_ref());
         Ok(match (issued, new) {
-            (Some(one), _) => {
-                let text = format!("issued by {}, valid until {}", one.issuer, one.not_after);
+            (Some(certificate), _) => {
+                let text = format!(
+                    "issued by {}, valid until {}",
+                    certificate.issuer, certificate.not_after
+                );
                 edit_outcome.logged(audit(EventKind::Ready, &name, &text))
             }
             (None, Some(new)) if Some(&new) != old.as_ref() => {

@@ -158,7 +158,7 @@ impl LazyComponent {
                 .collect(),
             named_node: constraints
                 .find(Constraint::names_node)
-                .map(|one| one.value),
+                .map(|constraint| constraint.value),
             entry: OnceLock::new(),
         })
     }

@@ -95,8 +95,8 @@ pub(crate) fn forget(volume: String, node: NodeId) -> Edit {
         let mut writes = definitions.node_bindings.without(&volume, node)?;
         writes.extend(definitions.volume_moves.without(&volume)?);
         let all = &definitions.image_volumes;
-        for (name, _) in all.iter().filter(|(_, one)| one.source == volume) {
-            let others = all.of(name).iter().filter(|one| one.source != volume);
+        for (name, _) in all.iter().filter(|(_, mount)| mount.source == volume) {
+            let others = all.of(name).iter().filter(|mount| mount.source != volume);
             writes.push(write(name, others)?);
         }
         Ok(EditOutcome::of(writes))

@@ -155,7 +155,7 @@ impl NodeBindingRows {
         let mut writes = vec![write(name, Some(binding))?];
         if let Some(before) = self
             .own(name)
-            .filter(|one| !one.volumes.is_subset(&binding.volumes))
+            .filter(|own| !own.volumes.is_subset(&binding.volumes))
         {
             let former = NodeBinding {
                 named: None,

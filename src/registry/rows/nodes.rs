@@ -46,7 +46,7 @@ impl Rows for NodeRows {
         let rows = register
             .siblings()
             .iter()
-            .filter_map(|one| one.row.as_ref());
+            .filter_map(|sibling| sibling.row.as_ref());
         Some(NodeRow {
             removed: rows.clone().any(|row| parse(row).removed),
             removed_at: rows

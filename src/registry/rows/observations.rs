@@ -32,9 +32,9 @@ impl Rows for ObservationRows {
     fn read(_: &ComponentName, register: &Register) -> Option<Observations> {
         values(register)
             .filter_map(|bytes| serde_json::from_slice::<Observations>(bytes).ok())
-            .reduce(|mut all, one| {
-                all.completed.extend(one.completed);
-                all.listening.extend(one.listening);
+            .reduce(|mut all, sibling| {
+                all.completed.extend(sibling.completed);
+                all.listening.extend(sibling.listening);
                 all
             })
     }
@@ -94,7 +94,7 @@ impl Definitions {
         let count = row
             .completed
             .values()
-            .filter(|one| **one == current)
+            .filter(|completed| **completed == current)
             .count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
@@ -120,8 +120,11 @@ pub(crate) fn complete(id: InstanceId, fingerprint: String) -> Edit {
         // Earlier revisions stay completed, so that a rollback does not repeat an old migration.
         let history = definitions.revisions(&name).unwrap_or_default();
         let write = definitions.observations.update(&name, |row| {
-            row.completed
-                .retain(|_, other| history.iter().any(|one| one.fingerprint == *other));
+            row.completed.retain(|_, other| {
+                history
+                    .iter()
+                    .any(|revision| revision.fingerprint == *other)
+            });
             row.completed.insert(id, fingerprint);
         })?;
         Ok(EditOutcome::of([write]))

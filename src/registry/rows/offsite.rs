@@ -143,7 +143,8 @@ pub(crate) fn configure(config: Option<OffsiteConfig>) -> Edit {
         )?];
         let both = definitions.offsite.config.as_ref().zip(config.as_ref());
         if both.is_none_or(|(old, new)| old.repository_id != new.repository_id) {
-            let edit = update_replicas(|all| all.retain(|one| one.location != Location::Offsite));
+            let edit =
+                update_replicas(|all| all.retain(|replica| replica.location != Location::Offsite));
             writes.extend(edit.check(definitions, now)?.writes);
         }
         let (kind, text) = if config.is_some() {

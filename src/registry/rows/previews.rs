@@ -67,11 +67,11 @@ impl Rows for PreviewRows {
     type Value = Preview;
 
     fn read(_: &ProjectName, register: &Register) -> Option<Preview> {
-        decode_siblings::<Preview>(register).reduce(|mut all, one| {
-            all.expires = all.expires.max(one.expires);
-            all.is_terminating |= one.is_terminating;
-            all.components.extend(one.components);
-            all.volumes.extend(one.volumes);
+        decode_siblings::<Preview>(register).reduce(|mut all, sibling| {
+            all.expires = all.expires.max(sibling.expires);
+            all.is_terminating |= sibling.is_terminating;
+            all.components.extend(sibling.components);
+            all.volumes.extend(sibling.volumes);
             all
         })
     }
@@ -86,8 +86,8 @@ impl PreviewRows {
     pub(crate) fn of(&self, component: &ComponentName) -> Option<&ProjectName> {
         self.0
             .values()
-            .find(|one| one.components.contains(component))
-            .map(|one| &one.name)
+            .find(|preview| preview.components.contains(component))
+            .map(|preview| &preview.name)
     }
 }
 

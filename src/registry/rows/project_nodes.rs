@@ -64,8 +64,8 @@ impl Definitions {
     pub(crate) fn direct_services(&self, project: &ProjectName) -> Vec<Arc<Component>> {
         let names = self.names_in(project);
         let members = names.iter().filter_map(|name| self.component(name));
-        let direct = members.filter(|one| one.value.direct_project() == Some(project));
-        direct.map(|one| Arc::clone(&one.value)).collect()
+        let direct = members.filter(|entry| entry.value.direct_project() == Some(project));
+        direct.map(|entry| Arc::clone(&entry.value)).collect()
     }
 
     /// Whether a component is a direct service whose project can move away from `node`.
@@ -77,8 +77,8 @@ impl Definitions {
     ) -> bool {
         component.direct_project().is_some_and(|project| {
             let members = self.direct_services(project);
-            let members = Vec::from_iter(members.iter().map(|one| &**one));
-            !members.iter().any(|one| one.anchors_project())
+            let members = Vec::from_iter(members.iter().map(|member| &**member));
+            !members.iter().any(|member| member.anchors_project())
                 && !placement.is_bound(node, &combined_needs(&members))
         })
     }
@@ -88,7 +88,7 @@ impl Definitions {
         let members = self
             .releases
             .snapshots_of(project)
-            .flat_map(|one| &one.components);
+            .flat_map(|snapshot| &snapshot.components);
         let numbers = members.filter_map(|(name, wanted)| {
             let number = u32::try_from(wanted.doc["host_number"].as_u64()?).ok()?;
             Some((name.clone(), number))
@@ -103,10 +103,12 @@ impl Definitions {
         let project = old.direct_project().filter(|_| loses_address);
         let members = project
             .into_iter()
-            .flat_map(|one| self.direct_services(one));
+            .flat_map(|project| self.direct_services(project));
         members
-            .filter(|one| one.min_instances > 0 && self.depends_on(&one.name).contains(&old.name))
-            .map(|one| one.name.clone())
+            .filter(|member| {
+                member.min_instances > 0 && self.depends_on(&member.name).contains(&old.name)
+            })
+            .map(|member| member.name.clone())
             .collect()
     }
 }

@@ -164,7 +164,11 @@ impl Definitions {
         let project = self.projects.containing(name);
         let content = project.and_then(|(project, _)| self.current_content(project));
         let member = content.and_then(|content| content.components.get(name));
-        Vec::from_iter(member.into_iter().flat_map(|one| one.after.iter().cloned()))
+        Vec::from_iter(
+            member
+                .into_iter()
+                .flat_map(|member| member.after.iter().cloned()),
+        )
     }
 
     /// The services that must be ready before a component starts: its `depends_on`, with each job
@@ -214,9 +218,9 @@ impl Definitions {
     fn rolling(&self) -> impl Iterator<Item = &Arc<ProjectSnapshot>> {
         let all = self.projects.iter();
         let all = all.filter(|(_, project)| project.release.stage == Stage::Rolling);
-        all.filter_map(|(name, one)| {
+        all.filter_map(|(name, project)| {
             self.releases
-                .get(name, one.release.id, SnapshotKind::Target)
+                .get(name, project.release.id, SnapshotKind::Target)
         })
     }
 
@@ -230,7 +234,7 @@ impl Definitions {
             let content = rolling.flatten().or(current)?;
             let (seed, old) = (
                 *content.seeds.get(volume)?,
-                current.and_then(|one| one.seeds.get(volume)),
+                current.and_then(|snapshot| snapshot.seeds.get(volume)),
             );
             Some(DesiredSeed {
                 seed,
@@ -253,7 +257,7 @@ impl Definitions {
             let volumes = self
                 .current_content(name)
                 .into_iter()
-                .flat_map(|one| one.seeds.keys());
+                .flat_map(|snapshot| snapshot.seeds.keys());
             volumes.map(move |volume| (volume, project.release.id))
         })
     }
@@ -266,7 +270,9 @@ impl Definitions {
         if let Some(entry) = self.component(name) {
             return Some(Arc::clone(&entry.value));
         }
-        let wanted = self.rolling().find_map(|one| one.components.get(name))?;
+        let wanted = self
+            .rolling()
+            .find_map(|snapshot| snapshot.components.get(name))?;
         self.wanted(name, wanted).ok().map(Arc::new)
     }
 
@@ -306,7 +312,7 @@ impl From<BeginRelease> for Edit {
         Self::new(move |definitions, _| {
             let mut members = project
                 .as_ref()
-                .map_or_else(ProjectResources::default, |one| one.members.clone());
+                .map_or_else(ProjectResources::default, |project| project.members.clone());
             members.extend(target.members());
             if definitions.projects.of(&name) != project.as_ref()
                 || definitions.snapshot(&members, &[&before]) != before
@@ -327,9 +333,9 @@ impl From<BeginRelease> for Edit {
             }
             let project = Project::begin(project.as_deref(), release, members);
             let release = &project.release;
-            let rows = |one: &Release| {
+            let rows = |release: &Release| {
                 [SnapshotKind::Target, SnapshotKind::Before]
-                    .map(|side| side.row_name(&name, one.id))
+                    .map(|side| side.row_name(&name, release.id))
             };
             let kept = BTreeSet::from_iter(project.succeeded().flat_map(rows));
             let old = definitions

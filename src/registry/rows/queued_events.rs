@@ -195,12 +195,15 @@ impl QueuedEventRows {
 
     pub(crate) fn total_usage(&self) -> (usize, usize) {
         let all = self.backlogs.values().map(|backlog| backlog.pending);
-        all.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
+        all.fold((0, 0), |sum, usage| (sum.0 + usage.0, sum.1 + usage.1))
     }
 
     /// The components that have dead letters, each with their number and bytes.
     pub(crate) fn dead_letters(&self) -> impl Iterator<Item = (&ComponentName, (usize, usize))> {
-        let all = self.backlogs.iter().map(|(name, one)| (name, one.dead));
+        let all = self
+            .backlogs
+            .iter()
+            .map(|(name, backlog)| (name, backlog.dead));
         all.filter(|(_, usage)| usage.0 > 0)
     }
 
@@ -213,7 +216,7 @@ impl QueuedEventRows {
         total: (usize, usize),
     ) -> impl Iterator<Item = &Arc<QueuedEvent>> {
         let all = self.dead_letters().map(|(_, usage)| usage);
-        let sum = all.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+        let sum = all.fold((0, 0), |sum, usage| (sum.0 + usage.0, sum.1 + usage.1));
         let is_full = sum.0 > total.0 || sum.1 > total.1;
         let shares = if is_full {
             self.dead_letters().count()
@@ -221,7 +224,10 @@ impl QueuedEventRows {
             1
         };
         let limit = (own.0.min(total.0 / shares), own.1.min(total.1 / shares));
-        let mut left = self.backlogs.get(component).map_or((0, 0), |one| one.dead);
+        let mut left = self
+            .backlogs
+            .get(component)
+            .map_or((0, 0), |backlog| backlog.dead);
         self.list(component, EventState::Dead)
             .take_while(move |event| {
                 let is_excess = left.0 > limit.0 || left.1 > limit.1;

@@ -177,14 +177,16 @@ impl ProjectSnapshot {
 
     pub(crate) fn mounts(&self) -> impl Iterator<Item = Volume> {
         let all = self.components.iter();
-        let all = all.filter_map(|(name, one)| Component::parse_stored(name, &one.doc, &[]).ok());
+        let all = all.filter_map(|(name, component)| {
+            Component::parse_stored(name, &component.doc, &[]).ok()
+        });
         all.flat_map(|component| component.volumes)
     }
 
     /// Iterates over the components' artifacts.
     pub(crate) fn artifacts(&self) -> impl Iterator<Item = Artifact> {
         let all = self.components.iter();
-        let all = all.filter_map(|(name, one)| Component::parse_lossy(name, &one.doc));
+        let all = all.filter_map(|(name, component)| Component::parse_lossy(name, &component.doc));
         all.flat_map(|component| component.artifacts())
     }
 }

@@ -50,7 +50,7 @@ impl Definitions {
         // writing the component's row.
         let settings = self.settings.resolve(&entry.value).into_iter();
         let updated = settings
-            .filter_map(|one| Some(one.setting?.updated()))
+            .filter_map(|resolved| Some(resolved.setting?.updated()))
             .fold(entry.updated, Wall::max);
         Some(kept.with(self.fingerprint(&entry.value), updated))
     }
@@ -204,7 +204,7 @@ pub(crate) fn matching(definitions: &Definitions, component: &Component) -> Opti
     let all = definitions.revisions(name)?;
     let found = all
         .iter()
-        .rfind(|one| !has_different_definition(definitions, name, one, &fingerprint))?;
+        .rfind(|revision| !has_different_definition(definitions, name, revision, &fingerprint))?;
     Some(found.number)
 }
 

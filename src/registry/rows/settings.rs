@@ -167,8 +167,10 @@ pub(crate) fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edi
         let settings = &definitions.settings;
         if settings.get(&key).is_none() {
             let known: Vec<CfgKey> = settings.iter().map(|(known, _)| known).collect();
-            let same_scope = known.iter().filter(|one| one.component == key.component);
-            let same_scope = same_scope.map(|one| one.name.as_str());
+            let same_scope = known
+                .iter()
+                .filter(|other| other.component == key.component);
+            let same_scope = same_scope.map(|other| other.name.as_str());
             return Err(not_found("setting", key.name.as_str(), same_scope));
         }
         let users = settings.needed_by(&key);
@@ -333,13 +335,13 @@ impl SettingRows {
     /// even of the same value. `None` if it has no settings.
     pub(crate) fn mark(&self, component: &Component) -> Option<String> {
         let resolved = self.resolve(component);
-        let marks = resolved.iter().map(|one| {
-            let dot = one.setting.and_then(Setting::dot);
+        let marks = resolved.iter().map(|resolved| {
+            let dot = resolved.setting.and_then(Setting::dot);
             let dot = dot.map_or_else(
                 || "missing".to_owned(),
                 |dot| format!("{:x}@{}", dot.at.0, dot.by),
             );
-            format!("{:?}={dot}", one.to)
+            format!("{:?}={dot}", resolved.to)
         });
         (!resolved.is_empty()).then(|| marks.collect::<Vec<_>>().join("\n"))
     }
@@ -384,12 +386,22 @@ mod tests {
         let resolved = settings.resolve(component);
         resolved
             .iter()
-            .map(|one| format!("{}{}", one.key.row_name(), one.setting.map_or("?", |_| "")))
+            .map(|resolved| {
+                format!(
+                    "{}{}",
+                    resolved.key.row_name(),
+                    resolved.setting.map_or("?", |_| "")
+                )
+            })
             .collect()
     }
 
     fn names(component: &Component) -> Vec<CfgName> {
-        component.cfg.iter().map(|one| one.name.clone()).collect()
+        component
+            .cfg
+            .iter()
+            .map(|setting| setting.name.clone())
+            .collect()
     }
 
     #[test]
@@ -438,8 +450,8 @@ mod tests {
             component("api", json!(["A"])),
             component("web", json!(["A", "B"])),
         );
-        for one in [&api, &web] {
-            settings.set_uses(&one.name, &[], &names(one));
+        for component in [&api, &web] {
+            settings.set_uses(&component.name, &[], &names(component));
         }
         let users = |settings: &SettingRows, row: &str| {
             settings

@@ -90,13 +90,15 @@ impl SourceRows {
     /// The sources of a component, ordered by name.
     pub(crate) fn of(&self, component: &ComponentName) -> impl Iterator<Item = &SourceName> {
         let all = self.all.iter();
-        all.filter_map(move |(name, one)| (one.value.component == *component).then_some(name))
+        all.filter_map(move |(name, entry)| (entry.value.component == *component).then_some(name))
     }
 
     /// Whether an HTTP source routes requests to a component.
     pub(crate) fn is_routed(&self, component: &ComponentName) -> bool {
         let mut sources = self.all.values().map(|entry| &entry.value);
-        sources.any(|one| one.component == *component && matches!(one.trigger, Trigger::Http(_)))
+        sources.any(|source| {
+            source.component == *component && matches!(source.trigger, Trigger::Http(_))
+        })
     }
 
     /// A host name under which clients reach a component. `None` if it has no route, or only routes
@@ -272,7 +274,9 @@ fn check_port(
 ) -> Result<(), EditError> {
     let Some(port) = port else { return Ok(()) };
     let component = definitions.require_component(name)?;
-    let is_declared = component.declared_ports().any(|one| one == port.get());
+    let is_declared = component
+        .declared_ports()
+        .any(|declared| declared == port.get());
     if is_declared || !component.uses_host_network() {
         return Ok(());
     }
@@ -332,8 +336,8 @@ fn check_tcp(definitions: &Definitions, source: &Source, all: &[&Source]) -> Res
     let others = all.iter().filter(|other| other.name != source.name);
     let others = BTreeMap::from_iter(others.filter_map(|other| Some((other.tcp_port()?, other))));
     let component = definitions.require_component(&source.component)?;
-    let publisher = definitions.publishers().find(|one| {
-        let mut mappings = one.workload.published_ports().iter();
+    let publisher = definitions.publishers().find(|publisher| {
+        let mut mappings = publisher.workload.published_ports().iter();
         mappings.any(|mapping| mapping.uses_tcp_port(port))
     });
     Err(EditError::Rejected(

@@ -65,8 +65,8 @@ impl TokenRows {
         });
         chain
             .take(self.0.len())
-            .take_while(|(_, one)| now < one.expires)
-            .any(|(_, one)| one.parent.is_none())
+            .take_while(|(_, token)| now < token.expires)
+            .any(|(_, token)| token.parent.is_none())
     }
 
     /// Returns the tokens created directly or transitively with token `name`. The holder of `name`
@@ -91,7 +91,7 @@ pub(crate) fn create(name: String, grant: TokenGrant) -> Edit {
         let all = &definitions.tokens.0;
         if all
             .get(&name)
-            .is_some_and(|one| definitions.tokens.is_valid(one, now))
+            .is_some_and(|token| definitions.tokens.is_valid(token, now))
         {
             return Err(EditError::Rejected(format!(
                 "token {name} already exists; choose another name, or run `maelctl token rm {name}` first"

@@ -37,7 +37,10 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let empty = "no components; create one with `maelctl comp put NAME --image IMAGE`";
     context.list(&list, &table, empty)?;
     recent.name_missing(context);
-    let exposed = list.items.iter().filter(|one| !one.exposed_on.is_empty());
+    let exposed = list
+        .items
+        .iter()
+        .filter(|component| !component.exposed_on.is_empty());
     for component in exposed {
         let (name, nodes) = (&component.name, component.exposed_on.join(", "));
         context.print_status(&format!(

@@ -30,7 +30,12 @@ pub(super) fn remember(dir: &Path, granted: &BTreeSet<Permission>) -> io::Result
     let mut all = load();
     let known = all.entry(dir.to_owned()).or_default();
     let count = known.len();
-    known.extend(granted.iter().filter(|one| one.kind.is_local()).cloned());
+    known.extend(
+        granted
+            .iter()
+            .filter(|permission| permission.kind.is_local())
+            .cloned(),
+    );
     let Some(file) = file().filter(|_| known.len() > count) else {
         return Ok(());
     };
@@ -66,11 +71,15 @@ pub(super) async fn obtain(
     consent: &mut Consent,
     context: &Context,
 ) -> Result<bool, Failure> {
-    let mut missing = Vec::from_iter(requested.iter().filter(|one| !consent.covers(one)));
-    for name in BTreeSet::from_iter(missing.iter().map(|one| &one.component)) {
+    let mut missing = Vec::from_iter(
+        requested
+            .iter()
+            .filter(|permission| !consent.covers(permission)),
+    );
+    for name in BTreeSet::from_iter(missing.iter().map(|permission| &permission.component)) {
         consent.granted.extend(deployed(name, context).await?);
     }
-    missing.retain(|one| !consent.covers(one));
+    missing.retain(|permission| !consent.covers(permission));
     if missing.is_empty() {
         return Ok(false);
     }
@@ -78,7 +87,8 @@ pub(super) async fn obtain(
         context.print_status(&format!("requires consent: {permission}"));
     }
     if !context.is_interactive() || !context.confirm("Grant these permissions? [y/N] ")? {
-        let kinds = BTreeSet::from_iter(missing.iter().map(|one| one.kind.to_string()));
+        let kinds =
+            BTreeSet::from_iter(missing.iter().map(|permission| permission.kind.to_string()));
         let kinds = Vec::from_iter(kinds).join(",");
         let hint =
             format!("nothing was changed; if you trust the Compose file, add `--allow {kinds}`");
@@ -86,5 +96,5 @@ pub(super) async fn obtain(
         return Err(Failure::other(problem).hint(hint));
     }
     consent.granted.extend(missing.iter().copied().cloned());
-    Ok(missing.iter().any(|one| one.kind.is_local()))
+    Ok(missing.iter().any(|permission| permission.kind.is_local()))
 }

@@ -59,7 +59,7 @@ impl Runtime {
         let exists = |name: &str| match &zip {
             Some(zip) => zip
                 .file_names()
-                .any(|one| one.trim_start_matches("./") == name),
+                .any(|entry| entry.trim_start_matches("./") == name),
             None => code.join(name).is_file(),
         };
         let Some((module, _)) = handler.rsplit_once('.').filter(|_| !exists(handler)) else {
@@ -96,7 +96,7 @@ impl Runtime {
     /// omits the code, so that an edit neither rebuilds nor uploads the image.
     pub(super) fn dockerfile(&self, code: &Path, image: &str) -> Result<Option<String>, Failure> {
         let names = file_names(code);
-        let has = |name: &str| names.iter().any(|one| one == name);
+        let has = |name: &str| names.iter().any(|candidate| candidate == name);
         let read =
             |name: &str| fs::read_to_string(code.join(name)).map_err(unreadable(&code.join(name)));
         // `sam build` and `pip install --target` leave the manifest next to what they installed.

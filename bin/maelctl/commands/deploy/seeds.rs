@@ -26,7 +26,7 @@ pub(super) async fn attach(
     // A file that this checkout lacks stays a file.
     let mut absent_files = project.folders.clone();
     absent_files.retain(|volume, tree| {
-        !tree.path.exists() && deployed.get(volume).is_some_and(|one| one.1)
+        !tree.path.exists() && deployed.get(volume).is_some_and(|seed| seed.1)
     });
     let mut modified = None;
     for (volume, tree) in &mut project.folders {
@@ -42,7 +42,7 @@ pub(super) async fn attach(
                 .hint("nothing was changed; rename the named volume in the Compose file"));
         }
         for (nested, is_file) in &mut tree.mount_points {
-            *is_file |= absent_files.values().any(|one| one.path == *nested);
+            *is_file |= absent_files.values().any(|absent| absent.path == *nested);
         }
         let failed = |error: std::io::Error| {
             Failure::other(format!("cannot upload {path}: {error}"))
@@ -57,7 +57,7 @@ pub(super) async fn attach(
                 is_empty && !tree.is_excluded()
             }
         };
-        let seed = match deployed.get(volume).map(|one| one.0) {
+        let seed = match deployed.get(volume).map(|seed| seed.0) {
             Some(old)
                 if (old.index == index.digest || lacks_data(old))
                     && is_stored(old, context).await? =>
@@ -82,7 +82,8 @@ pub(super) async fn attach(
             }
         };
         let components = project.spec.components.values_mut();
-        let mounts = components.filter_map(|one| one.definition.get_mut("volumes")?.as_array_mut());
+        let mounts = components
+            .filter_map(|component| component.definition.get_mut("volumes")?.as_array_mut());
         for mount in mounts.flatten().filter(|mount| mount["source"] == *volume) {
             mount["seed"] = seed.to_string().into();
             if absent_files.contains_key(volume) {
@@ -107,7 +108,7 @@ async fn deployed(
     let mounts = spec
         .components
         .values()
-        .filter_map(|one| one.definition["volumes"].as_array());
+        .filter_map(|component| component.definition["volumes"].as_array());
     let seeds = mounts.flatten().filter_map(|mount| {
         let (volume, seed) = (
             mount["source"].as_str()?,

@@ -117,7 +117,7 @@ impl LocalArtifacts {
         let architectures = BTreeSet::from_iter(
             nodes
                 .map(|node| node.processor)
-                .filter(|one| !one.is_empty()),
+                .filter(|processor| !processor.is_empty()),
         );
         let only = architectures.first().filter(|_| architectures.len() == 1);
         for (build, images) in project.distinct_builds().iter().filter(|_| builds) {
@@ -151,7 +151,11 @@ impl LocalArtifacts {
     ) -> Result<bool, Failure> {
         // Nodes report `app` as `app:latest`.
         let parse = |name: &str| ImageRef::parse(name).ok();
-        let docs = self.spec.components.values().map(|one| &one.definition);
+        let docs = self
+            .spec
+            .components
+            .values()
+            .map(|component| &component.definition);
         let names: BTreeSet<String> = docs
             .filter(|doc| is_unpinned(doc))
             .filter_map(|doc| Some(doc["image"].as_str()?.to_owned()))
@@ -177,7 +181,7 @@ impl LocalArtifacts {
         let others = Vec::from_iter(
             self.architectures
                 .iter()
-                .filter(|one| *one != architecture)
+                .filter(|other| *other != architecture)
                 .map(String::as_str),
         );
         if let Some(other) = others.first() {
@@ -219,7 +223,7 @@ impl LocalArtifacts {
             .spec
             .components
             .values_mut()
-            .map(|one| &mut one.definition);
+            .map(|component| &mut component.definition);
         for doc in docs.filter(|doc| doc["image"] == name && is_unpinned(doc)) {
             let plain = name.split('@').next().unwrap_or(name);
             (doc["image"], doc["pinned"]) = (plain.into(), format!("{plain}@{manifest}").into());

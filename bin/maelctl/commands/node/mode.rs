@@ -88,7 +88,7 @@ pub(crate) async fn drain(args: &DrainArgs, context: &Context) -> Result<(), Fai
             offer_moves(&mut node, args, context).await?;
             warn_bound_components(&node, force, context).await;
             // Only the response to the drain request proposes moves.
-            let can_move = node.proposed_moves.iter().any(|one| one.to.is_some());
+            let can_move = node.proposed_moves.iter().any(|proposal| proposal.to.is_some());
             if args.wait {
                 let problem = format!("node {} still has running instances, or uploads to copy", node.name);
                 let mut uploads = 0;
@@ -140,10 +140,11 @@ async fn offer_moves(
         while let Some(volume) = remaining.pop_first() {
             let moved = move_to::move_volume(volume, to, context).await?;
             context.print_status(&move_to::summary(volume, &moved));
-            remaining.retain(|one| !moved.volumes.contains(one));
-            node.bound.retain(|one| !moved.components.contains(one));
+            remaining.retain(|volume| !moved.volumes.contains(volume));
+            node.bound
+                .retain(|component| !moved.components.contains(component));
         }
-        node.proposed_moves.retain(|one| *one != proposal);
+        node.proposed_moves.retain(|other| *other != proposal);
     }
     if args.moves_volumes() && !node.proposed_moves.is_empty() {
         let text = format!(
@@ -187,7 +188,7 @@ fn is_pinned_by_ports(view: &ComponentView) -> bool {
     let binding = view.home.as_ref();
     constraints.is_none_or(Vec::is_empty)
         && view.definition["project"].is_null()
-        && binding.is_some_and(|one| one.volumes.is_empty() && one.paths.is_empty())
+        && binding.is_some_and(|binding| binding.volumes.is_empty() && binding.paths.is_empty())
 }
 
 /// Returns the node once it is drained. A node that is down or has left counts as drained.

@@ -42,8 +42,9 @@ pub(crate) fn plan_text(plan: &ProjectPlan, detail: Detail) -> String {
             lines.extend(change.fields.iter().map(|field| format!("      {field}")));
         }
     }
-    let creates_component =
-        |one: &PlannedChange| one.action == PlannedAction::Create && one.kind == "component";
+    let creates_component = |change: &PlannedChange| {
+        change.action == PlannedAction::Create && change.kind == "component"
+    };
     let shows_placement = detail == Detail::Full || plan.changes.iter().any(creates_component);
     let volumes = plan.volumes.iter();
     let volumes = volumes.filter(|volume| shows_placement || volume.new || volume.snapshot);

@@ -22,9 +22,9 @@ pub(super) struct Progress {
 impl Progress {
     /// A change can be finished before the first poll, so the plan has to name its component.
     pub(super) fn new(changes: &[PlannedChange]) -> Self {
-        let components = changes.iter().filter(|one| one.kind == "component");
+        let components = changes.iter().filter(|change| change.kind == "component");
         Self {
-            involved: components.map(|one| one.name.clone()).collect(),
+            involved: components.map(|change| change.name.clone()).collect(),
             ..Self::default()
         }
     }
@@ -38,7 +38,11 @@ impl Progress {
         match view.state {
             ReleaseState::Rolling | ReleaseState::Done => {
                 lines.extend(self.settled_lines(view));
-                lines.extend(view.waiting.iter().filter_map(|one| self.waiting_line(one)));
+                lines.extend(
+                    view.waiting
+                        .iter()
+                        .filter_map(|waiting| self.waiting_line(waiting)),
+                );
             }
             ReleaseState::GoingBack => lines.push(format!("rolling back release {}", view.number)),
             ReleaseState::Failed => {}

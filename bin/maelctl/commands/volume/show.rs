@@ -33,14 +33,17 @@ pub(super) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let snapshots = context.client.snapshots(Some(&args.volume)).await?.items;
     let list = context.client.volumes().await?;
     context.warn_missing(&list.missing_nodes);
-    let copies = list.items.into_iter().filter(|one| one.name == args.volume);
-    let volume = copies.min_by_key(|one| one.stale);
+    let copies = list
+        .items
+        .into_iter()
+        .filter(|volume| volume.name == args.volume);
+    let volume = copies.min_by_key(|volume| volume.stale);
     let mut details = DetailView::default();
     details.field("name", &args.volume);
     if let Some(volume) = &volume {
         let protection = volume.protection.as_ref();
-        let policy = protection.map(|one| snapshot::describe(&one.policy));
-        let problem = protection.and_then(|one| one.error.as_ref());
+        let policy = protection.map(|protection| snapshot::describe(&protection.policy));
+        let problem = protection.and_then(|protection| protection.error.as_ref());
         details
             .field("node", super::node(volume))
             .field("components", volume.components.join(", "))
@@ -60,20 +63,20 @@ pub(super) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 
 fn table<'a>(snapshots: &'a [SnapshotView], context: &Context) -> Table<'a, SnapshotView> {
     let table = context
-        .table(snapshots, |one| &one.id)
-        .column("SNAPSHOT", |one| &one.id)
-        .column("AGE", |one| context.ago(&one.taken))
-        .wide("TAKEN", |one| &one.taken)
-        .column("TRIGGER", |one| one.trigger)
-        .column("SIZE", |one| bytes(one.bytes))
-        .column("FREEZE", |one| {
-            optional(one.freeze_ms.map(snapshot::duration))
+        .table(snapshots, |snapshot| &snapshot.id)
+        .column("SNAPSHOT", |snapshot| &snapshot.id)
+        .column("AGE", |snapshot| context.ago(&snapshot.taken))
+        .wide("TAKEN", |snapshot| &snapshot.taken)
+        .column("TRIGGER", |snapshot| snapshot.trigger)
+        .column("SIZE", |snapshot| bytes(snapshot.bytes))
+        .column("FREEZE", |snapshot| {
+            optional(snapshot.freeze_ms.map(snapshot::duration))
         })
         .column("STORED ON", snapshot::locations);
-    if snapshots.iter().all(|one| one.expires.is_none()) {
+    if snapshots.iter().all(|snapshot| snapshot.expires.is_none()) {
         return table;
     }
-    table.column("EXPIRES IN", |one| {
-        optional(one.expires.as_ref().map(|at| context.until(at)))
+    table.column("EXPIRES IN", |snapshot| {
+        optional(snapshot.expires.as_ref().map(|at| context.until(at)))
     })
 }

@@ -60,7 +60,7 @@ pub(super) async fn take(args: &TakeArgs, context: &Context) -> Result<(), Failu
             let id = done.snapshot.as_deref().unwrap_or_default();
             let text = format!("snapshot {id} of volume {} saved", done.volumes.join(", "));
             if let Ok(list) = context.client.snapshots(Some(volume)).await
-                && list.items.iter().any(|one| one.id == id && one.stored_on == [done.node.as_str()])
+                && list.items.iter().any(|snapshot| snapshot.id == id && snapshot.stored_on == [done.node.as_str()])
             {
                 context.print_status(&format!(
                     "warning: the snapshot is stored only on node {} and will be lost if that node's disk fails",
@@ -97,7 +97,10 @@ pub(super) async fn set(args: SetArgs, context: &Context) -> Result<(), Failure>
 /// Points out that the former data of a removed or accepted volume can still be restored.
 pub(super) async fn note_retention(volume: &str, context: &Context) {
     if let Ok(list) = context.client.snapshots(Some(volume)).await
-        && let Some(latest) = list.items.first().filter(|one| one.expires.is_some())
+        && let Some(latest) = list
+            .items
+            .first()
+            .filter(|snapshot| snapshot.expires.is_some())
     {
         let age = context.ago(&latest.verified);
         let days = RETIRED_RETENTION.as_secs() / 86_400;

@@ -150,17 +150,29 @@ mod tests {
         ];
         let names = names.map(str::to_owned);
         let hours = |hours: u64| Mono(0).after(Duration::from_secs(hours * 3600));
-        let (both, one) = (names.clone().into(), [names[0].clone()].into());
+        let (both, only_first) = (names.clone().into(), [names[0].clone()].into());
         let mut gc_candidates = GcCandidates::default();
         assert!(gc_candidates.due(&names, &both, hours(0)).is_empty());
-        assert!(gc_candidates.due(&names, &one, hours(100)).is_empty());
-        assert!(gc_candidates.due(&names, &one, hours(123)).is_empty());
+        assert!(
+            gc_candidates
+                .due(&names, &only_first, hours(100))
+                .is_empty()
+        );
+        assert!(
+            gc_candidates
+                .due(&names, &only_first, hours(123))
+                .is_empty()
+        );
         assert_eq!(
-            gc_candidates.due(&names, &one, hours(124)),
+            gc_candidates.due(&names, &only_first, hours(124)),
             [names[1].clone()]
         );
         // A rollback references the image again.
         assert!(gc_candidates.due(&names, &both, hours(125)).is_empty());
-        assert!(gc_candidates.due(&names, &one, hours(126)).is_empty());
+        assert!(
+            gc_candidates
+                .due(&names, &only_first, hours(126))
+                .is_empty()
+        );
     }
 }

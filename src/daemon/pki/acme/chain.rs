@@ -32,15 +32,15 @@ pub(crate) fn parse(
     let (_, parsed) =
         x509_parser::parse_x509_certificate(&first).map_err(|_| CertificateError::InvalidChain)?;
     let mut names = Vec::new();
-    for one in parsed
+    for general_name in parsed
         .subject_alternative_name()
         .ok()
         .flatten()
         .iter()
         .flat_map(|all| &all.value.general_names)
     {
-        if let GeneralName::DNSName(one) = one {
-            names.push(one.to_ascii_lowercase());
+        if let GeneralName::DNSName(dns_name) = general_name {
+            names.push(dns_name.to_ascii_lowercase());
         }
     }
     let wildcard = name

@@ -162,10 +162,10 @@ pub(crate) fn movable(context: &Context, name: &str) -> Result<(VolumeGroup, Nod
             format!("volume {name} is not bound to a node"),
             "wait for the volume's component to become ready; if it has a separate volume on each node, those volumes cannot be moved",
         ),
-        [one, other, ..] => (
+        [first, other, ..] => (
             format!(
                 "volume name conflict: components on nodes {} and {} have different volumes with the same name",
-                context.node_bindings().name(one),
+                context.node_bindings().name(first),
                 context.node_bindings().name(other)
             ),
             "a volume can be moved only if its name is unique in the cluster; see `maelctl volume ls`",

@@ -41,7 +41,7 @@ impl From<PutComponent> for Edit {
             let name = &component.name;
             if let Some(project) = &component.project
                 && !(definitions.projects.get(project))
-                    .is_some_and(|one| one.members.components.contains(name))
+                    .is_some_and(|row| row.members.components.contains(name))
             {
                 return Err(EditError::Rejected(format!(
                     "project: component {name} is not a service of project {project}, so it cannot join its networks; omit this field"
@@ -108,7 +108,7 @@ pub(crate) fn record_outcome(
 ) -> Edit {
     Edit::new(move |definitions, now| {
         let current = revisions::current_revision(definitions, &name);
-        if current.is_none_or(|one| one.number != number || one.is_healthy()) {
+        if current.is_none_or(|revision| revision.number != number || revision.is_healthy()) {
             // Another node has rolled the revision back, or its release is done.
             return Ok(EditOutcome::default());
         }
@@ -184,8 +184,8 @@ pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_component(&name)?;
         let users = definitions.components().map(|entry| &entry.value);
-        let users = users.filter(|one| one.before.as_ref() == Some(&name));
-        let users: Vec<ComponentName> = users.map(|one| one.name.clone()).collect();
+        let users = users.filter(|user| user.before.as_ref() == Some(&name));
+        let users: Vec<ComponentName> = users.map(|user| user.name.clone()).collect();
         if !users.is_empty() {
             return Err(EditError::RunsBefore { users });
         }
@@ -281,7 +281,8 @@ fn put(
 ) -> Result<Vec<Write>, EditError> {
     let before = definitions.component(&component.name);
     let before = before.map(|entry| &*entry.value);
-    let mut component = before.map_or_else(|| component.clone(), |one| component.bound_like(one));
+    let mut component =
+        before.map_or_else(|| component.clone(), |before| component.bound_like(before));
     if let Some(before) = before.filter(|_| reason != ChangeReason::Put) {
         component.inherit_credentials(before);
     }
@@ -302,8 +303,9 @@ fn put(
     let put = ComponentRows::write_if(&component.name, row, expect)?;
     // Terminate instances with per-instance volumes, which would otherwise keep writing ephemeral
     // data.
-    let keeps_volumes = |one: &Component| one.persistent_image_volumes().next().is_some();
-    let had_own = before.is_some_and(|one| one.max_instances.get() > 1);
+    let keeps_volumes =
+        |component: &Component| component.persistent_image_volumes().next().is_some();
+    let had_own = before.is_some_and(|before| before.max_instances.get() > 1);
     let name = &component.name;
     let ends = (had_own && keeps_volumes(&component))
         .then(|| overrides::write(name, definitions.overrides.of(name).end(now)));

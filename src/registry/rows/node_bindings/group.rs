@@ -26,9 +26,12 @@ impl VolumeGroup {
         let is_bound = |path| {
             self.node_bindings
                 .values()
-                .any(|one| one.paths.contains(path))
+                .any(|binding| binding.paths.contains(path))
         };
-        let mounts = self.components.values().flat_map(|one| one.data_mounts());
+        let mounts = self
+            .components
+            .values()
+            .flat_map(|component| component.data_mounts());
         let pinning = mounts.filter(|mount| !mount.read_only || is_bound(&mount.source));
         pinning.map(|mount| mount.source.clone()).collect()
     }
@@ -47,7 +50,7 @@ impl Definitions {
     pub(crate) fn has_volume_driver(&self, volume: &str) -> bool {
         self.mounting(volume)
             .iter()
-            .any(|one| one.volume_driver(volume).is_some())
+            .any(|component| component.volume_driver(volume).is_some())
     }
 
     /// Whether a volume gets scheduled snapshots.
@@ -64,7 +67,7 @@ impl Definitions {
             }
             let mut node_bindings: Vec<_> = self.node_bindings.having(&volume).collect();
             for component in self.mounting(&volume) {
-                open.extend(component.named_volumes().map(|one| one.source.clone()));
+                open.extend(component.named_volumes().map(|mount| mount.source.clone()));
                 node_bindings.extend(self.own_binding(&component));
                 group.components.insert(component.name.clone(), component);
             }
@@ -85,18 +88,21 @@ impl Definitions {
         loop {
             let members = group.components.values();
             let projects =
-                BTreeSet::from_iter(members.filter_map(|one| one.direct_project().cloned()));
+                BTreeSet::from_iter(members.filter_map(|member| member.direct_project().cloned()));
             if projects == group.projects {
                 return group;
             }
             let nodes = group.nodes();
-            let mut siblings =
-                Vec::from_iter(projects.iter().flat_map(|one| self.direct_services(one)));
+            let mut siblings = Vec::from_iter(
+                projects
+                    .iter()
+                    .flat_map(|project| self.direct_services(project)),
+            );
             // Data on another node has nothing to do with this move.
-            siblings.retain(|one| one.home.iter().any(|home| nodes.contains(&home.node)));
+            siblings.retain(|sibling| sibling.home.iter().any(|home| nodes.contains(&home.node)));
             let bound = siblings
                 .iter()
-                .flat_map(|one| &one.home)
+                .flat_map(|sibling| &sibling.home)
                 .flat_map(|home| &home.volumes);
             group = self.group(bound.chain(&group.volumes).cloned());
             group.projects = projects;
@@ -144,14 +150,14 @@ impl Definitions {
         component: &Component,
         pending: &[Component],
     ) -> SharedVolumeUsers {
-        let volumes = |one: &Component| {
-            BTreeSet::from_iter(one.named_volumes().map(|one| one.source.clone()))
+        let volumes = |component: &Component| {
+            BTreeSet::from_iter(component.named_volumes().map(|mount| mount.source.clone()))
         };
         let (mut sharers, own) = (self.sharers(component), volumes(component));
         let (mut joined, mut others) = (own.clone(), Vec::from_iter(pending));
         while let Some(at) = others
             .iter()
-            .position(|one| !volumes(one).is_disjoint(&joined))
+            .position(|other| !volumes(other).is_disjoint(&joined))
         {
             let mut other = others.swap_remove(at).clone();
             other.home = self.node_bindings.of(&other);
@@ -173,7 +179,8 @@ impl Definitions {
     /// The components that may mount a volume: their definition names it, or their image declares it.
     pub(crate) fn users(&self, volume: &str) -> BTreeSet<ComponentName> {
         let declared = self.image_volumes.iter();
-        let declared = declared.filter_map(|(name, one)| (one.source == volume).then_some(name));
+        let declared =
+            declared.filter_map(|(name, mount)| (mount.source == volume).then_some(name));
         let named = self
             .node_bindings
             .mounting
@@ -186,7 +193,11 @@ impl Definitions {
     fn mounting(&self, volume: &str) -> Vec<Arc<Component>> {
         let users = self.users(volume).into_iter();
         let users = users.filter_map(|name| Some(Arc::clone(&self.component(&name)?.value)));
-        let mounts = |one: &Arc<Component>| one.named_volumes().any(|one| one.source == volume);
+        let mounts = |component: &Arc<Component>| {
+            component
+                .named_volumes()
+                .any(|mount| mount.source == volume)
+        };
         users.filter(mounts).collect()
     }
 }

@@ -76,19 +76,20 @@ impl Definitions {
         let own = own.into_iter().flat_map(|row| row.releases());
         let of_projects = self.projects.values().flat_map(|row| row.releases());
         let releases = own
-            .filter(|one| one.stage == Stage::Done)
-            .chain(of_projects.filter(|one| one.put.contains(name)));
-        let mut releases =
-            Vec::from_iter(releases.filter(|one| one.began > since && one.undo_to.is_none()));
+            .filter(|release| release.stage == Stage::Done)
+            .chain(of_projects.filter(|release| release.put.contains(name)));
+        let mut releases = Vec::from_iter(
+            releases.filter(|release| release.began > since && release.undo_to.is_none()),
+        );
         // Skip releases that changed only live fields, such as `peers`: restoring their older
         // snapshots would discard more writes than necessary.
         let replaced = self.revisions(name).and_then(|all| {
-            let next = all.iter().find(|one| one.number > revision);
-            next.map(|one| one.at())
+            let next = all.iter().find(|candidate| candidate.number > revision);
+            next.map(|revision| revision.at())
         });
-        let starts = releases.iter().map(|one| one.began);
+        let starts = releases.iter().map(|release| release.began);
         let first = starts.filter(|began| Some(*began) <= replaced).max();
-        releases.retain(|one| Some(one.began) >= first);
+        releases.retain(|release| Some(release.began) >= first);
         self.restore_commands(releases)
     }
 }
@@ -118,7 +119,9 @@ mod tests {
                 json!({"image": "job", "kind": "job", "uses": ["db"], "volumes": ["state:/a"]}),
             ),
         ]
-        .map(|(one, doc)| ComponentRows::write(&name(one), Some(json_row(&doc))).expect("a row"));
+        .map(|(component, doc)| {
+            ComponentRows::write(&name(component), Some(json_row(&doc))).expect("a row")
+        });
         let mut registry = Registry::restore(NodeId(1), Hlc::default(), []);
         registry.write(writes.into(), Wall(5)).expect("written");
         for (owner, image, job, expected) in [
