@@ -100,11 +100,11 @@ mod tests {
         Edit::from(components::PutComponent {
             component: Component::parse(&name.expect("a name"), &doc).expect("valid"),
             has_explicit_kind: false,
-            expect: WritePrecondition::Any,
-            ends: false,
-            home: None,
-            serves: false,
-            why: crate::deploy::ChangeReason::Put,
+            precondition: WritePrecondition::Any,
+            ends_instances: false,
+            node_binding: None,
+            is_serving: false,
+            reason: crate::deploy::ChangeReason::Put,
         })
     }
 

@@ -306,11 +306,11 @@ async fn update(
         let put = components::PutComponent {
             component: checked.new,
             has_explicit_kind: checked.has_explicit_kind,
-            expect: change::expected(precondition)?,
-            ends,
-            home: checked.home,
-            why: ChangeReason::Put,
-            serves: rollout_view::serves(&context.catalog, &context.view, &name),
+            precondition: change::expected(precondition)?,
+            ends_instances: ends,
+            node_binding: checked.home,
+            reason: ChangeReason::Put,
+            is_serving: rollout_view::serves(&context.catalog, &context.view, &name),
         };
         context.edit(put.into()).await?
     };

@@ -429,13 +429,13 @@ async fn put_member(
     let restored = revisions::matching(&context.catalog.read(), &component)
         .filter(|_| release.stage != Stage::Rolling || release.undo_to.is_some());
     let put = components::PutComponent {
-        why: restored.map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
+        reason: restored.map_or(ChangeReason::Put, |to| ChangeReason::Undo { to }),
         component,
         has_explicit_kind: true,
-        expect: WritePrecondition::Any,
-        ends: false,
-        home: binding,
-        serves: rollout_view::serves(&context.catalog, &context.view, &name),
+        precondition: WritePrecondition::Any,
+        ends_instances: false,
+        node_binding: binding,
+        is_serving: rollout_view::serves(&context.catalog, &context.view, &name),
     };
     context
         .audited_edit(observed.put(name, wanted.clone(), put.into()))

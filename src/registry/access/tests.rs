@@ -55,11 +55,11 @@ fn put(component: &str, doc: Value) -> Edit {
     Edit::from(components::PutComponent {
         component: Component::parse(&name(component), &with_image(doc)).unwrap(),
         has_explicit_kind: false,
-        expect: Any,
-        ends: false,
-        home: None,
-        serves: true,
-        why: ChangeReason::Put,
+        precondition: Any,
+        ends_instances: false,
+        node_binding: None,
+        is_serving: true,
+        reason: ChangeReason::Put,
     })
 }
 

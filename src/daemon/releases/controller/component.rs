@@ -36,11 +36,11 @@ pub(super) async fn commit(
         let put = components::PutComponent {
             component,
             has_explicit_kind: true,
-            expect: precondition,
-            ends: target.ends_instances,
-            home: binding,
-            serves: rollout_view::serves(&context.catalog, &context.view, name),
-            why: ChangeReason::Put,
+            precondition,
+            ends_instances: target.ends_instances,
+            node_binding: binding,
+            is_serving: rollout_view::serves(&context.catalog, &context.view, name),
+            reason: ChangeReason::Put,
         };
         put.into()
     };

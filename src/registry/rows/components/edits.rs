@@ -24,14 +24,14 @@ pub(crate) struct PutComponent {
     pub(crate) component: Component,
     /// Whether `kind` was set explicitly.
     pub(crate) has_explicit_kind: bool,
-    pub(crate) expect: WritePrecondition,
+    pub(crate) precondition: WritePrecondition,
     /// Whether to terminate the running instances.
-    pub(crate) ends: bool,
+    pub(crate) ends_instances: bool,
     /// The new node binding, if the definition requires one.
-    pub(crate) home: Option<NodeBinding>,
+    pub(crate) node_binding: Option<NodeBinding>,
     /// Whether instances of the current definition are serving.
-    pub(crate) serves: bool,
-    pub(crate) why: ChangeReason,
+    pub(crate) is_serving: bool,
+    pub(crate) reason: ChangeReason,
 }
 
 impl From<PutComponent> for Edit {
@@ -47,16 +47,16 @@ impl From<PutComponent> for Edit {
                     "project: component {name} is not a service of project {project}, so it cannot join its networks; omit this field"
                 )));
             }
-            let is_undo = matches!(new.why, ChangeReason::Undo { .. });
+            let is_undo = matches!(new.reason, ChangeReason::Undo { .. });
             let mut writes = put(
                 definitions,
                 &component,
-                new.expect,
-                new.why,
-                new.serves,
+                new.precondition,
+                new.reason,
+                new.is_serving,
                 now,
             )?;
-            if let Some(binding) = &new.home {
+            if let Some(binding) = &new.node_binding {
                 writes.splice(..0, definitions.node_bindings.replaced(name, binding)?);
                 writes.splice(
                     ..0,
@@ -68,7 +68,7 @@ impl From<PutComponent> for Edit {
                 );
             }
             let overrides = overrides::write(name, definitions.overrides.of(name).end(now))?;
-            if new.ends && writes.iter().all(|write| write.key != overrides.key) {
+            if new.ends_instances && writes.iter().all(|write| write.key != overrides.key) {
                 writes.insert(0, overrides);
             }
             let before = definitions.component(name).map(|entry| &*entry.value);
@@ -276,7 +276,7 @@ fn put(
     component: &Component,
     expect: WritePrecondition,
     reason: ChangeReason,
-    serves: bool,
+    is_serving: bool,
     now: Wall,
 ) -> Result<Vec<Write>, EditError> {
     let before = definitions.component(&component.name);
@@ -298,7 +298,7 @@ fn put(
             .observations
             .reset_completions(&component.name, &fingerprint)
     });
-    let replaced = revisions::replaced(definitions, &component, reason, serves, now)?;
+    let replaced = revisions::replaced(definitions, &component, reason, is_serving, now)?;
     let row = Some(json_row(&component.to_doc()));
     let put = ComponentRows::write_if(&component.name, row, expect)?;
     // Terminate instances with per-instance volumes, which would otherwise keep writing ephemeral
@@ -350,11 +350,11 @@ mod tests {
             let put = PutComponent {
                 component: component.expect("valid"),
                 has_explicit_kind: false,
-                expect: WritePrecondition::Any,
-                ends: false,
-                home: None,
-                serves: false,
-                why: ChangeReason::Put,
+                precondition: WritePrecondition::Any,
+                ends_instances: false,
+                node_binding: None,
+                is_serving: false,
+                reason: ChangeReason::Put,
             };
             let warnings = make(registry, put.into()).concat();
             let overrides = Definitions::of(registry).overrides.of(&name);
