@@ -214,9 +214,10 @@ pub struct Node {
     /// cluster.
     assignments: Option<Assignments>,
     sources: BTreeSet<SourceName>,
-    /// Whether this node has synchronized with its peers, and whether its disk is healthy. A node
-    /// that cannot record a run must not start one.
-    readiness: (bool, bool),
+    /// Whether this node has synchronized with its peers and may own event source partitions.
+    has_synced_sources: bool,
+    /// Whether the disk is healthy. A node that cannot record a run must not start one.
+    is_disk_healthy: bool,
     changes: DirtyFlags,
     outputs: VecDeque<Output>,
 }
@@ -279,7 +280,8 @@ impl Node {
             bootstrap: BootstrapTracker::default(),
             assignments: (!is_joining).then(|| Assignments::new(me.node, now.mono)),
             sources: BTreeSet::new(),
-            readiness: (false, true),
+            has_synced_sources: false,
+            is_disk_healthy: true,
             changes: DirtyFlags::default(),
             outputs: VecDeque::new(),
         };
@@ -715,15 +717,16 @@ impl Node {
     /// Updates disk health. While the disk is failing, peers take over the event sources if they
     /// can.
     pub fn handle_disk(&mut self, is_healthy: bool) {
-        self.readiness.1 = is_healthy;
+        self.is_disk_healthy = is_healthy;
         self.publish_readiness();
     }
 
     fn publish_readiness(&mut self) {
-        let (has_synced, has_disk) = self.readiness;
+        let serves_sources = self.has_synced_sources && self.is_disk_healthy;
+        let lacks_disk = self.has_synced_sources && !self.is_disk_healthy;
         self.update_info(|info| {
-            info.serves_sources = has_synced && has_disk;
-            info.lacks_disk = has_synced && !has_disk;
+            info.serves_sources = serves_sources;
+            info.lacks_disk = lacks_disk;
         });
     }
 

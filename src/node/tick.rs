@@ -379,7 +379,7 @@ impl Node {
             made_progress = true;
             match output {
                 Assignment::Ready => {
-                    self.readiness.0 = true;
+                    self.has_synced_sources = true;
                     self.publish_readiness();
                 }
                 Assignment::Announce(source, claim) => {
