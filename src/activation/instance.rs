@@ -67,6 +67,9 @@ pub(super) struct Instance {
     pub(super) failures: u32,
     /// Why the latest of them failed.
     pub(super) check_failure: String,
+    /// False for jobs, which run to completion.
+    pub(super) has_health_checks: bool,
+    /// Whether a health check is in flight.
     pub(super) checking: bool,
     pub(super) next_check: Mono,
     /// Whether an attempt to freeze the instance failed. If so, it keeps running while idle.
@@ -114,6 +117,7 @@ impl Instance {
             is_unreachable: false,
             failures: 0,
             check_failure: String::new(),
+            has_health_checks: true,
             checking: false,
             next_check: now.mono,
             unfreezable: false,
@@ -239,6 +243,11 @@ impl Instance {
     pub(super) fn has_only_idle_connections(&self) -> bool {
         let endpoint = self.endpoint.as_ref();
         endpoint.is_some_and(|endpoint| endpoint.is_retiring()) && self.in_flight() == 0
+    }
+
+    /// When the next health check is due. `None` if one is in flight or the instance has none.
+    pub(super) fn check_due_at(&self) -> Option<Mono> {
+        (self.has_health_checks && !self.checking).then_some(self.next_check)
     }
 
     /// Whether this is a job that has received its event.

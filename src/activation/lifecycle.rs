@@ -86,8 +86,7 @@ impl Activation {
         instance.is_unreachable = false;
         instance.timings.ready = now.mono;
         instance.next_check = now.mono.after(instance.component.health.interval);
-        // Jobs are not health-checked; they run to completion.
-        instance.checking = instance.component.kind == Kind::Job;
+        instance.has_health_checks = instance.component.kind != Kind::Job;
         let mut limit = instance.component.max_concurrency().get();
         if mutants::is(Mutant::JobReused) {
             limit += 1;
@@ -501,7 +500,7 @@ impl Activation {
         let meter = self.endpoints.meter(&instance.fingerprint);
         if self.component.kind == Kind::Job {
             instance.state = State::Ready;
-            instance.checking = true;
+            instance.has_health_checks = false;
             // Assume the job is busy until it reports that it is still waiting for its event.
             let endpoint = Endpoint::of_running_job(id.clone(), address, now.mono);
             instance.endpoint = Some(Arc::new(endpoint.with_meter(meter)));

@@ -116,8 +116,8 @@ impl Activation {
             match instance.state {
                 State::Ready => {
                     at(self.next_load_check);
-                    if !instance.checking {
-                        at(instance.next_check);
+                    if let Some(due) = instance.check_due_at() {
+                        at(due);
                     }
                     if !instance.is_in_use() {
                         frozen_at
@@ -224,7 +224,9 @@ impl Activation {
             let Some(address) = instance.address else {
                 continue;
             };
-            if instance.state == State::Ready && !instance.checking && now >= instance.next_check {
+            if instance.state == State::Ready
+                && instance.check_due_at().is_some_and(|due| now >= due)
+            {
                 instance.checking = true;
                 out.push(Effect::Check(
                     instance.id.clone(),
