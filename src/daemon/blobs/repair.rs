@@ -13,6 +13,7 @@ use crate::base::clock::Clock;
 use crate::base::disk::on_disk;
 use crate::base::id::{ComponentName, NodeId};
 use crate::base::time::{Backoff, Mono};
+use crate::base::wire;
 use crate::daemon::cluster::rpc::stream::StreamRequest;
 use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
 use crate::daemon::deadline::within;
@@ -26,11 +27,11 @@ use crate::runtime::blobs::BLOB_RETENTION;
 /// Timeout for a peer to replicate an artifact. The peer detects stalls itself.
 const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// The success response to a replication request. Any other text is an error message.
-const SUCCESS_RESPONSE: &str = "copied";
+/// The response to [`StreamRequest::KeepBlobs`]. The error is a message for the user.
+type KeepResponse = Result<(), String>;
 
 /// Maximum response size in bytes.
-const MAX_RESPONSE_SIZE: u64 = 4096;
+const MAX_RESPONSE_SIZE: usize = 4096;
 
 /// Repair interval while membership is unchanged.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -195,14 +196,14 @@ impl ClusterBlobs {
             Some(peer) => {
                 let request = StreamRequest::KeepBlobs(artifact);
                 let stream = request.send(&self.context.cluster.transport, peer).await?;
-                let (mut response, mut from) =
-                    (String::new(), stream.receive.take(MAX_RESPONSE_SIZE));
-                from.read_to_string(&mut response)
+                let mut from = stream.receive.take(MAX_RESPONSE_SIZE as u64);
+                let mut bytes = Vec::new();
+                from.read_to_end(&mut bytes)
                     .await
                     .map_err(TransferError::Disconnected)?;
-                (response == SUCCESS_RESPONSE)
-                    .then_some(())
-                    .ok_or(TransferError::Remote(response))
+                let response = wire::decode::<KeepResponse, MAX_RESPONSE_SIZE>(&bytes)
+                    .map_err(std::io::Error::other)?;
+                response.map_err(TransferError::Remote)
             }
             None if node == self.context.me.node => self.fetch_quietly(artifact).await,
             None => Err(TransferError::PeerGone),
@@ -216,11 +217,11 @@ impl ClusterBlobs {
 
     /// Handles a peer's request to replicate an artifact here.
     pub(crate) async fn keep(&self, artifact: Artifact, mut stream: PeerStream) {
-        let response = self.fetch_quietly(artifact).await.err();
-        let response =
-            response.map_or_else(|| SUCCESS_RESPONSE.to_owned(), |error| error.to_string());
+        let fetched = self.fetch_quietly(artifact).await;
+        let response: KeepResponse = fetched.map_err(|error| error.to_string());
+        let bytes = wire::encode(&response).unwrap_or_default();
         // Ignore write errors: a stored replica remains valid even if the response is lost.
-        let _ = stream.send.write_all(response.as_bytes()).await;
+        let _ = stream.send.write_all(&bytes).await;
         let _ = stream.send.shutdown().await;
     }
 }
