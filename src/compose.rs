@@ -1,4 +1,4 @@
-//! Imports and exports projects as Docker Compose files.
+//! Loads projects from Docker Compose files.
 //!
 //! [`ComposeFiles::open`] discovers and merges the files as Docker Compose does. [`ComposeFiles::translate`]
 //! converts their services to components and event sources; `keys.rs` defines how each key is

@@ -41,8 +41,9 @@ pub enum Subject {
     Certificate(String),
     /// An admin API token name.
     Token(String),
-    /// A cluster secret's generation number.
-    Secret(String),
+    /// A cluster key's generation number.
+    #[serde(rename = "secret")]
+    ClusterKey(String),
     /// A volume name.
     Volume(String),
     /// A queue name.
@@ -65,7 +66,7 @@ impl Subject {
             Self::Alert(name) => ("alert", name),
             Self::Certificate(host) => ("certificate", host),
             Self::Token(name) => ("token", name),
-            Self::Secret(number) => ("cluster-key", number),
+            Self::ClusterKey(number) => ("cluster-key", number),
             Self::Volume(name) => ("volume", name),
             Self::Queue(name) => ("queue", name),
             Self::Offsite => ("backup", "offsite"),

@@ -83,7 +83,7 @@ impl Monitor {
         found.extend(self.unavailable_components());
         found.extend(recent_failures(&events, now));
         found.retain(|problem| {
-            problem.kind != ProblemKind::Crash || !self.is_on_trial(&problem.subject)
+            problem.kind != ProblemKind::Crash || !self.is_rolling_out_or_baking(&problem.subject)
         });
         found.extend(self.offsite_problem(now));
         found.extend(self.schedule_problems(now));
@@ -240,9 +240,9 @@ impl Monitor {
         failures.collect()
     }
 
-    /// Whether a new revision is being tried while instances still serve. If it crashes, its
-    /// rollout fails, which is reported instead.
-    fn is_on_trial(&self, component: &str) -> bool {
+    /// Whether a new revision is rolling out or baking while instances still serve. If it crashes,
+    /// its rollout fails, which is reported instead.
+    fn is_rolling_out_or_baking(&self, component: &str) -> bool {
         component.parse().is_ok_and(|name| {
             let revision = revisions::current_revision(&self.context.catalog.read(), &name);
             revision.is_some_and(|revision| revision.number > 1 && revision.is_pending())

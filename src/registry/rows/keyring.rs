@@ -89,7 +89,7 @@ fn save(
     text: &str,
 ) -> Result<EditOutcome, EditError> {
     let write = KeyringRows::write(&ROW.to_owned(), Some(json_row(keyring)))?;
-    let subject = Subject::Secret(generation.number.to_string());
+    let subject = Subject::ClusterKey(generation.number.to_string());
     Ok(EditOutcome::of([write]).logged(AuditEntry::new(kind, subject, None, text)))
 }
 
