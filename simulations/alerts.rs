@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use maelstrom::base::id::NodeId;
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::{Mono, Now, Wall};
-use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
-use maelstrom::model::alert::{Alert, AlertFormat, ProblemKind};
-use maelstrom::observe::alerts::{
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
+use maelstrom_model::alert::{Alert, AlertFormat, ProblemKind};
+use maelstrom_observe::alerts::{
     NotificationEntry, NotificationError, NotificationLog, Notifier, Problem, SEND_TIMEOUT,
 };
-use maelstrom::placement::{Candidate, leader, rendezvous};
+use maelstrom_placement::{Candidate, leader, rendezvous};
 
 /// Number of initial ticks during which faults and problems are injected. The remaining ticks
 /// outlast the longest retry backoff.

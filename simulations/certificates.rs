@@ -8,15 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use maelstrom::base::id::NodeId;
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::{Mono, Wall};
-use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
-use maelstrom::pki::certificates::{
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Wall};
+use maelstrom_crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
+use maelstrom_pki::certificates::{
     self, AcmeAction, AcmeOutcome, CaId, Certificate, CertificateRecord, OrderErrorKind,
 };
-use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
-use maelstrom::placement::{Candidate, rendezvous};
+use maelstrom_placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
+use maelstrom_placement::{Candidate, rendezvous};
 
 /// Number of initial ticks during which faults are injected. The remaining ticks outlast the
 /// longest retry backoff.

@@ -7,11 +7,11 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use maelstrom::base::id::NodeId;
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::Wall;
-use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
-use maelstrom::pki::keyring::{Keyring, ROW, SecretGeneration, demoted, must_stop};
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Hlc, Key, Kind, Registry, Row, Write, WritePrecondition};
+use maelstrom_pki::keyring::{Keyring, ROW, SecretGeneration, demoted, must_stop};
 
 /// Number of initial ticks in which rotations and faults may begin. A fault of up to `SHORT_FAULT`
 /// ticks ends well before any rotation's deadline.

@@ -1,4 +1,4 @@
-//! All simulations run by `cargo test`, in one binary. They need only layers 1 to 3, so they build
+//! All simulations run by `cargo test`, in one binary. They need only the state machines, so they build
 //! without the `daemon` feature.
 
 #![allow(

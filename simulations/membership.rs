@@ -2,7 +2,7 @@
 //! heal.
 //!
 //! Replay a mixed-fault seed with
-//! `MEMBERSHIP_SEED=n cargo test --no-default-features --features core --test simulations membership::one_seed -- --nocapture`.
+//! `MEMBERSHIP_SEED=n cargo test -p maelstrom --no-default-features --features core --test simulations membership::one_seed -- --nocapture`.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -11,7 +11,8 @@ use std::time::Duration;
 mod mixed;
 mod simulation;
 
-use maelstrom::gossip::{Event, State};
+use maelstrom_gossip::{Event, State};
+
 use mixed::{FaultCounts, UNRELIABLE_NETWORK};
 use simulation::{Simulation, node};
 

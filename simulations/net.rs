@@ -7,9 +7,9 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::time::Duration;
 
-use maelstrom::base::hash::Hash64;
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::Mono;
+use maelstrom_base::hash::Hash64;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Mono;
 
 /// The zero-based index of a simulated machine.
 pub type Host = usize;

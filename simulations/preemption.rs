@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom::activation::endpoints::{Endpoint, EndpointSets};
-use maelstrom::activation::queue::Waiter;
-use maelstrom::activation::{ActivationInput, Effect};
-use maelstrom::base::id::ComponentName;
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::{Mono, Now, Wall};
-use maelstrom::model::Component;
-use maelstrom::model::instance::ResourceUsage;
-use maelstrom::model::node_target::NodeTarget;
-use maelstrom::node::instances::InstanceManager;
+use maelstrom_activation::endpoints::{Endpoint, EndpointSets};
+use maelstrom_activation::queue::Waiter;
+use maelstrom_activation::{ActivationInput, Effect};
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_model::Component;
+use maelstrom_model::instance::ResourceUsage;
+use maelstrom_model::node_target::NodeTarget;
+use maelstrom_node::instances::InstanceManager;
 use serde_json::{Value, json};
 
 const MIB: u64 = 1 << 20;

@@ -7,18 +7,18 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use maelstrom::base::id::{ComponentName, NodeId};
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::{Mono, Wall};
-use maelstrom::crdt::{Hlc, Key, Kind, Registry, Row, Version, Write, WritePrecondition};
-use maelstrom::deploy::release::{
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Wall};
+use maelstrom_crdt::{Hlc, Key, Kind, Registry, Row, Version, Write, WritePrecondition};
+use maelstrom_deploy::release::{
     Health, Project, ProjectResources, Release, ReleaseAction, ReleaseComponent, ReleaseFailure,
     SnapshotState, Stage, restore_points,
 };
-use maelstrom::model::blob::Digest;
-use maelstrom::placement::Candidate;
-use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
-use maelstrom::placement::replicas::under_replication;
+use maelstrom_model::blob::Digest;
+use maelstrom_placement::Candidate;
+use maelstrom_placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
+use maelstrom_placement::replicas::under_replication;
 
 const TICK: Duration = Duration::from_millis(200);
 

@@ -2,13 +2,14 @@
 //! be lost, no deleted value resurrected, and all replicas must converge.
 //!
 //! Replay a seed with
-//! `REGISTRY_SEED=n cargo test --no-default-features --features core --test simulations registry::one_seed -- --nocapture`.
+//! `REGISTRY_SEED=n cargo test -p maelstrom --no-default-features --features core --test simulations registry::one_seed -- --nocapture`.
 
 pub mod disk;
 pub mod model;
 mod simulation;
 
-use maelstrom::crdt::TombstoneGc;
+use maelstrom_crdt::TombstoneGc;
+
 use simulation::{Coverage, Simulation};
 
 use crate::seed_runner;

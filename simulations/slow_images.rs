@@ -4,17 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom::activation::endpoints::EndpointSets;
-use maelstrom::activation::queue::Waiter;
-use maelstrom::activation::{ActivationInput, Effect};
-use maelstrom::base::id::{ComponentName, InstanceId};
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::{Mono, Now, Wall};
-use maelstrom::model::Component;
-use maelstrom::model::failure::Phase;
-use maelstrom::model::instance::InstanceState;
-use maelstrom::model::node_target::NodeTarget;
-use maelstrom::node::instances::InstanceManager;
+use maelstrom_activation::endpoints::EndpointSets;
+use maelstrom_activation::queue::Waiter;
+use maelstrom_activation::{ActivationInput, Effect};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_model::Component;
+use maelstrom_model::failure::Phase;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_model::node_target::NodeTarget;
+use maelstrom_node::instances::InstanceManager;
 
 /// A node whose runtime starts the first definition immediately and the second only on demand.
 struct Simulation {

@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use maelstrom::activation::endpoints::{Endpoint, EndpointSets};
-use maelstrom::activation::queue::Waiter;
-use maelstrom::activation::{ActivationInput, Effect};
-use maelstrom::base::id::{ComponentName, NodeId};
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::{Mono, Now, Wall};
-use maelstrom::base::wire;
-use maelstrom::crdt::{Key, Kind, Row};
-use maelstrom::gossip::Peer;
-use maelstrom::model::Component;
-use maelstrom::node::status::NodeInfo;
-use maelstrom::node::{
+use maelstrom_activation::endpoints::{Endpoint, EndpointSets};
+use maelstrom_activation::queue::Waiter;
+use maelstrom_activation::{ActivationInput, Effect};
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_base::wire;
+use maelstrom_crdt::{Key, Kind, Row};
+use maelstrom_gossip::Peer;
+use maelstrom_model::Component;
+use maelstrom_node::status::NodeInfo;
+use maelstrom_node::{
     ComponentDefinitions, KnownNodes, Node, NodeParams, NodeResponse, Output, Request,
 };
-use maelstrom::observe::outliers::Outcome;
-use maelstrom::placement::forwarding::Destination;
+use maelstrom_observe::outliers::Outcome;
+use maelstrom_placement::forwarding::Destination;
 
 use crate::net::{Host, LinkConditions, Net, NetEvent};
 

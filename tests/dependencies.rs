@@ -1,15 +1,12 @@
 //! Checks that required crates are used, and that the state machines and `maelctl` build without
 //! daemon dependencies. `cargo deny` checks licenses, bans, sources and advisories.
 
-#[expect(dead_code, reason = "only tidy reports line numbers")]
-#[path = "support/rust_source.rs"]
-mod rust_source;
-
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use rust_source::{File, closing, is, rust_files, spread, tokens};
+use maelstrom_testing::SANS_IO_CRATES;
+use maelstrom_testing::rust_source::{File, closing, is, rust_files, spread, tokens};
 
 /// Crates that the project must use, each with a key item whose use proves it. Searching for the
 /// crate name alone would also match an incidental helper type, or one of our own `cron` modules.
@@ -82,30 +79,56 @@ fn comments_strings_tests_and_local_modules_do_not_count_as_use() {
 
 #[test]
 fn state_machines_need_no_async_crate_and_maelctl_no_docker_aws_or_store() {
-    for (features, unwanted) in [
-        (
-            "core",
-            &["tokio", "hyper", "quinn", "mio", "async-std", "smol"][..],
-        ),
-        ("client", &["aws-", "bollard", "redb", "quinn"]),
-        ("supervisor", &["jiff", "foca", "clap", "rustls"]),
-    ] {
-        let tree = cargo(&[
-            "tree",
-            "--no-default-features",
-            "--features",
-            features,
-            "--edges=normal",
-            "--prefix=none",
-        ]);
-        assert!(tree.starts_with("maelstrom "), "{tree}");
-        for line in tree.lines() {
-            assert!(
-                !unwanted.iter().any(|name| line.starts_with(name)),
-                "{line} is in the tree of --no-default-features --features {features:?}; \
-                 `cargo tree -i` with these flags says why"
-            );
-        }
+    let asynchronous = ["tokio", "hyper", "quinn", "mio", "async-std", "smol"];
+    for name in SANS_IO_CRATES {
+        assert_builds_without(&format!("maelstrom-{name}"), "", &asynchronous);
+    }
+    assert_builds_without("maelstrom", "core", &asynchronous);
+    assert_builds_without(
+        "maelstrom",
+        "client",
+        &["aws-", "axum", "bollard", "redb", "quinn"],
+    );
+    assert_builds_without(
+        "maelstrom",
+        "supervisor",
+        &["jiff", "foca", "clap", "rustls"],
+    );
+}
+
+/// Otherwise `./scripts/test` compiles the affected crates, and all that depend on them, again
+/// after the demo.
+#[test]
+fn dev_dependencies_enable_no_features_of_the_programs_dependencies() {
+    let crates = |edges| {
+        let tree = cargo(&["tree", edges, "--prefix=none", "--format={p} {f}"]);
+        let lines = tree.lines().map(|line| line.trim_end_matches(" (*)"));
+        lines.map(str::to_owned).collect::<BTreeSet<_>>()
+    };
+    let in_programs = crates("--edges=normal,build");
+    let in_tests = crates("--edges=normal,build,dev");
+    let changed: Vec<_> = in_programs.difference(&in_tests).collect();
+    assert!(
+        changed.is_empty(),
+        "the tests build these with more features: {changed:#?}"
+    );
+}
+
+fn assert_builds_without(package: &str, features: &str, unwanted: &[&str]) {
+    let flags = [
+        "--package",
+        package,
+        "--no-default-features",
+        "--features",
+        features,
+    ];
+    let tree = cargo(&[&["tree", "--edges=normal", "--prefix=none"], &flags[..]].concat());
+    assert!(tree.starts_with(&format!("{package} ")), "{tree}");
+    for line in tree.lines() {
+        assert!(
+            !unwanted.iter().any(|name| line.starts_with(name)),
+            "{line} is in the tree of {flags:?}; `cargo tree -i` with these flags says why"
+        );
     }
 }
 

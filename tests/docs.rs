@@ -1,11 +1,9 @@
 //! Checks the links and the table of contents of the documentation, offline.
 
-#[path = "support/markdown.rs"]
-mod markdown;
-
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use maelstrom_testing::markdown;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 fn relative_links(text: &str) -> Vec<String> {

@@ -11,10 +11,10 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use loom::thread;
-use maelstrom::{activation, base, observe};
+use maelstrom_activation::endpoints;
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::Mono;
 
-use base::id::{ComponentName, InstanceId};
-use base::time::Mono;
 use permits::{Endpoint, EndpointSet};
 
 std::thread_local! {

@@ -1,27 +1,11 @@
-//! The layering rules that neither rustc nor clippy can express.
-
-#[path = "support/rust_source.rs"]
-mod rust_source;
+//! The layering rules that neither Cargo nor clippy can express.
 
 use std::fs;
 
-use rust_source::{is, root, rust_files, spread, tokens};
+use maelstrom_testing::rust_source::{is, rust_files, spread, tokens};
+use maelstrom_testing::{SANS_IO_CRATES, root};
 
-/// The modules of `src/`, lowest layer first. A module imports only from lower layers.
-const LIBRARY: &[&[&str]] = &[
-    &["base"],
-    &["model"],
-    &["observe", "supervisor"],
-    &["activation", "crdt", "deploy", "gossip", "pki", "placement"],
-    &["proxy", "runtime", "transport"],
-    &["source"],
-    &["admin", "node"],
-    &["compose", "registry"],
-    &["daemon"],
-    &["fuzz"],
-];
-
-/// The modules of `src/daemon/`, under the same rule.
+/// The modules of `src/daemon/`, lowest layer first. A module imports only from lower layers.
 const DAEMON: &[&[&str]] = &[
     &["config", "deadline", "error", "shutdown"],
     &["cluster"],
@@ -33,9 +17,10 @@ const DAEMON: &[&[&str]] = &[
     &["monitor"],
     &["api"],
     &["lifecycle"],
+    &["lib"],
 ];
 
-/// IO APIs in `std`, which are available without any Cargo feature. Clocks are omitted because
+/// IO APIs in `std`, which are available without any dependency. Clocks are omitted because
 /// Clippy bans them.
 const IO: &[&str] = &[
     "std::fs",
@@ -57,36 +42,31 @@ fn paths(text: &str, first: &str) -> Vec<(usize, String)> {
         .collect()
 }
 
-fn is_same_or_lower(layers: &[&[&str]], from: &str, to: &str) -> bool {
+/// The module path of a file in `src/daemon/`.
+fn module_of(file: &str) -> Vec<&str> {
+    file.trim_end_matches(".rs").split('/').skip(2).collect()
+}
+
+/// Whether a file of the daemon may import `crate::{path}`.
+fn may_import(file: &str, path: &str) -> bool {
     let layer = |module| {
-        let position = layers.iter().position(|layer| layer.contains(&module));
-        position.unwrap_or_else(|| panic!("`{module}` is in none of the layers {layers:?}"))
+        let position = DAEMON.iter().position(|layer| layer.contains(&module));
+        position.unwrap_or_else(|| panic!("`{module}` is in none of the layers {DAEMON:?}"))
     };
+    let from = module_of(file)[0];
+    let to = path.split_once("::").map_or(path, |(module, _)| module);
     from == to || layer(to) < layer(from)
 }
 
-/// The module path of a file in `src/`.
-fn module_of(file: &str) -> Vec<&str> {
-    file.trim_end_matches(".rs").split('/').skip(1).collect()
-}
-
-fn may_import(file: &str, path: &str) -> bool {
-    match (&module_of(file)[..], &Vec::from_iter(path.split("::"))[..]) {
-        (["daemon", from, ..], ["daemon", to, ..]) => is_same_or_lower(DAEMON, from, to),
-        (from, to) => is_same_or_lower(LIBRARY, from[0], to[0]),
-    }
-}
-
 #[test]
-fn modules_import_only_from_lower_layers() {
+fn daemon_modules_import_only_from_lower_layers() {
     let mut violations = Vec::new();
-    for file in rust_files(&["src"]) {
+    for file in rust_files(&["src/daemon"]) {
         let mut imports = paths(&file.text, "crate");
-        // In the root of a feature, `super` is the daemon, except in its unit tests.
-        if let ["daemon", _] = module_of(&file.path)[..] {
+        // In the root of a feature, `super` is the crate, except in its unit tests.
+        if module_of(&file.path).len() == 1 {
             let code = file.text.split("\nmod tests {").next().unwrap_or_default();
-            let siblings = paths(code, "super").into_iter();
-            imports.extend(siblings.map(|(line, path)| (line, format!("daemon::{path}"))));
+            imports.extend(paths(code, "super"));
         }
         for (line, path) in imports {
             if !may_import(&file.path, &path) {
@@ -99,22 +79,20 @@ fn modules_import_only_from_lower_layers() {
 
 #[test]
 fn upward_and_sibling_imports_are_rejected() {
-    let imports = paths("use crate::{base::id, crdt::{Row, self}, node};", "crate");
-    let allowed = imports
+    let text = "use crate::{agent, volumes::rpc, sources::{Sources, self}, api::access};";
+    let allowed: Vec<_> = paths(text, "crate")
         .iter()
-        .map(|(_, path)| may_import("src/gossip.rs", path));
-    assert_eq!(Vec::from_iter(allowed), [true, false, false, false]);
-
-    let allowed = ["agent", "volumes::rpc", "sources", "api::access"]
-        .map(|path| may_import("src/daemon/volumes/moves.rs", &format!("daemon::{path}")));
-    assert_eq!(allowed, [true, true, false, false]);
+        .map(|(_, path)| may_import("src/daemon/volumes/moves.rs", path))
+        .collect();
+    assert_eq!(allowed, [true, true, false, false, false]);
 }
 
-/// Checks that the modules of the `core` feature, which are the code that the simulator
-/// runs, use no IO APIs.
+/// Checks that the code that the simulator runs uses no IO APIs.
 #[test]
-fn core_modules_are_sans_io() {
-    let mut pending = vec!["src/lib".to_owned()];
+fn state_machines_are_sans_io() {
+    let mut pending = SANS_IO_CRATES
+        .map(|name| format!("src/{name}/lib"))
+        .to_vec();
     while let Some(module) = pending.pop() {
         let text = fs::read_to_string(root().join(format!("{module}.rs"))).expect(&module);
         let code = text.split("\nmod tests {").next().unwrap_or_default();
@@ -130,7 +108,7 @@ fn core_modules_are_sans_io() {
                 .strip_suffix(';')
                 .and_then(|line| line.split_once("mod "))
                 && !line.starts_with(' ')
-                && (!previous.starts_with("#[cfg") || previous == r#"#[cfg(feature = "core")]"#)
+                && !previous.starts_with("#[cfg")
             {
                 pending.push(format!("{}/{name}", module.trim_end_matches("/lib")));
             }

@@ -77,7 +77,7 @@ jobs:
         run: |
           for target in aarch64-apple-darwin x86_64-apple-darwin; do
             rustup target add "$target"
-            cargo build --locked --profile dist --target "$target" --no-default-features --features client --bin maelctl
+            cargo build --locked --profile dist --target "$target" --package maelstrom --no-default-features --features client --bin maelctl
           done
           lipo -create -output maelctl target/*-apple-darwin/dist/maelctl
           scripts/notices aarch64-apple-darwin x86_64-apple-darwin >THIRD-PARTY-NOTICES

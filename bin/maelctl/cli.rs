@@ -6,10 +6,10 @@ use std::ffi::OsString;
 use anyhow::bail;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args, FromArgMatches as _, Parser, ValueEnum};
-use maelstrom::admin::api::VersionPrecondition;
-use maelstrom::admin::client::Target;
-use maelstrom::base::id::{NameError, check_name};
-pub(crate) use maelstrom::model::units::parse_duration as duration;
+use maelstrom_admin::api::VersionPrecondition;
+use maelstrom_admin::client::Target;
+use maelstrom_base::id::{NameError, check_name};
+pub(crate) use maelstrom_model::units::parse_duration as duration;
 
 use crate::commands::Command;
 use crate::config::ClientConfig;
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn a_nested_command_has_a_man_page_with_options_and_examples() {
         let dir = tempfile::tempdir().expect("a directory");
-        maelstrom::base::man::generate(Cli::command(), dir.path()).expect("man pages");
+        crate::man::generate(Cli::command(), dir.path()).expect("man pages");
         let page = std::fs::read_to_string(dir.path().join("maelctl-comp-put.1")).expect("a page");
         for part in [
             "RESOURCE LIMITS",

@@ -3,7 +3,7 @@
 //! To add a command, add its module, a `Command` variant and a match arm in `run`.
 
 use clap::Subcommand;
-use maelstrom::admin::client::{DIAL_COMMAND, serve_stdio};
+use maelstrom_admin::client::{DIAL_COMMAND, serve_stdio};
 
 use crate::context::Context;
 use crate::exit::Failure;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use maelstrom::admin::api::ApiToken;
-use maelstrom::admin::client::Target;
-use maelstrom::base::atomic_file::{self, Durability};
+use maelstrom_admin::api::ApiToken;
+use maelstrom_admin::client::Target;
+use maelstrom_sys::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::{Exit, Failure};
@@ -18,7 +18,7 @@ pub(crate) const DEFAULT: &str = "default";
 /// port.
 pub(crate) fn local_nodes() -> Vec<String> {
     let data_dir =
-        std::env::var_os("MAEL_DATA_DIR").map_or_else(maelstrom::admin::default_dir, PathBuf::from);
+        std::env::var_os("MAEL_DATA_DIR").map_or_else(maelstrom_admin::default_dir, PathBuf::from);
     let own = std::path::absolute(data_dir.join("maelstrom.sock"))
         .ok()
         .map(|path| format!("unix:{}", path.display()));

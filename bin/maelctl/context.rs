@@ -4,10 +4,10 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use maelstrom::admin::api::{List, PutResponse};
-use maelstrom::admin::client::{Client, ClientError};
-use maelstrom::base::time::Wall;
-use maelstrom::model::terminal::sanitized;
+use maelstrom_admin::api::{List, PutResponse};
+use maelstrom_admin::client::{Client, ClientError};
+use maelstrom_base::time::Wall;
+use maelstrom_model::terminal::sanitized;
 use serde::Serialize;
 
 use crate::cli::{Format, GlobalOptions};

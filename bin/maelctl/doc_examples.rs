@@ -2,14 +2,12 @@
 //! parser. Commands in `sh` blocks must be complete. Elsewhere, they may omit arguments or contain
 //! placeholders.
 
-#[path = "../../tests/support/markdown.rs"]
-mod markdown;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, Command, CommandFactory as _, value_parser};
+use maelstrom_testing::markdown;
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TextMergeStream};
 
 use crate::cli::Cli;

@@ -1,15 +1,11 @@
 //! Generates the reference pages for `maelctl` and for the fields that its flags set.
 
-#[path = "../../tests/support/clap_markdown.rs"]
-mod clap_markdown;
-#[path = "../../tests/support/reference.rs"]
-mod reference;
-
 use clap::{Arg, Command, CommandFactory as _};
-use maelstrom::model::aliases::{ALIASES, SHORTHANDS};
-use maelstrom::model::schema::{FieldSpec, FieldType, Heading};
-use maelstrom::model::units::{BYTES_FORM, DURATION_FORM, format_bytes, format_duration};
-use maelstrom::model::{Component, Source};
+use maelstrom_model::aliases::{ALIASES, SHORTHANDS};
+use maelstrom_model::schema::{FieldSpec, FieldType, Heading};
+use maelstrom_model::units::{BYTES_FORM, DURATION_FORM, format_bytes, format_duration};
+use maelstrom_model::{Component, Source};
+use maelstrom_testing::{clap_markdown, reference};
 use serde_json::{Value, json};
 
 use crate::cli::{Cli, layout};

@@ -5,8 +5,8 @@
 use std::path::Path;
 
 use clap::Args;
-use maelstrom::admin::api::{BODY_MAX, VersionPrecondition};
-use maelstrom::model::aliases::{ALIASES, SHORTHANDS};
+use maelstrom_admin::api::{BODY_MAX, VersionPrecondition};
+use maelstrom_model::aliases::{ALIASES, SHORTHANDS};
 use serde::Serialize;
 use serde_json::{Map, Value};
 

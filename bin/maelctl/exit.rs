@@ -3,9 +3,9 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use maelstrom::admin::client::{ClientError, Target};
-use maelstrom::admin::{ApiError, ErrorCode};
-use maelstrom::model::terminal::sanitized;
+use maelstrom_admin::client::{ClientError, Target};
+use maelstrom_admin::{ApiError, ErrorCode};
+use maelstrom_model::terminal::sanitized;
 use serde::Serialize;
 
 use crate::cli::Format;

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use maelstrom::admin::ErrorCode;
-use maelstrom::admin::client::ClientError;
+use maelstrom_admin::ErrorCode;
+use maelstrom_admin::client::ClientError;
 
 use crate::context::Context;
 use crate::exit::Failure;

@@ -7,7 +7,6 @@
 use std::process::ExitCode;
 
 use clap::CommandFactory as _;
-use maelstrom::base::man;
 
 mod cli;
 mod commands;
@@ -21,6 +20,8 @@ mod document;
 mod exit;
 mod input;
 mod interrupt;
+#[path = "../man.rs"]
+mod man;
 mod names;
 mod output;
 mod provision;

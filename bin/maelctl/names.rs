@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
-use maelstrom::admin::api::List;
-use maelstrom::admin::client::{Client, ClientError, Target};
+use maelstrom_admin::api::List;
+use maelstrom_admin::client::{Client, ClientError, Target};
 
 use crate::config::ClientConfig;
 

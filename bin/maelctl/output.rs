@@ -3,8 +3,8 @@
 use std::fmt::{self, Display};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use maelstrom::model::terminal::sanitized;
-pub(crate) use maelstrom::model::units::round_bytes as bytes;
+use maelstrom_model::terminal::sanitized;
+pub(crate) use maelstrom_model::units::round_bytes as bytes;
 
 mod details;
 

@@ -3,8 +3,8 @@
 //! Each command probes all hosts, plans what they lack, and applies the plans one host at a time.
 //! Progress is derived from the hosts, so repeating a command resumes it.
 
-use maelstrom::admin::api::NodeView;
-use maelstrom::admin::client::Target;
+use maelstrom_admin::api::NodeView;
+use maelstrom_admin::client::Target;
 
 use crate::context::Context;
 use crate::exit::Failure;

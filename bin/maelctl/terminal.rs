@@ -2,7 +2,7 @@
 
 use std::io;
 
-use maelstrom::model::session::TerminalSize;
+use maelstrom_session::TerminalSize;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
 /// Returns the terminal size, or 80x24 without a terminal.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
-use maelstrom::base::time::Wall;
-use maelstrom::model::units::parse_duration;
+use maelstrom_base::time::Wall;
+use maelstrom_model::units::parse_duration;
 
 use crate::exit::Failure;
 

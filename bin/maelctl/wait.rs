@@ -33,7 +33,7 @@ impl WaitOptions {
             }
         };
         let timed_out = || {
-            let text = maelstrom::model::units::format_duration(self.timeout);
+            let text = maelstrom_model::units::format_duration(self.timeout);
             Failure::new(Exit::Timeout, format!("timed out after {text}: {problem}")).hint(hint)
         };
         tokio::time::timeout(self.timeout, polling)

@@ -1,13 +1,13 @@
-//! The command line of the daemon. The settings of a node are in `maelstrom::daemon::config`.
+//! The command line of the daemon. The settings of a node are in `maelstrom_daemon::config`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use maelstrom::base::id::InstanceId;
-use maelstrom::daemon::config::{RawConfig, default_dir, host_port};
-use maelstrom::daemon::fencing::WatchdogConfig;
-use maelstrom::model::units::parse_duration;
+use maelstrom_base::id::InstanceId;
+use maelstrom_daemon::config::{RawConfig, default_dir, host_port};
+use maelstrom_daemon::fencing::WatchdogConfig;
+use maelstrom_model::units::parse_duration;
 
 /// Run a Maelstrom node, which starts containers and processes on demand for HTTP, cron and SQS
 /// events
@@ -181,11 +181,11 @@ pub(crate) struct Demo {
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8374")]
     pub(crate) api: SocketAddr,
     /// Log level of the daemon, with optional per-module overrides such as
-    /// `warn,maelstrom::proxy=debug`
+    /// `warn,maelstrom_proxy=debug`
     #[arg(
         long,
         value_name = "FILTER",
-        default_value = "error,maelstrom::daemon::agent::instance_worker=info"
+        default_value = "error,maelstrom_daemon::agent::instance_worker=info"
     )]
     pub(crate) log: String,
 }

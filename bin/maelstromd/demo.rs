@@ -11,10 +11,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use maelstrom::admin::api::VersionPrecondition;
-use maelstrom::admin::client::{Client, DefinitionKind, Target};
-use maelstrom::base::atomic_file;
-use maelstrom::daemon;
+use maelstrom_admin::api::VersionPrecondition;
+use maelstrom_admin::client::{Client, DefinitionKind, Target};
+use maelstrom_sys::atomic_file;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
@@ -85,7 +84,7 @@ pub(crate) fn run(flags: &Demo) -> anyhow::Result<()> {
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        let mut signals = daemon::Signals::new()?;
+        let mut signals = maelstrom_daemon::Signals::new()?;
         let mut nodes = Vec::new();
         let done = tokio::select! {
             _ = signals.end() => Ok(()),
@@ -110,7 +109,7 @@ async fn serve(flags: &Demo, dir: &Path, nodes: &mut Vec<Node>) -> anyhow::Resul
     for index in 0..flags.nodes {
         seeds.push(place(flags.api, index)?.to_string());
     }
-    let token = daemon::new_token(seeds)?;
+    let token = maelstrom_daemon::new_token(seeds)?;
     atomic_file::create_new(&dir.join("token"), token.to_string().as_bytes())?;
     for index in 0..flags.nodes {
         let name = format!("demo{}", index + 1);

@@ -1,12 +1,8 @@
 //! Generates the reference pages for `maelstromd` and the node configuration.
 
-#[path = "../../tests/support/clap_markdown.rs"]
-mod clap_markdown;
-#[path = "../../tests/support/reference.rs"]
-mod reference;
-
 use clap::{Args as _, Command, CommandFactory as _};
-use maelstrom::daemon::config::Config;
+use maelstrom_daemon::config::Config;
+use maelstrom_testing::{clap_markdown, reference};
 
 use crate::EXIT_CLONED_DATA_DIR;
 use crate::cli::Cli;

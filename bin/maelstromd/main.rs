@@ -1,4 +1,4 @@
-//! Daemon entry point: flags, configuration and exit code. Everything else is in the library.
+//! Daemon entry point: flags, configuration and exit code. Everything else is in `maelstrom-daemon`.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
 #![expect(
@@ -12,6 +12,8 @@ mod demo;
 #[cfg(test)]
 mod docs;
 mod hello;
+#[path = "../man.rs"]
+mod man;
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
@@ -19,10 +21,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser as _};
-use maelstrom::base::man;
-use maelstrom::daemon::{self, DaemonError, ServeError};
-use maelstrom::runtime::docker::run_thaw_watchdog;
-use maelstrom::supervisor;
+use maelstrom_daemon::{DaemonError, ServeError};
+use maelstrom_runtime::docker::run_thaw_watchdog;
 
 use cli::{Cli, Command};
 
@@ -40,11 +40,11 @@ const EXIT_CLONED_DATA_DIR: u8 = 78;
 const COMPLETE_ENV_VAR: &str = "MAELSTROMD_COMPLETE";
 
 fn main() -> ExitCode {
-    let is_exec =
-        (std::env::args_os().nth(1)).is_some_and(|first| supervisor::exec::is_role(&first));
-    if is_exec || std::env::var_os(supervisor::VARIABLE).is_some() {
+    let is_exec = (std::env::args_os().nth(1))
+        .is_some_and(|first| maelstrom_supervisor::exec::is_role(&first));
+    if is_exec || std::env::var_os(maelstrom_supervisor::VARIABLE).is_some() {
         // Act as a job's supervisor, in place of the standalone binary.
-        return supervisor::run(std::env::args_os().skip(1));
+        return maelstrom_supervisor::run(std::env::args_os().skip(1));
     }
     // Descriptors inherited from a start script (`flock`, `exec 7<file`) must not leak to instances.
     close_fds::set_fds_cloexec(3, &[]);
@@ -77,17 +77,17 @@ fn main() -> ExitCode {
                 eprintln!("warning: cannot start jemalloc's background thread: {error}");
             }
             let done = if serve.check {
-                daemon::check(&config)
+                maelstrom_daemon::check(&config)
             } else {
-                daemon::serve(config)
+                maelstrom_daemon::serve(config)
             };
             done.map_err(anyhow::Error::from)
         }
-        Command::StartDetached { words } => daemon::start_detached(&words)
+        Command::StartDetached { words } => maelstrom_daemon::start_detached(&words)
             .map(|id| println!("{id}"))
             .context("cannot execute the new maelstromd binary"),
         Command::Guard { config, instance } => {
-            daemon::fencing::run_watchdog(&config, &instance, std::io::stdin())
+            maelstrom_daemon::fencing::run_watchdog(&config, &instance, std::io::stdin())
                 .map_err(anyhow::Error::from)
         }
         Command::Thaw { budget, controls } => {
@@ -143,7 +143,8 @@ fn restore(flags: &cli::Restore) -> anyhow::Result<()> {
     let url = file.to_string_lossy();
     if let Some(key_file) = key_file {
         eprintln!("downloading the cluster state, images and uploaded files");
-        let (restored, time) = daemon::restore_offsite(&url, key_file, at.as_deref(), data_dir)?;
+        let (restored, time) =
+            maelstrom_daemon::restore_offsite(&url, key_file, at.as_deref(), data_dir)?;
         println!(
             "restored components ({}), event sources ({}), images and files as of {time:.0}
 Next steps:
@@ -162,7 +163,7 @@ Next steps:
             "backup file not found; to restore from an off-site backup repository, pass its recovery file with --key-file"
         );
     }
-    let restored = daemon::restore(file, data_dir)?;
+    let restored = maelstrom_daemon::restore(file, data_dir)?;
     println!(
         "restored components ({}) and event sources ({}) to {dir}; the backup contains no volume \
          data. To inspect the restored state with schedules and queues disabled, run \
@@ -184,7 +185,7 @@ fn join(flags: &cli::Join) -> anyhow::Result<()> {
     std::io::stdin()
         .read_line(&mut line)
         .context("cannot read the join token")?;
-    if daemon::join(&flags.data_dir, &line.parse()?, &flags.seeds)? {
+    if maelstrom_daemon::join(&flags.data_dir, &line.parse()?, &flags.seeds)? {
         println!("the node has joined the cluster; list the nodes with `maelctl node ls`")
     } else {
         println!(
@@ -198,10 +199,10 @@ fn join(flags: &cli::Join) -> anyhow::Result<()> {
 /// Prints a join token.
 fn token(flags: &cli::Token) -> anyhow::Result<()> {
     if flags.new {
-        println!("{}", daemon::new_token(flags.seeds.clone())?);
+        println!("{}", maelstrom_daemon::new_token(flags.seeds.clone())?);
         return Ok(());
     }
-    let mut token = match daemon::token(&flags.data_dir, flags.life, flags.once) {
+    let mut token = match maelstrom_daemon::token(&flags.data_dir, flags.life, flags.once) {
         Err(DaemonError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             anyhow::bail!(
                 "no node data found in {}: start a node with `maelstromd serve`, or set --data-dir to an \

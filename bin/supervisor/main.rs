@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    maelstrom::supervisor::run(std::env::args_os().skip(1))
+    maelstrom_supervisor::run(std::env::args_os().skip(1))
 }

@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use maelstrom::base::hash::Hash64;
-use maelstrom::base::id::{NodeId, SourceName};
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::Mono;
-use maelstrom::placement::assignments::{
+use maelstrom_base::hash::Hash64;
+use maelstrom_base::id::{NodeId, SourceName};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Mono;
+use maelstrom_placement::assignments::{
     Assignments, HANDOVER_TIMEOUT, OBSERVATION_PERIOD, Output, PartitionClaim,
 };
-use maelstrom::placement::{Engine, Node, NodeLiveness, NodeMode};
+use maelstrom_placement::{Engine, Node, NodeLiveness, NodeMode};
 
 /// Maximum failure detection delay. The p99 for an unresponsive host among 50 nodes is 1.8 s.
 pub const DETECTION_DELAY: Duration = Duration::from_millis(2_000);

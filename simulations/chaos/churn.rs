@@ -10,8 +10,9 @@ use std::time::Duration;
 #[path = "../membership/simulation.rs"]
 mod simulation;
 
-use maelstrom::base::rng::Rng;
-use maelstrom::gossip::State;
+use maelstrom_base::rng::Rng;
+use maelstrom_gossip::State;
+
 use simulation::Simulation;
 
 use crate::net::{Host, LinkConditions};

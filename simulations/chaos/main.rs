@@ -32,7 +32,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum, value_parser};
-use maelstrom::base::mutants::Mutant;
+use maelstrom_base::mutants::Mutant;
 
 use seed_search::{NodeRange, SeedSearch};
 use sim::script::Script;
@@ -198,7 +198,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
             mutant,
         } => {
             #[cfg(feature = "mutants")]
-            maelstrom::base::mutants::activate(mutant);
+            maelstrom_base::mutants::activate(mutant);
             Ok(ExitCode::from(seed_search::replay(
                 &read(&world, nodes)?,
                 lines,
@@ -228,7 +228,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         #[cfg(not(feature = "mutants"))]
         Command::Mutants { .. } => {
             anyhow::bail!(
-                "this build has no mutants: cargo run --release --no-default-features --features cli,mutants --example chaos -- mutants"
+                "this build has no mutants: cargo run --release -p maelstrom --no-default-features --features cli,mutants --example chaos -- mutants"
             )
         }
         #[cfg(feature = "daemon")]

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
-use maelstrom::base::mutants::{self, Mutant};
+use maelstrom_base::mutants::{self, Mutant};
 use serde::Deserialize;
 use strum::VariantArray as _;
 

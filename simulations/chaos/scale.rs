@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use maelstrom::gossip::{Member, Peer, State};
-use maelstrom::model::component::Kind;
+use maelstrom_gossip::{Member, Peer, State};
+use maelstrom_model::component::Kind;
 
 use super::sim::faults::component;
 use super::sim::request::{CLIENT_TIMEOUT, RequestKind};

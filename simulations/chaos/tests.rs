@@ -95,7 +95,7 @@ fn minimizing_keeps_only_the_failing_steps() {
 #[cfg(feature = "mutants")]
 #[test]
 fn a_mutant_is_active_on_one_thread_only() {
-    use maelstrom::base::mutants::{Mutant, activate, is};
+    use maelstrom_base::mutants::{Mutant, activate, is};
 
     activate(Some(Mutant::ShownEarly));
     assert!(is(Mutant::ShownEarly) && !is(Mutant::OldValueAccepted));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use maelstrom::base::rng::Rng;
+use maelstrom_base::rng::Rng;
 
 use super::simulation::Simulation;
 use crate::net::{Host, LinkConditions};

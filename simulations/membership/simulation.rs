@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use maelstrom::base::id::NodeId;
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::Mono;
-use maelstrom::gossip::{DisconnectReason, Event, Member, Membership, Output, Peer, State};
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Mono;
+use maelstrom_gossip::{DisconnectReason, Event, Member, Membership, Output, Peer, State};
 
 use crate::net::{Host, LinkConditions, Net, NetEvent};
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom::crdt::writer::Commit;
-use maelstrom::crdt::{Change, Dot, Hlc, Key, Register, SyncState};
+use maelstrom_crdt::writer::Commit;
+use maelstrom_crdt::{Change, Dot, Hlc, Key, Register, SyncState};
 
 /// Durable state of one host.
 #[derive(Debug, Default, Clone)]

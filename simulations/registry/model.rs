@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom::base::time::Now;
-use maelstrom::crdt::writer::{Commit, WriteError};
-use maelstrom::crdt::{
-    self, Dot, Key, Kind, Register, Registry, Replica, Row, Write, WritePrecondition, WriteReceipt,
+use maelstrom_base::time::Now;
+use maelstrom_crdt::writer::{Commit, WriteError};
+use maelstrom_crdt::{
+    self as crdt, Dot, Key, Kind, Register, Registry, Replica, Row, Write, WritePrecondition,
+    WriteReceipt,
 };
 
 #[derive(Debug, Clone)]

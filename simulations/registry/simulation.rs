@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use maelstrom::base::hash::hash64;
-use maelstrom::base::id::NodeId;
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::{Mono, Now, Wall};
-use maelstrom::crdt::writer::{Output, WriteError};
-use maelstrom::crdt::{Key, Kind, Options, PeerChange, Registry, Replica, Row, TombstoneGc};
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_crdt::writer::{Output, WriteError};
+use maelstrom_crdt::{Key, Kind, Options, PeerChange, Registry, Replica, Row, TombstoneGc};
 
 use super::disk::Disk;
 use super::model::{self, Model, Writer};

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use maelstrom_base::time::Mono;
+
 use super::instance::State;
 use super::queue::AFFINITY_WAIT;
 use super::{Activation, Effect};
-use crate::base::time::Mono;
 
 impl Activation {
     /// Grants permits to queued events that are pinned to an instance.

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::time::Mono;
-use crate::model::bake::{BakeReport, RequestCounts};
-use crate::observe::metrics::Meter;
+use maelstrom_base::time::Mono;
+use maelstrom_model::bake::{BakeReport, RequestCounts};
+use maelstrom_observe::metrics::Meter;
 
 /// Interval between checkpoints. The baseline of the next revision begins at the last but one.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
@@ -74,8 +74,9 @@ impl BakeState {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_observe::outliers::Outcome;
+
     use super::*;
-    use crate::observe::outliers::Outcome;
 
     #[test]
     fn the_baseline_is_the_last_minute_of_the_previous_revision() {

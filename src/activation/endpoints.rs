@@ -10,11 +10,10 @@ mod permits;
 use std::collections::BTreeMap;
 use std::sync::{Arc, atomic};
 
-use parking_lot::Mutex;
-
-use crate::base::id::ComponentName;
 pub use grace::GracePeriod;
 pub use limiter::Limiter;
+use maelstrom_base::id::ComponentName;
+use parking_lot::Mutex;
 pub use permits::{Endpoint, EndpointSet, StartTimings};
 
 /// Lazily created endpoint sets, one per component, shared by the activation and the router.
@@ -53,9 +52,10 @@ impl EndpointSets {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::InstanceId;
+    use maelstrom_base::time::Mono;
+
     use super::*;
-    use crate::base::id::InstanceId;
-    use crate::base::time::Mono;
 
     fn endpoint(limit: u32) -> Endpoint {
         let component: ComponentName = "api".parse().expect("a name");

@@ -5,16 +5,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::failure::Phase;
+use maelstrom_model::instance::InstanceState;
+
 use super::Effect;
 use super::stop_reason::StopReason;
-use crate::activation::endpoints::{Endpoint, StartTimings};
-use crate::base::id::InstanceId;
-use crate::base::time::{Mono, Now, Wall};
-use crate::model::Component;
-use crate::model::component::Kind;
-use crate::model::event_kind::EventKind;
-use crate::model::failure::Phase;
-use crate::model::instance::InstanceState;
+use crate::endpoints::{Endpoint, StartTimings};
 
 /// Lifecycle state of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

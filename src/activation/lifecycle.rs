@@ -5,19 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_model::component::Kind;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::failure::Phase;
+use maelstrom_model::instance::ResourceUsage;
+use maelstrom_model::units::round_bytes;
+
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
 use super::{Activation, Effect, EffectError, StartFailureDetails};
-use crate::activation::endpoints::Endpoint;
-use crate::base::id::InstanceId;
-use crate::base::mutants::{self, Mutant};
-use crate::base::rng::Rng;
-use crate::base::time::{Mono, Now, Wall};
-use crate::model::component::Kind;
-use crate::model::event_kind::EventKind;
-use crate::model::failure::Phase;
-use crate::model::instance::ResourceUsage;
-use crate::model::units::round_bytes;
+use crate::endpoints::Endpoint;
 
 const EARLY_EXIT_HINT: &str = "; a service must keep running and listen on $PORT. If this command \
                             is meant to exit, use `--kind job`";

@@ -1,8 +1,9 @@
 //! Memory accounting for one component: observed usage and unmet requirements of the next start.
 
+use maelstrom_model::failure::Failure;
+use maelstrom_model::units::round_bytes;
+
 use super::Headroom;
-use crate::model::failure::Failure;
-use crate::model::units::round_bytes;
 
 /// Memory accounting state. All sizes are in bytes.
 #[derive(Debug, Default)]

@@ -3,16 +3,17 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_model::Component;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_model::instance::{InstanceState, ResourceUsage};
+use maelstrom_model::node_target::NodeTarget;
+
 use super::queue::{Waiter, WaiterId};
 use super::stop_reason::last_output;
-use crate::activation::endpoints::Endpoint;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::time::{Mono, Now, Wall};
-use crate::model::Component;
-use crate::model::event_kind::EventKind;
-use crate::model::failure::{Failure, Phase};
-use crate::model::instance::{InstanceState, ResourceUsage};
-use crate::model::node_target::NodeTarget;
+use crate::endpoints::Endpoint;
 
 /// A node's remaining capacity for new instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

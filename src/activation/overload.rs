@@ -6,12 +6,13 @@
 
 use std::time::Duration;
 
+use maelstrom_base::time::Mono;
+use maelstrom_model::component::Kind;
+use maelstrom_model::failure::Failure;
+use maelstrom_model::units::format_duration;
+
 use super::instance::State;
 use super::{Activation, Effect};
-use crate::base::time::Mono;
-use crate::model::component::Kind;
-use crate::model::failure::Failure;
-use crate::model::units::format_duration;
 
 impl Activation {
     /// Ready instances of any revision on this node.

@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::Mono;
+use maelstrom_model::component::Kind;
+
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
 use super::{Activation, Effect, MEMORY_WAIT};
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::time::Mono;
-use crate::model::component::Kind;
 
 /// Time after its last event for which a component's only instance counts as in use.
 const RECENT_USE: Duration = Duration::from_secs(10);

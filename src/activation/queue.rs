@@ -10,22 +10,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::base::id::InstanceId;
-use crate::base::time::Mono;
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::Mono;
 
 /// Identifies one waiting event to the caller.
 pub type WaiterId = u64;
 
 /// Limit on the total size of a component's queued events. Bodies are not read while queued, so
 /// only request heads count: at 1 KiB each, 65,536 events fit.
-pub const MAX_BYTES: u64 = 64 << 20;
+pub(crate) const MAX_BYTES: u64 = 64 << 20;
 
 /// Wait of the oldest client request from which the newest is served first, because that client is
 /// the most likely to still be waiting.
-pub const LIFO_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const LIFO_AFTER: Duration = Duration::from_secs(1);
 
 /// Time an event waits for its sticky instance before falling back to any instance.
-pub const AFFINITY_WAIT: Duration = Duration::from_secs(10);
+pub(crate) const AFFINITY_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiter {
@@ -50,7 +50,7 @@ pub struct Waiter {
 
 /// The queue is full. Describes the limit that was reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct QueueFullError(pub String);
+pub(crate) struct QueueFullError(pub String);
 
 /// Sort key of an event without affinity. Client requests sort before internal events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,7 @@ struct QueuePosition {
 /// The queue of one component. Invariants: `order`, `arrivals` and `deadlines` hold the same events. Each event is
 /// either in `bound` or in `unbound`, and `forwardable` is a subset of `unbound`.
 #[derive(Debug, Default)]
-pub struct Queue {
+pub(crate) struct Queue {
     /// Queued events by arrival sequence number.
     order: BTreeMap<u64, Waiter>,
     /// Arrival sequence numbers by waiter ID.
@@ -96,7 +96,7 @@ impl Queue {
     ///
     /// # Errors
     /// Fails if the count or byte limit is reached.
-    pub fn push(&mut self, waiter: Waiter, limit: u32) -> Result<(), QueueFullError> {
+    pub(crate) fn push(&mut self, waiter: Waiter, limit: u32) -> Result<(), QueueFullError> {
         let same_class_count = if waiter.is_internal {
             self.order.len() - self.clients.len()
         } else {
@@ -133,18 +133,18 @@ impl Queue {
     }
 
     /// Whether any queued event must not be forwarded.
-    pub fn has_unforwardable(&self) -> bool {
+    pub(crate) fn has_unforwardable(&self) -> bool {
         self.forwardable.len() + self.bound.len() < self.order.len()
     }
 
     /// Whether any queued event has no instance affinity.
-    pub fn has_unbound(&self) -> bool {
+    pub(crate) fn has_unbound(&self) -> bool {
         !self.unbound.is_empty()
     }
 
     /// Returns the pinned events as (arrival time, ticket, instance). Clients with fewer queued
     /// events come first, so a client that floods an instance delays only itself.
-    pub fn bound(&self, now: Mono) -> Vec<(Mono, WaiterId, InstanceId)> {
+    pub(crate) fn bound(&self, now: Mono) -> Vec<(Mono, WaiterId, InstanceId)> {
         let waiter = |(arrival, instance)| Some((self.order.get(arrival)?, instance));
         let mut all: Vec<(&Waiter, &InstanceId)> = self.bound.iter().filter_map(waiter).collect();
         let mut counts = BTreeMap::<_, usize>::new();
@@ -161,13 +161,13 @@ impl Queue {
     }
 
     /// Time at which the oldest pinned event's affinity expires.
-    pub fn next_unbound(&self) -> Option<Mono> {
+    pub(crate) fn next_unbound(&self) -> Option<Mono> {
         let (arrival, _) = self.bound.first_key_value()?;
         Some(self.order.get(arrival)?.since.after(AFFINITY_WAIT))
     }
 
     /// Clears the event's instance affinity.
-    pub fn unbind(&mut self, ticket: WaiterId) {
+    pub(crate) fn unbind(&mut self, ticket: WaiterId) {
         let arrival = self.arrivals.get(&ticket).copied();
         if let Some(arrival) = arrival.filter(|arrival| self.bound.remove(arrival).is_some()) {
             let is_internal = self
@@ -181,12 +181,12 @@ impl Queue {
     }
 
     /// Whether an internal event is queued and a client request was served last.
-    pub fn is_internal_next(&self) -> bool {
+    pub(crate) fn is_internal_next(&self) -> bool {
         !self.was_internal && self.unbound.last().is_some_and(|last| last.is_internal)
     }
 
     /// Dequeues the next unpinned event, alternating between internal and client events.
-    pub fn pop_unbound(&mut self, now: Mono) -> Option<Waiter> {
+    pub(crate) fn pop_unbound(&mut self, now: Mono) -> Option<Waiter> {
         let first_internal = QueuePosition::new(true, 0);
         let internal = self.unbound.range(first_internal..).next();
         let mut clients = self.unbound.range(..first_internal);
@@ -209,13 +209,13 @@ impl Queue {
     }
 
     /// Dequeues the oldest event.
-    pub fn pop(&mut self) -> Option<Waiter> {
+    pub(crate) fn pop(&mut self) -> Option<Waiter> {
         let (&arrival, _) = self.order.first_key_value()?;
         self.take(arrival)
     }
 
     /// Dequeues the next forwardable event.
-    pub fn pop_forwardable(&mut self, now: Mono) -> Option<Waiter> {
+    pub(crate) fn pop_forwardable(&mut self, now: Mono) -> Option<Waiter> {
         let newest = self.forwardable.last()?;
         let is_lifo = self.is_lifo(now) && self.clients.contains(newest);
         let arrival = if is_lifo {
@@ -227,31 +227,31 @@ impl Queue {
     }
 
     /// Removes an event that has been granted a permit.
-    pub fn serve(&mut self, ticket: WaiterId) -> Option<Waiter> {
+    pub(crate) fn serve(&mut self, ticket: WaiterId) -> Option<Waiter> {
         let arrival = *self.arrivals.get(&ticket)?;
         self.was_internal = !self.clients.contains(&arrival);
         self.take(arrival)
     }
 
-    pub fn oldest_client(&self) -> Option<&Waiter> {
+    pub(crate) fn oldest_client(&self) -> Option<&Waiter> {
         self.order.get(self.clients.first()?)
     }
 
     /// Dequeues the oldest event that is not waiting for memory.
-    pub fn pop_not_waiting_for_memory(&mut self) -> Option<Waiter> {
+    pub(crate) fn pop_not_waiting_for_memory(&mut self) -> Option<Waiter> {
         let mut order = self.order.iter();
         let (&arrival, _) = order.find(|(_, waiter)| !waiter.waits_for_memory)?;
         self.take(arrival)
     }
 
     /// Removes a canceled event. Returns `None` if it is not queued.
-    pub fn cancel(&mut self, ticket: WaiterId) -> Option<Waiter> {
+    pub(crate) fn cancel(&mut self, ticket: WaiterId) -> Option<Waiter> {
         let arrival = *self.arrivals.get(&ticket)?;
         self.take(arrival)
     }
 
     /// Removes the next event whose deadline has passed.
-    pub fn pop_expired(&mut self, now: Mono) -> Option<Waiter> {
+    pub(crate) fn pop_expired(&mut self, now: Mono) -> Option<Waiter> {
         let &(deadline, arrival) = self.deadlines.first()?;
         if deadline > now {
             return None;
@@ -260,21 +260,21 @@ impl Queue {
     }
 
     /// The earliest deadline.
-    pub fn next_deadline(&self) -> Option<Mono> {
+    pub(crate) fn next_deadline(&self) -> Option<Mono> {
         self.deadlines.first().map(|&(deadline, _)| deadline)
     }
 
     /// Arrival time of the oldest event.
-    pub fn first_arrival(&self) -> Option<Mono> {
+    pub(crate) fn first_arrival(&self) -> Option<Mono> {
         let (_, waiter) = self.order.first_key_value()?;
         Some(waiter.since)
     }
 
-    pub fn len(&self) -> u32 {
+    pub(crate) fn len(&self) -> u32 {
         u32::try_from(self.order.len()).unwrap_or(u32::MAX)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.order.is_empty()
     }
 

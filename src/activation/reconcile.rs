@@ -6,15 +6,16 @@
 
 use std::sync::Arc;
 
+use maelstrom_base::hash::Hash64;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Now};
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_model::volume_move::VolumeAccess;
+use maelstrom_model::volume_restore::BootGate;
+
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
 use super::{Activation, Effect, Headroom, LOAD_CHECK_BUSY, LOAD_CHECK_IDLE, MEMORY_WAIT};
-use crate::base::hash::Hash64;
-use crate::base::rng::Rng;
-use crate::base::time::{Mono, Now};
-use crate::model::failure::{Failure, Phase};
-use crate::model::volume_move::VolumeAccess;
-use crate::model::volume_restore::BootGate;
 
 impl Activation {
     pub(super) fn reconcile(

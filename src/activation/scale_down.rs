@@ -4,15 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::Mono;
+use maelstrom_model::component::Kind;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::node_target::NodeTarget;
+
 use super::instance::{Instance, State};
 use super::scale_up::START_COOLDOWN;
 use super::stop_reason::StopReason;
 use super::{Activation, Effect};
-use crate::base::id::InstanceId;
-use crate::base::time::Mono;
-use crate::model::component::Kind;
-use crate::model::event_kind::EventKind;
-use crate::model::node_target::NodeTarget;
 
 /// Minimum drain timeout, regardless of the request timeout, which does not apply to upgraded
 /// connections.

@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Now};
+use maelstrom_model::Component;
+use maelstrom_model::component::{Affinity, Kind, START_TIMEOUT};
+use maelstrom_model::event_kind::EventKind;
+
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
 use super::{Activation, Effect, Headroom};
-use crate::activation::endpoints::StartTimings;
-use crate::base::id::InstanceId;
-use crate::base::rng::Rng;
-use crate::base::time::{Mono, Now};
-use crate::model::Component;
-use crate::model::component::{Affinity, Kind, START_TIMEOUT};
-use crate::model::event_kind::EventKind;
+use crate::endpoints::StartTimings;
 
 /// Time for which a start is assumed to be CPU-bound and occupies a start slot. A slower start is
 /// blocked on something else and must not delay others.

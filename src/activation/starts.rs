@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Mono;
+use maelstrom_model::failure::Failure;
+
 use super::StartFailureDetails;
-use crate::base::id::ComponentName;
-use crate::base::rng::Rng;
-use crate::base::time::Mono;
-use crate::model::failure::Failure;
 
 /// Initial backoff after a failed start; doubles with each failure. Short enough for a queued event
 /// to wait it out.

@@ -5,10 +5,11 @@
 use std::fmt;
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::event_kind::EventKind;
+
 use super::instance::{Instance, State};
 use super::{Activation, Effect};
-use crate::base::id::ComponentName;
-use crate::model::event_kind::EventKind;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum StopReason {

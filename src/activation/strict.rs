@@ -6,13 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::time::Mono;
+use maelstrom_model::Component;
+use maelstrom_model::component::Singleton;
+use maelstrom_model::failure::Failure;
+
 use super::instance::{Instance, State};
 use super::stop_reason::StopReason;
 use super::{Activation, Effect};
-use crate::base::time::Mono;
-use crate::model::Component;
-use crate::model::component::Singleton;
-use crate::model::failure::Failure;
 
 /// Graceful shutdown period after the lease expires. The instance is then killed, within the one
 /// second that remains of `placement::lease::LEASE_DURATION`.

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, UpdateOrder, Workload};
+use maelstrom_model::node_target::NodeTarget;
+
 use super::Activation;
 use super::instance::{Instance, State};
-use crate::model::Component;
-use crate::model::component::{Kind, UpdateOrder, Workload};
-use crate::model::node_target::NodeTarget;
 
 /// Queueing delay after which a node starts job instances beyond its own target.
 const JOB_QUEUE_DELAY_THRESHOLD: Duration = Duration::from_secs(1);
@@ -155,7 +156,7 @@ impl Activation {
     /// Whether replacement is on hold, because the rollout has not reached this node or the plan
     /// predates the new definition. Never true on a draining node.
     pub(super) fn is_rollout_held(&self) -> bool {
-        let of = crate::base::hash::hash64(self.fingerprint.as_bytes()).max(1);
+        let of = maelstrom_base::hash::hash64(self.fingerprint.as_bytes()).max(1);
         !self.target.draining
             && (self.target.keep_old
                 || (self.target.fingerprint_hash != 0 && self.target.fingerprint_hash != of))

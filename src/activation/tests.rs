@@ -16,11 +16,12 @@ mod overrides;
 mod strict;
 mod waiting;
 
+use maelstrom_base::time::Wall;
+use maelstrom_model::component::{Kind, UpdateOrder};
+use maelstrom_model::instance::{InstanceState, ResourceUsage};
+
 use super::*;
-use crate::activation::endpoints::Endpoint;
-use crate::base::time::Wall;
-use crate::model::component::{Kind, UpdateOrder};
-use crate::model::instance::{InstanceState, ResourceUsage};
+use crate::endpoints::Endpoint;
 
 /// Test harness: an activation, a virtual clock and the pending effects.
 struct Harness {

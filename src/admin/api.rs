@@ -4,7 +4,7 @@
 //! integer milliseconds with the unit in the name, times are RFC 3339 in UTC, and memory is in
 //! bytes. Doc comments become the OpenAPI descriptions.
 
-use crate::base::time::Wall;
+use maelstrom_base::time::Wall;
 
 mod access;
 mod alert;
@@ -31,9 +31,8 @@ pub use certificate::{CertificateSpec, CertificateState, CertificateView};
 pub use definition::{ComponentDefinition, SourceDefinition};
 pub use doctor::{CheckKind, CheckResult, CheckState, Diagnosis};
 pub use error::{ApiError, ErrorCode};
-pub(crate) use invoke::{
-    ARGUMENTS_HEADER, CALL_ID_HEADER, STATUS_HEADER, TIMING_HEADER, arguments, pack, unpack,
-};
+pub(crate) use invoke::arguments;
+pub use invoke::{ARGUMENTS_HEADER, CALL_ID_HEADER, STATUS_HEADER, TIMING_HEADER, pack, unpack};
 pub use invoke::{CallView, EnqueueResponse, InvokeRequest, InvokeTiming, MULTIPLEXED_STREAM};
 pub use offsite::{OffsiteSpec, OffsiteTaskView, OffsiteView, RecoveryFile};
 pub use overview::{
@@ -70,8 +69,8 @@ pub use view::{
 };
 pub use volume_move::{MoveQuery, MoveState, ProposedMove, VolumeMoveView};
 
-pub use crate::deploy::State as RolloutState;
-pub use crate::gossip::State as NodeState;
+pub use maelstrom_deploy::State as RolloutState;
+pub use maelstrom_gossip::State as NodeState;
 
 /// The largest request body in bytes. A definition may have 256 KiB as JSON; 1 MiB leaves room for
 /// white space and escapes.

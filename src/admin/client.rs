@@ -6,9 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, StatusCode};
+use maelstrom_base::id::{CallId, ComponentName};
+use maelstrom_base::time::Wall;
+use maelstrom_model::cfg::CfgKey;
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_session::Exec;
 use serde_json::Value;
 
-use crate::admin::api::{
+use crate::api::{
     self, ApiError, CallView, ComponentQuery, ComponentView, DeleteResponse, DeleteSettingQuery,
     EventQuery, InstanceView, InvokeQuery, InvokeRequest, InvokeTiming, List, LogQuery, ModeQuery,
     MoveQuery, NodeView, PeekQuery, PeekResponse, PlacementPlanView, PurgeQuery, PurgeResponse,
@@ -16,11 +21,6 @@ use crate::admin::api::{
     RunView, STATUS_HEADER, SettingView, SourceView, TIMING_HEADER, VersionPrecondition,
     VersionView, VolumeMoveView, VolumeQuery, VolumeView,
 };
-use crate::base::id::{CallId, ComponentName};
-use crate::base::time::Wall;
-use crate::model::cfg::CfgKey;
-use crate::model::node_mode::NodeMode;
-use crate::model::session::Exec;
 
 mod cluster;
 mod connect;
@@ -473,7 +473,7 @@ impl Client {
         id.ok_or_else(|| ApiError::invalid("cannot identify the job run: no call ID is set"))
     }
 
-    /// Runs a command in a component or instance. The connection carries the frames of [`crate::model::session`].
+    /// Runs a command in a component or instance. The connection carries the frames of [`maelstrom_session`].
     pub async fn exec(&self, name: &str, exec: &Exec) -> Result<Connection, ClientError> {
         let body = serde_json::json!(exec).to_string();
         let request = self.request(Method::POST, &["exec", name], &(), body)?;
@@ -580,7 +580,7 @@ mod tests {
     fn the_token_is_not_shown() {
         let token = api::ApiToken {
             secret: [77; 32],
-            authority: crate::model::authority::CaPublicKey([1; 32]),
+            authority: maelstrom_model::authority::CaPublicKey([1; 32]),
             addresses: Vec::new(),
         };
         let (target, token) = (

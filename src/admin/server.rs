@@ -1,7 +1,7 @@
 //! HTTP server that serves a given router on listening sockets.
 //!
 //! Handlers use the extractors [`Name`], [`Query`], [`LimitedBody`], [`JsonBody`], [`StreamPermit`],
-//! [`Upgrade`] and [`crate::admin::api::VersionPrecondition`].
+//! [`Upgrade`] and [`crate::api::VersionPrecondition`].
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -21,14 +21,14 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use maelstrom_io::connections::{
+    ConnectionActivity, ConnectionSlots, Connections, DescriptorClass, Limits, Server,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::api::{ApiError, ErrorCode};
-use crate::base::connections::{
-    ConnectionActivity, ConnectionSlots, Connections, DescriptorClass, Limits, Server,
-};
+use crate::api::{ApiError, ErrorCode};
 
 mod origin_check;
 mod query;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
 use std::sync::Arc;
 
-use crate::model::blob::Digest;
+use maelstrom_model::blob::Digest;
 
 /// A byte range of a temporary file. The file is unlinked, so it is cleaned up however the process
 /// exits.

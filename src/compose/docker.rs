@@ -10,10 +10,10 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use maelstrom_model::blob::{Digest, MANIFEST_MAX, Manifest};
 use serde::{Deserialize, Serialize};
 
 use super::Blob;
-use crate::model::blob::{Digest, MANIFEST_MAX, Manifest};
 
 /// Name suffixes of the environment variables that a compose file may set for `docker`. An
 /// allowlist, because many variables enable code execution in `docker` or its helpers: `PATH`,

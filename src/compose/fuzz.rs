@@ -10,7 +10,7 @@ use super::{ComposeFiles, Diagnostics, Options, docker, read_env_file};
 
 /// Translation explains every failure, and leaks neither the caller's token nor a file outside the
 /// project. NUL bytes separate the files.
-pub(crate) fn project(data: &[u8]) -> io::Result<()> {
+pub fn project(data: &[u8]) -> io::Result<()> {
     let root = tempfile::tempdir()?;
     // Derived from the input, so that the input cannot contain it.
     let canary = format!("{:016x}", twox_hash::XxHash3_64::oneshot(data));
@@ -52,7 +52,7 @@ pub(crate) fn project(data: &[u8]) -> io::Result<()> {
 }
 
 /// Any text can be parsed as an env file, and survives as a quoted value.
-pub(crate) fn env_file(text: &str) {
+pub fn env_file(text: &str) {
     let read = |text: &str| read_env_file(text, ".env", [].into(), &Diagnostics::default());
     read(text);
     let escaped = text
@@ -67,7 +67,7 @@ pub(crate) fn env_file(text: &str) {
 
 /// Every blob of an image is a file of its archive. Each line is a tar entry: its type, name, a
 /// space, and its content or link target. Raw archives would rarely have valid checksums.
-pub(crate) fn image(data: &[u8]) -> io::Result<()> {
+pub fn image(data: &[u8]) -> io::Result<()> {
     let (mut archive, mut contents) = (tar::Builder::new(tempfile::tempfile()?), Vec::new());
     for line in data.split(|byte| *byte == b'\n').take(8) {
         let mut words = line.splitn(2, |byte| *byte == b' ');

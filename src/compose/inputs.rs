@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use maelstrom_admin::api::ProjectSpec;
 
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
 use super::service::is_secret;
-use crate::admin::api::ProjectSpec;
 
 /// A variable or optional env file that the project refers to.
 pub(super) struct Input {

@@ -2,9 +2,10 @@
 //!
 //! Unlisted keys are errors, so none is silently dropped.
 
+use maelstrom_model::suggest::{did_you_mean, nearest};
+
 use super::diagnostics::Diagnostics;
 use super::yaml::{Node, Value};
-use crate::model::suggest::{did_you_mean, nearest};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeySupport {

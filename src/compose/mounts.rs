@@ -9,15 +9,15 @@ use std::fs;
 use std::io::Read as _;
 use std::path::{Component as Part, Path, PathBuf};
 
+use maelstrom_base::hash::hash64;
+use maelstrom_model::cfg::VALUE_MAX;
+use maelstrom_model::component::{NOCOPY, SINGLE_FILE};
 use serde_json::json;
 
 use super::service::{Service, bytes};
 use super::tree::Keep;
 use super::yaml::Node;
 use super::{ComposeFiles, Listing, LocalTree, Project};
-use crate::base::hash::hash64;
-use crate::model::cfg::VALUE_MAX;
-use crate::model::component::{NOCOPY, SINGLE_FILE};
 
 /// Distinguishes the volume of a local path from a top-level volume of the same name.
 pub const LOCAL_SUFFIX: &str = "__local";

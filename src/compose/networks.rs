@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_model::component::ServiceDependency;
+
 use super::service::Service;
 use super::yaml::Node;
-use crate::model::component::ServiceDependency;
 
 impl Service<'_> {
     pub(super) fn join_networks(&mut self, project: &str, top: &Node) {

@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
+use maelstrom_model::component::{BIND_FLAGS, CREATE, ENGINE_SOCKET_PATHS, PID_MAX};
 use serde_json::{Value as Json, json};
 
 use super::mounts::short_options;
 use super::service::{Service, bytes, is_secret};
 use super::yaml::Node;
-use crate::model::component::{BIND_FLAGS, CREATE, ENGINE_SOCKET_PATHS, PID_MAX};
 
 /// Keys that have a component field of the same name, by type.
 const FLAG_KEYS: &str = "init read_only privileged tty stdin_open oom_kill_disable";

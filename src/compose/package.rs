@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Component as Part, Path, PathBuf};
 
+use maelstrom_model::units::round_bytes;
 use serde_json::json;
 
 use super::filter::{MAELIGNORE, has_secret_name};
@@ -12,7 +13,6 @@ use super::service::Service;
 use super::tree::{Item, Keep, at};
 use super::yaml::Node;
 use super::{Blob, ComposeFiles, Filter, Listing, LocalTree};
-use crate::model::units::round_bytes;
 
 /// Maximum uncompressed size, about twice that of AWS Lambda. Every edit uploads the whole package.
 const SIZE_MAX: u64 = 512 << 20;

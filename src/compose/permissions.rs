@@ -7,13 +7,13 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
+use maelstrom_model::Component;
+use maelstrom_model::component::{Privilege, PrivilegeKind, Workload};
 use serde::{Deserialize, Serialize};
 use strum::VariantNames as _;
 
 use super::ports::public_database_ports;
 use super::service::Service;
-use crate::model::Component;
-use crate::model::component::{Privilege, PrivilegeKind, Workload};
 
 /// A class of permissions, as named by `--allow`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 
+use maelstrom_model::component::{Image, Kind, PortMapping};
+
 use super::service::{Service, image_name};
 use super::yaml::{Node, Value};
-use crate::model::component::{Image, Kind, PortMapping};
 
 const HTTPS_PORTS: [u16; 3] = [443, 8443, 9443];
 

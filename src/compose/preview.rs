@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ignore::gitignore::GitignoreBuilder;
+use maelstrom_base::hash::hash64;
+use maelstrom_model::Component;
 use serde_json::Value as Json;
 
 use super::diagnostics::Diagnostics;
@@ -12,8 +14,6 @@ use super::mounts::is_external;
 use super::service::Service;
 use super::yaml::{Node, Value, read_text};
 use super::{ComposeFiles, Filter, Project};
-use crate::base::hash::hash64;
-use crate::model::Component;
 
 /// The shell variables that a preview keeps, because they only locate the project.
 pub(super) const SHELL_VARIABLES: [&str; 5] = [

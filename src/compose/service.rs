@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use maelstrom_model::cfg::{CfgName, VALUE_MAX};
+use maelstrom_model::component::START_TIMEOUT;
+use maelstrom_model::units::{format_duration, parse_duration};
 use serde_json::{Value as Json, json};
 
 use super::ComposeFiles;
@@ -12,9 +15,6 @@ use super::mounts::normal;
 use super::permissions::{Consent, Permission, PermissionKind, escapes};
 use super::variables::{COMMAND_KEYS, VariableLookup, argument_setting, parse_env_file};
 use super::yaml::{Node, Value, read_text};
-use crate::model::cfg::{CfgName, VALUE_MAX};
-use crate::model::component::START_TIMEOUT;
-use crate::model::units::{format_duration, parse_duration};
 
 /// Compose keys that map directly to a definition field.
 const DIRECT_MAPPED_KEYS: [(&str, &str); 21] = [

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_model::snapshot::{PolicyUpdate, SnapshotPolicy};
+
 use super::diagnostics::Diagnostics;
 use super::mounts::volume_name;
 use super::yaml::Node;
-use crate::model::snapshot::{PolicyUpdate, SnapshotPolicy};
 
 /// Returns the settings that the file specifies, by the volume's name in the cluster.
 pub(super) fn policies(

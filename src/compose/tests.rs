@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use maelstrom_model::blob::Manifest;
+use maelstrom_testing::reference;
 use serde_json::{Value as Json, json};
 
 use super::keys::{KeySupport, SERVICE_KEYS, TOP_LEVEL_KEYS};
 use super::*;
-use crate::base::reference;
-use crate::model::blob::Manifest;
 
 mod loader;
 mod preview;

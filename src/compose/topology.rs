@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_model::component::{Kind, ServiceDependency};
+
 use super::service::Service;
 use super::yaml::Node;
-use crate::model::component::{Kind, ServiceDependency};
 
 /// The keys of `x-maelstrom` that only a server has.
 const SERVER_KEYS: &str = "port expose protocol health.path sources http tcp cron sqs";

@@ -4,6 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use maelstrom_admin::api::ComponentSpec;
+use maelstrom_base::hash::hash64;
+use maelstrom_deploy::release::find_cycle;
+use maelstrom_model::address::parse_host;
+use maelstrom_model::component::{Kind, merge};
+use maelstrom_model::source::{Segment, Trigger};
+use maelstrom_model::{Component, Source, ValidationErrors};
 use serde_json::{Value as Json, json};
 
 use super::diagnostics::Diagnostics;
@@ -14,13 +21,6 @@ use super::{
     ComposeFiles, Filter, Permission, Preview, Project, keys, loader, mounts, ports, preview,
     snapshots,
 };
-use crate::admin::api::ComponentSpec;
-use crate::base::hash::hash64;
-use crate::deploy::release::find_cycle;
-use crate::model::address::parse_host;
-use crate::model::component::{Kind, merge};
-use crate::model::source::{Segment, Trigger};
-use crate::model::{Component, Source, ValidationErrors};
 
 /// Keys of `x-maelstrom` whose lists are appended to the translated definition's lists. All other
 /// keys override the translated value.
@@ -197,7 +197,7 @@ impl ComposeFiles {
             }
             keys::check(keys::SERVICE_KEYS, &node, "", diagnostics);
             let component = self.component_name(name);
-            if let Err(error) = crate::base::id::check_name(&component) {
+            if let Err(error) = maelstrom_base::id::check_name(&component) {
                 diagnostics.error(&node, format!("component name {component} {error}"));
             } else if services.iter().any(|other| other.component == component) {
                 diagnostics.error(

@@ -7,13 +7,13 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use maelstrom_base::wire;
+use maelstrom_model::blob::{CONTENT_ENTRY, Digest, VOLUMES};
+use maelstrom_model::seed::{BINARY_PROBE, Content, Entry, INDEX_MAX, Index};
 use tar::{EntryType, Header, HeaderMode};
 
 use super::blob::Blob;
 use super::filter::{Filter, GITIGNORE, MAELIGNORE, Rules};
-use crate::base::wire;
-use crate::model::blob::{CONTENT_ENTRY, Digest, VOLUMES};
-use crate::model::seed::{BINARY_PROBE, Content, Entry, INDEX_MAX, Index};
 
 /// A local path that is uploaded. A missing one is an empty directory, as in Docker.
 #[derive(Debug, Clone)]
@@ -177,7 +177,7 @@ impl LocalTree {
 
 impl Listing {
     /// The local paths of the regular files.
-    pub fn files(&self) -> BTreeSet<&Path> {
+    pub(crate) fn files(&self) -> BTreeSet<&Path> {
         let files = self.local().filter(|(_, metadata)| metadata.is_file());
         files.map(|(path, _)| path).collect()
     }

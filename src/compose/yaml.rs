@@ -8,11 +8,11 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use maelstrom_base::hash::hash64;
 use serde_json::Value as Json;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
 use super::diagnostics::{Diagnostics, Severity, SourceLocation};
-use crate::base::hash::hash64;
 
 /// Maximum compose file size in bytes. For comparison, the largest of 98 real-world files sampled
 /// is 30 KiB.

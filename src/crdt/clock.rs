@@ -4,8 +4,8 @@
 
 use std::fmt;
 
-use crate::base::mutants::{self, Mutant};
-use crate::base::time::Wall;
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::time::Wall;
 
 /// Width of the logical counter in an [`Hlc`]. The other 48 bits hold milliseconds, up to the year
 /// 10889.
@@ -22,11 +22,11 @@ pub struct Hlc(pub u64);
 impl Hlc {
     /// The last valid timestamp, in the year 6429: half of the range. A clock beyond it is broken,
     /// and a row written at the very end of the range could never be overwritten.
-    pub const LAST: Self = Self(u64::MAX >> 1);
+    pub(crate) const LAST: Self = Self(u64::MAX >> 1);
 
     /// The first timestamp of a millisecond, capped at the end of the range.
     #[must_use]
-    pub fn from_wall(wall: Wall) -> Self {
+    pub(crate) fn from_wall(wall: Wall) -> Self {
         Self(wall.0.min(MS_MAX) << COUNTER_BITS)
     }
 
@@ -66,20 +66,20 @@ pub struct Clock {
 impl Clock {
     /// A clock that continues after `high_water`, the greatest timestamp known to have been issued.
     #[must_use]
-    pub fn new(high_water: Hlc) -> Self {
+    pub(crate) fn new(high_water: Hlc) -> Self {
         Self { last: high_water }
     }
 
     /// The greatest timestamp issued so far, to be made durable.
     #[must_use]
-    pub fn last(&self) -> Hlc {
+    pub(crate) fn last(&self) -> Hlc {
         self.last
     }
 
     /// Issues a timestamp later than all earlier ones and than `seen`, the latest timestamp in the
     /// rows to be overwritten. More than 65,536 timestamps in one millisecond run into the next.
     /// Returns `None` beyond [`Hlc::LAST`]; the clock is unchanged then.
-    pub fn tick(&mut self, now: Wall, seen: Hlc) -> Option<Hlc> {
+    pub(crate) fn tick(&mut self, now: Wall, seen: Hlc) -> Option<Hlc> {
         if mutants::is(Mutant::ClockNotRaised) {
             self.last = Hlc(self.last.0 + 1).max(Hlc::from_wall(now));
             return Some(self.last);

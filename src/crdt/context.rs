@@ -6,15 +6,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::hash::Hash64;
-use crate::base::id::NodeId;
-use crate::crdt::clock::Hlc;
-use crate::crdt::row::Dot;
+use maelstrom_base::hash::Hash64;
+use maelstrom_base::id::NodeId;
+
+use crate::clock::Hlc;
+use crate::row::Dot;
 
 /// Maximum writers in a version vector. Each wiped disk adds one; 4,096 allows ten replaced
 /// machines a day for a year. Writers beyond the limit are not covered, so tombstones that depend
 /// on them are kept.
-pub const WRITERS_MAX: usize = 4096;
+pub(crate) const WRITERS_MAX: usize = 4096;
 
 /// A version vector: for each writer, the timestamp up to which all its writes (or their
 /// successors) have been seen.
@@ -30,7 +31,7 @@ impl VersionVector {
 
     /// The timestamp up to which a writer's writes have been seen; zero if there is none.
     #[must_use]
-    pub fn seen(&self, writer: NodeId) -> Hlc {
+    pub(crate) fn seen(&self, writer: NodeId) -> Hlc {
         self.0.get(&writer).copied().unwrap_or_default()
     }
 
@@ -61,7 +62,7 @@ impl VersionVector {
 
     /// Advances a writer's timestamp and returns whether it changed. Ignores timestamps after
     /// [`Hlc::LAST`], which would cover all future writes of that writer.
-    pub fn raise(&mut self, writer: NodeId, at: Hlc) -> bool {
+    pub(crate) fn raise(&mut self, writer: NodeId, at: Hlc) -> bool {
         if at > Hlc::LAST
             || at <= self.seen(writer)
             || (self.0.len() >= WRITERS_MAX && !self.0.contains_key(&writer))
@@ -73,7 +74,7 @@ impl VersionVector {
     }
 
     /// Merges another version vector into this one. Returns whether that changed anything.
-    pub fn adopt(&mut self, other: &Self) -> bool {
+    pub(crate) fn adopt(&mut self, other: &Self) -> bool {
         other.iter().fold(false, |changed, (writer, at)| {
             self.raise(writer, at) || changed
         })

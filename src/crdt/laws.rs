@@ -4,15 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Wall;
 use proptest::prelude::*;
 
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::base::time::Wall;
-use crate::crdt::clock::Hlc;
-use crate::crdt::owned::{OwnedRow, OwnedRows, OwnedVersion};
-use crate::crdt::registry::{Registry, Write, WritePrecondition};
-use crate::crdt::row::{Dot, Key, Kind, Register, Row, SIBLINGS_MAX};
+use crate::clock::Hlc;
+use crate::owned::{OwnedRow, OwnedRows, OwnedVersion};
+use crate::registry::{Registry, Write, WritePrecondition};
+use crate::row::{Dot, Key, Kind, Register, Row, SIBLINGS_MAX};
 
 const NODE_COUNT: usize = 4;
 const KEY_COUNT: u64 = 3;

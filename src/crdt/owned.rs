@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
-use crate::crdt::row::{Key, Row};
+use maelstrom_base::id::NodeId;
+
+use crate::row::{Key, Row};
 
 /// The version of an owned row. The epoch increases on every start of the owner and is persisted
 /// before the owner sends anything.
@@ -57,7 +58,7 @@ impl OwnedRows {
         }
     }
 
-    pub fn drop_owner(&mut self, owner: NodeId) {
+    pub(crate) fn drop_owner(&mut self, owner: NodeId) {
         self.0.remove(&owner);
     }
 
@@ -67,7 +68,7 @@ impl OwnedRows {
     }
 
     /// The rows of one owner, without removed ones.
-    pub fn of(&self, owner: NodeId) -> impl Iterator<Item = (&Key, &Row)> {
+    pub(crate) fn of(&self, owner: NodeId) -> impl Iterator<Item = (&Key, &Row)> {
         let rows = self.0.get(&owner).into_iter().flat_map(|(_, rows)| rows);
         rows.filter_map(|(key, row)| Some((key, row.row.as_ref()?)))
     }

@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::time::Wall;
 
-use crate::base::id::NodeId;
-use crate::base::mutants::{self, Mutant};
-use crate::base::time::Wall;
-use crate::crdt::clock::{Clock, Hlc};
-use crate::crdt::context::VersionVector;
-use crate::crdt::row::{Dot, Key, KeyError, Kind, ROW_MAX, Register, Row, RowError, Version};
-use crate::crdt::tree::{HashTree, TreeKey};
+use crate::clock::{Clock, Hlc};
+use crate::context::VersionVector;
+use crate::row::{Dot, Key, KeyError, Kind, ROW_MAX, Register, Row, RowError, Version};
+use crate::tree::{HashTree, TreeKey};
 
 /// The precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,8 +144,8 @@ impl RegisterEntry {
 ///
 /// # Examples
 /// ```
-/// use maelstrom::base::{id::NodeId, time::Wall};
-/// use maelstrom::crdt::{Hlc, Kind, Registry, Row, WritePrecondition};
+/// use maelstrom_base::{id::NodeId, time::Wall};
+/// use maelstrom_crdt::{Hlc, Kind, Registry, Row, WritePrecondition};
 ///
 /// let [mut a, mut b] = [1, 2].map(|id| Registry::restore(NodeId(id), Hlc::default(), []));
 /// let row = |text: &'static str| Row { format: 1, bytes: text.into() };
@@ -437,7 +437,7 @@ impl Registry {
 
     /// Garbage-collects a key that holds only tombstones, and returns whether it did. Safe once the
     /// version vector covers the deletes or every member has them.
-    pub fn forget(&mut self, key: &Key) -> bool {
+    pub(crate) fn forget(&mut self, key: &Key) -> bool {
         let gone = self.register(key).is_some_and(Register::is_tombstone);
         if gone {
             self.set(key.clone().into(), None);
@@ -453,13 +453,17 @@ impl Registry {
 
     /// The hash tree of register digests, used by anti-entropy.
     #[must_use]
-    pub fn tree(&self) -> &HashTree {
+    pub(crate) fn tree(&self) -> &HashTree {
         &self.tree
     }
 
     /// Yields (key hash, key, register, register digest) for each key whose hash lies in
     /// `from..=to`.
-    pub fn range(&self, from: u64, to: u64) -> impl Iterator<Item = (u64, &Key, &Register, u64)> {
+    pub(crate) fn range(
+        &self,
+        from: u64,
+        to: u64,
+    ) -> impl Iterator<Item = (u64, &Key, &Register, u64)> {
         let start = self
             .rows
             .range(TreeKey::first(from)..)

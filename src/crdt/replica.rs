@@ -4,26 +4,26 @@
 //! - **Anti-entropy**: nodes periodically compare root hashes. On a mismatch, a node descends the
 //!   hash tree and fetches the rows that differ.
 //! - **Tombstone GC**: once all of a writer's updates up to a timestamp have been fetched, the
-//!   [`VersionVector`](crate::crdt::VersionVector) records it, and covered values cannot be
+//!   [`VersionVector`](crate::VersionVector) records it, and covered values cannot be
 //!   resurrected even without a tombstone. A node may therefore rejoin after any absence: its stale
 //!   rows are discarded and its unreplicated writes are kept.
 //!
-//! A deterministic sans-IO state machine. [`Writer`](crate::crdt::Writer) drives it and orders
+//! A deterministic sans-IO state machine. [`Writer`](crate::Writer) drives it and orders
 //! commits, writes and frames.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Now, Wall};
 
-use crate::base::id::NodeId;
-use crate::base::mutants::{self, Mutant};
-use crate::base::rng::Rng;
-use crate::base::time::{Mono, Now, Wall};
-use crate::crdt::clock::Hlc;
-use crate::crdt::registry::{Change, PutError, Registry, Write, WriteReceipt};
-use crate::crdt::row::Key;
-use crate::crdt::tree::TreeKey;
+use crate::clock::Hlc;
+use crate::registry::{Change, PutError, Registry, Write, WriteReceipt};
+use crate::row::Key;
+use crate::tree::TreeKey;
 
 mod frame;
 mod gc;
@@ -36,7 +36,7 @@ mod responder;
 #[cfg(test)]
 mod tests;
 
-pub use frame::{FRAME_MAX, FrameError, SyncState};
+pub use frame::SyncState;
 pub use options::{Options, TombstoneGc};
 pub use peers::ReplicationLag;
 
@@ -47,7 +47,7 @@ use push::RecentPushes;
 
 /// An action for the caller to execute, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
+pub(crate) enum Output {
     /// Send this frame after everything before it is durable.
     Send { to: NodeId, frame: Bytes },
     /// Atomically persist changes from a peer or from tombstone GC. After a disk error, retry this
@@ -307,14 +307,14 @@ impl Replica {
     }
 
     /// Starts an anti-entropy round with a newly connected peer.
-    pub fn connected(&mut self, peer: NodeId, now: Now) {
+    pub(crate) fn connected(&mut self, peer: NodeId, now: Now) {
         self.now = now;
         self.send_root(peer, false);
     }
 
     /// Handles a send failure or a peer going down. Aborts all exchanges with the peer and resends
     /// recent pushes to its children in the broadcast tree.
-    pub fn unreachable(&mut self, peer: NodeId, now: Now) {
+    pub(crate) fn unreachable(&mut self, peer: NodeId, now: Now) {
         self.now = now;
         if let Some(state) = self.peers.get_mut(&peer) {
             state.stop();
@@ -344,7 +344,7 @@ impl Replica {
 
     /// The deadline for the next call to [`Replica::handle_timeout`].
     #[must_use]
-    pub fn poll_timeout(&self) -> Option<Mono> {
+    pub(crate) fn poll_timeout(&self) -> Option<Mono> {
         let peers = self
             .peers
             .values()
@@ -359,7 +359,7 @@ impl Replica {
     }
 
     /// Handles all expired timers.
-    pub fn handle_timeout(&mut self, now: Now) {
+    pub(crate) fn handle_timeout(&mut self, now: Now) {
         self.now = now;
         if self
             .pull
@@ -396,7 +396,7 @@ impl Replica {
     }
 
     /// Returns the next output. Pending commits take priority.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
         if self.must_commit() {
             let changes = std::mem::take(&mut self.dirty).into_iter();
             let changes = changes

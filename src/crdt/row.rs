@@ -9,17 +9,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use crdts::mvreg::Op;
 use crdts::{CmRDT as _, CvRDT as _, MVReg, VClock};
+use maelstrom_base::hash::Hash64;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::mutants::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
-use crate::base::hash::Hash64;
-use crate::base::id::NodeId;
-use crate::base::mutants::{self, Mutant};
-use crate::crdt::clock::Hlc;
-use crate::crdt::context::VersionVector;
+use crate::clock::Hlc;
+use crate::context::VersionVector;
 
 mod codec;
 
-pub use codec::{REGISTER_MAX, RowError};
+pub(crate) use codec::REGISTER_MAX;
+pub use codec::RowError;
 
 /// Maximum row size in bytes. Definitions take a few hundred; 256 KiB also fits a deferred function
 /// event and keeps a register within one peer message.
@@ -27,11 +28,11 @@ pub const ROW_MAX: usize = 256 * 1024;
 
 /// Maximum key length in bytes, excluding the kind: about twice what two 60-byte names and a
 /// separator need.
-pub const KEY_MAX: usize = 256;
+pub(crate) const KEY_MAX: usize = 256;
 
 /// Maximum concurrent values per key; those with the greatest dots are kept. More than two are
 /// rare, and eight still fit on a screen. Prevents unbounded growth under repeated conflicts.
-pub const SIBLINGS_MAX: usize = 8;
+pub(crate) const SIBLINGS_MAX: usize = 8;
 
 /// The type tag of a registry or node status row. Kinds unknown to this release are still stored
 /// and forwarded.
@@ -381,7 +382,7 @@ impl Register {
 
     /// Whether a version vector covers every dot in the register's clock.
     #[must_use]
-    pub fn is_covered(&self, context: &VersionVector) -> bool {
+    pub(crate) fn is_covered(&self, context: &VersionVector) -> bool {
         self.0
             .iter()
             .flat_map(Sibling::dots)
@@ -440,7 +441,7 @@ impl Register {
 
     /// A digest of the register, for detecting divergence between replicas.
     #[must_use]
-    pub fn digest(&self, kind: Kind, name: &str) -> u64 {
+    pub(crate) fn digest(&self, kind: Kind, name: &str) -> u64 {
         let mut hash = Hash64::default();
         hash.word(u64::from(kind.0));
         hash.bytes(name.as_bytes());
@@ -463,7 +464,7 @@ impl Register {
 
     /// The approximate size in memory, in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         let rows = self.0.iter().map(|sibling| {
             size_of::<Sibling>()
                 + sibling.seen.len() * size_of::<Dot>()

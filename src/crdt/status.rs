@@ -12,11 +12,11 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
-use crate::crdt::owned::{OwnedRow, OwnedRows, OwnedVersion};
-use crate::crdt::row::{Key, ROW_MAX, Row};
+use crate::owned::{OwnedRow, OwnedRows, OwnedVersion};
+use crate::row::{Key, ROW_MAX, Row};
 
 /// Maximum tombstones retained for deltas; a peer that is further behind gets a snapshot. A
 /// tombstone is created when a component's last instance stops, so this limit far exceeds the churn
@@ -24,7 +24,7 @@ use crate::crdt::row::{Key, ROW_MAX, Row};
 const TOMBSTONES_MAX: usize = 1024;
 
 /// Maximum bytes of rows per delta; well below the transport's 2 MiB message limit.
-pub const DELTA_MAX: usize = 1 << 20;
+pub(crate) const DELTA_MAX: usize = 1 << 20;
 
 /// One row of a delta.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -331,7 +331,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::crdt::row::Kind;
+    use crate::row::Kind;
 
     const OWNER: NodeId = NodeId(7);
     const READER: NodeId = NodeId(8);

@@ -3,20 +3,21 @@
 //! Has 64 groups of 64 buckets, indexed by key hash prefix. Each tree node is the sum of the
 //! digests below it.
 
-use crate::base::hash::Hash64;
-use crate::crdt::row::{Key, Kind};
+use maelstrom_base::hash::Hash64;
+
+use crate::row::{Key, Kind};
 
 /// Fan-out of the hash tree: the number of groups, and of buckets per group. At 100,000 rows each
 /// of the 4,096 buckets holds 24 keys, so locating one difference transfers two lists of 64 sums
 /// and 24 keys, about 1.5 KB.
-pub const FAN_OUT: usize = 64;
+pub(crate) const FAN_OUT: usize = 64;
 
 /// Right shift that maps a hash to its bucket.
 const BUCKET_SHIFT: u32 = 64 - 12;
 
 /// A key prefixed with its stable hash. Defines the row order in memory, on disk and on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TreeKey {
+pub(crate) struct TreeKey {
     pub hash: u64,
     pub key: Key,
 }
@@ -51,7 +52,7 @@ pub fn key_hash(kind: Kind, name: &str) -> u64 {
 
 /// The first and the last hash of a bucket.
 #[must_use]
-pub fn bucket_range(bucket: usize) -> (u64, u64) {
+pub(crate) fn bucket_range(bucket: usize) -> (u64, u64) {
     let first = (bucket as u64) << BUCKET_SHIFT;
     (first, first | ((1 << BUCKET_SHIFT) - 1))
 }
@@ -61,7 +62,7 @@ pub fn bucket_range(bucket: usize) -> (u64, u64) {
 /// Invariant: each tree node is the wrapping sum of the digests below it. Addition is
 /// order-independent and, unlike XOR, does not cancel out equal terms.
 #[derive(Debug, Clone)]
-pub struct HashTree {
+pub(crate) struct HashTree {
     root: u64,
     groups: Box<[u64]>,
     buckets: Box<[u64]>,
@@ -80,18 +81,18 @@ impl Default for HashTree {
 impl HashTree {
     /// The sum of all digests.
     #[must_use]
-    pub fn root(&self) -> u64 {
+    pub(crate) fn root(&self) -> u64 {
         self.root
     }
 
     #[must_use]
-    pub fn groups(&self) -> &[u64] {
+    pub(crate) fn groups(&self) -> &[u64] {
         &self.groups
     }
 
     /// The sums of the buckets of one group; empty for a group that does not exist.
     #[must_use]
-    pub fn buckets(&self, group: usize) -> &[u64] {
+    pub(crate) fn buckets(&self, group: usize) -> &[u64] {
         self.buckets
             .get(group * FAN_OUT..(group + 1) * FAN_OUT)
             .unwrap_or_default()

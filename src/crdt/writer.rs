@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::time::{Mono, Now};
 
-use crate::base::id::NodeId;
-use crate::base::mutants::{self, Mutant};
-use crate::base::time::{Mono, Now};
-use crate::crdt::replica::{self, Replica, SyncState};
-use crate::crdt::{Change, Hlc, Key, PutError, Write, WriteReceipt};
+use crate::replica::{self, Replica, SyncState};
+use crate::{Change, Hlc, Key, PutError, Write, WriteReceipt};
 
 #[cfg(test)]
 mod tests;

@@ -22,6 +22,20 @@ pub(crate) mod warm_up;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::rng::Rng;
+use maelstrom_io::clock::Clock;
+use maelstrom_io::telemetry;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_node::status::NodeInfo;
+use maelstrom_node::{Node, NodeParams};
+use maelstrom_proxy::Forwarder;
+use maelstrom_proxy::admission::Admission;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_runtime::blobs::BlobStore;
+use maelstrom_runtime::docker::VolumeCopier;
+use maelstrom_runtime::logs::LogStore;
+use maelstrom_source::event_sender::EventSender;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use self::admission::AdmissionHandle;
@@ -33,25 +47,11 @@ use self::runtime_events::OpenRuntime;
 use self::source_logs::SourceLogs;
 use self::task::{ComponentStatus, INBOX_CAPACITY, Inbox, Message};
 use self::volume_guard::VolumeGuard;
-use crate::base::clock::Clock;
-use crate::base::id::ComponentName;
-use crate::base::rng::Rng;
-use crate::base::telemetry;
-use crate::daemon::blobs::ClusterBlobs;
-use crate::daemon::cluster::{Cluster, JoinContext};
-use crate::daemon::config::Config;
-use crate::daemon::context::Context;
-use crate::daemon::shutdown::Shutdown;
-use crate::model::event_kind::EventKind;
-use crate::node::status::NodeInfo;
-use crate::node::{Node, NodeParams};
-use crate::proxy::admission::Admission;
-use crate::proxy::{self, Forwarder};
-use crate::registry::catalog::Catalog;
-use crate::runtime::blobs::BlobStore;
-use crate::runtime::docker::VolumeCopier;
-use crate::runtime::logs::LogStore;
-use crate::source::event_sender::EventSender;
+use crate::blobs::ClusterBlobs;
+use crate::cluster::{Cluster, JoinContext};
+use crate::config::Config;
+use crate::context::Context;
+use crate::shutdown::Shutdown;
 
 pub(crate) use runtime_events::open_runtime;
 
@@ -101,9 +101,9 @@ impl Agent {
         };
         let admission = AdmissionHandle::new(context, messages.clone(), Arc::clone(&inbox.missed));
         let admission: Arc<dyn Admission> = Arc::new(admission);
-        let options = proxy::Options {
+        let options = maelstrom_proxy::Options {
             trusted_proxies: config.trusted_proxies.clone(),
-            ..proxy::Options::default()
+            ..maelstrom_proxy::Options::default()
         };
         let peers = Arc::new(context.cluster.clone());
         let forwarder = Arc::new(Forwarder::new(Arc::clone(&admission), peers, options));

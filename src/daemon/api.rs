@@ -14,26 +14,26 @@ use axum::routing::{MethodFilter, MethodRouter};
 use axum::{Router, middleware};
 use http::Uri;
 use http::header::CONTENT_TYPE;
+use maelstrom_admin::api::{API_VERSION, ApiError, ErrorCode, List, Role, VersionView};
+use maelstrom_admin::server::{Json, Query, deadline};
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::millis;
+use maelstrom_gossip::State as MemberState;
+use maelstrom_model::suggest::nearest;
+use maelstrom_source::sqs::inspect::SqsClientCache;
 use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 use utoipa_axum::PathItemExt;
 
-use crate::admin::api::{API_VERSION, ApiError, ErrorCode, List, Role, VersionView};
-use crate::admin::server::{Json, Query, deadline};
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::millis;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::sessions::ExecSessions;
-use crate::daemon::agent::task::ComponentStatus;
-use crate::daemon::config::Config;
-use crate::daemon::context::Context;
-use crate::daemon::monitor::Monitor;
-use crate::daemon::network::tcp::BindErrors;
-use crate::daemon::sources::Sources;
-use crate::daemon::volumes::VolumeManager;
-use crate::gossip::State as MemberState;
-use crate::model::suggest::nearest;
-use crate::source::sqs::inspect::SqsClientCache;
+use crate::agent::Agent;
+use crate::agent::sessions::ExecSessions;
+use crate::agent::task::ComponentStatus;
+use crate::config::Config;
+use crate::context::Context;
+use crate::monitor::Monitor;
+use crate::network::tcp::BindErrors;
+use crate::sources::Sources;
+use crate::volumes::VolumeManager;
 
 mod access;
 mod alerts;
@@ -333,7 +333,7 @@ fn router(context: Arc<ApiContext>) -> Router {
     let paths: Arc<[String]> = paths.into_iter().collect();
     let endpoints: Arc<[Endpoint]> = endpoints.into();
     router
-        .merge(crate::admin::dashboard::router())
+        .merge(maelstrom_admin::dashboard::router())
         .fallback(move |uri: Uri| std::future::ready(unknown_path(uri.path(), &paths)))
         .layer(middleware::from_fn(change::flag_unreplicated))
         .layer(middleware::from_fn_with_state(
@@ -440,12 +440,12 @@ fn stopping() -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_testing::reference;
     use serde_json::{Value, json};
     use utoipa::OpenApi;
     use utoipa_axum::router::OpenApiRouter;
 
     use super::*;
-    use crate::base::reference;
 
     /// The base OpenAPI document. The routes add the paths.
     #[derive(OpenApi)]
@@ -506,8 +506,8 @@ mod tests {
         // Add the definition schemas after stripping nulls, because definitions, unlike other
         // types, may contain nulls.
         let schemas = &mut document["components"]["schemas"];
-        schemas["ComponentDefinition"] = crate::model::Component::json_schema();
-        schemas["SourceDefinition"] = crate::model::Source::json_schema();
+        schemas["ComponentDefinition"] = maelstrom_model::Component::json_schema();
+        schemas["SourceDefinition"] = maelstrom_model::Source::json_schema();
         document
     }
 

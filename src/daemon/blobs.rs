@@ -10,24 +10,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Wall;
+use maelstrom_io::clock::Clock;
+use maelstrom_io::disk::try_on_disk;
+use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_model::failure::Phase;
+use maelstrom_placement::replicas;
+use maelstrom_proxy::PeerStream;
+use maelstrom_runtime::blobs::{BLOB_RETENTION_MIN, BlobError, BlobStore};
+use maelstrom_runtime::{BlobFetcher, BoxFuture, Progress, ProgressCallback, RuntimeError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::base::clock::Clock;
-use crate::base::disk::try_on_disk;
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::Wall;
-use crate::daemon::cluster::rpc::stream::StreamRequest;
-use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::daemon::context::Context;
-use crate::daemon::deadline::{STALL_TIMEOUT, StepTimeout, within};
-use crate::model::blob::{Artifact, Digest};
-use crate::model::failure::Phase;
-use crate::placement::replicas;
-use crate::proxy::PeerStream;
-use crate::runtime::blobs::{BLOB_RETENTION_MIN, BlobError, BlobStore};
-use crate::runtime::{BlobFetcher, BoxFuture, Progress, ProgressCallback, RuntimeError};
+use crate::cluster::rpc::stream::StreamRequest;
+use crate::cluster::rpc::{Rpc, RpcResult};
+use crate::context::Context;
+use crate::deadline::{STALL_TIMEOUT, StepTimeout, within};
 
 /// Disk write size in bytes.
 const CHUNK_SIZE: u64 = 1 << 20;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use maelstrom_base::id::{NodeId, NodeName};
+use maelstrom_base::time::Mono;
+use maelstrom_gossip::{Member, Peer};
+use maelstrom_node::KnownNodes;
+use maelstrom_transport::{PeerInfo, Transport};
 
 use self::rpc::server::RequestQueue;
-use crate::base::id::{NodeId, NodeName};
-use crate::base::time::Mono;
-use crate::gossip::{Member, Peer};
-use crate::node::KnownNodes;
-use crate::transport::{PeerInfo, Transport};
 
 pub(crate) mod clone_marker;
 mod discovery;

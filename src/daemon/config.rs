@@ -17,16 +17,16 @@ use ipnet::Ipv4Net;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-pub use crate::admin::default_dir;
-use crate::admin::default_node_name;
-use crate::base::id::NodeName;
-use crate::base::telemetry::Format;
-use crate::model::constraint::is_word;
-use crate::model::{ValueError, suggest, units};
-use crate::pki::certificates::CaId;
-use crate::proxy::TrustedProxies;
-use crate::runtime::docker::DEFAULT_POOL;
-use crate::transport::join::AnyToken;
+pub use maelstrom_admin::default_dir;
+use maelstrom_admin::default_node_name;
+use maelstrom_base::id::NodeName;
+use maelstrom_io::telemetry::Format;
+use maelstrom_model::constraint::is_word;
+use maelstrom_model::{ValueError, suggest, units};
+use maelstrom_pki::certificates::CaId;
+use maelstrom_proxy::TrustedProxies;
+use maelstrom_runtime::docker::DEFAULT_POOL;
+use maelstrom_transport::join::AnyToken;
 
 /// The runtime that runs components.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -55,7 +55,7 @@ type RootCertificates = Vec<CertificateDer<'static>>;
 
 /// Configuration of the ACME certificate authority.
 #[derive(Debug, Clone)]
-pub struct AcmeConfig {
+pub(crate) struct AcmeConfig {
     pub id: CaId,
     /// ACME directory URL.
     pub directory: String,
@@ -218,7 +218,7 @@ pub struct Config {
     #[arg(default_value = "text")]
     pub log_format: Format,
     /// Log level of the daemon, with optional per-module overrides such as
-    /// `warn,maelstrom::proxy=debug`
+    /// `warn,maelstrom_proxy=debug`
     #[arg(long, env = "MAEL_LOG", value_name = "FILTER")]
     #[arg(default_value = "info")]
     pub log: String,
@@ -226,13 +226,13 @@ pub struct Config {
 
 impl Config {
     /// The unix socket of the admin API.
-    pub fn socket(&self) -> PathBuf {
+    pub(crate) fn socket(&self) -> PathBuf {
         let default = || self.data_dir.join("maelstrom.sock");
         self.socket.clone().unwrap_or_else(default)
     }
 
     /// The address for redirects to https. If its port is that of `http`, one socket serves both.
-    pub fn redirect(&self) -> Option<SocketAddr> {
+    pub(crate) fn redirect(&self) -> Option<SocketAddr> {
         Some((self.https?.ip(), self.redirect_port?).into())
     }
 
@@ -253,7 +253,7 @@ impl Config {
     }
 
     /// Returns the ACME configuration, or `None` if ACME is disabled on this node.
-    pub fn acme(&self) -> Option<AcmeConfig> {
+    pub(crate) fn acme(&self) -> Option<AcmeConfig> {
         (self.https.is_some() && self.acme_ca != "none" && !self.isolated).then(|| AcmeConfig {
             id: CaId::of(&self.acme_ca),
             directory: self.acme_ca.clone(),
@@ -264,7 +264,7 @@ impl Config {
 
     /// Derives the configuration for an isolated node that uses `data_dir`.
     #[must_use]
-    pub fn cut_off(self, data_dir: PathBuf) -> Self {
+    pub(crate) fn cut_off(self, data_dir: PathBuf) -> Self {
         Self {
             socket: Some(self.socket()),
             data_dir,
@@ -278,7 +278,7 @@ impl Config {
     }
 
     /// The token of the cluster to join.
-    pub fn token(&self) -> Option<&AnyToken> {
+    pub(crate) fn token(&self) -> Option<&AnyToken> {
         self.token.as_ref().or(self.token_file.as_ref())
     }
 }
@@ -577,8 +577,9 @@ fn host_name() -> String {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_transport::token::{Secret, Token};
+
     use super::*;
-    use crate::transport::token::{Secret, Token};
 
     /// Resolves a configuration from flags and file contents.
     fn resolve(flags: &[&str], file: &str) -> Result<Config, Error> {
@@ -626,7 +627,7 @@ mod tests {
     #[test]
     fn token_overrides_token_file_and_is_redacted_in_errors() {
         let token = Token {
-            cluster: crate::base::id::ClusterId(7),
+            cluster: maelstrom_base::id::ClusterId(7),
             secret: Secret::generate().expect("random bytes"),
             seeds: Vec::new(),
         };

@@ -8,19 +8,20 @@ pub(crate) mod http_client;
 
 use std::sync::Arc;
 
-use crate::base::clock::Clock;
-use crate::base::id::NodeName;
-use crate::daemon::cluster::Cluster;
-use crate::gossip::Peer;
-use crate::model::event_kind::EventKind;
-use crate::node::ClusterView;
-use crate::observe::events::Subject;
-use crate::registry::audit::{AuditEntry, fingerprint};
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::registry::rows::revisions;
-use crate::registry::writer::RegistryWriter;
-use crate::runtime::Runtime;
+use maelstrom_base::id::NodeName;
+use maelstrom_gossip::Peer;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_node::ClusterView;
+use maelstrom_observe::events::Subject;
+use maelstrom_registry::audit::{AuditEntry, fingerprint};
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
+use maelstrom_registry::rows::revisions;
+use maelstrom_registry::writer::RegistryWriter;
+use maelstrom_runtime::Runtime;
+
+use crate::cluster::Cluster;
 use binding_resolver::BindingResolver;
 use event_log::EventLog;
 

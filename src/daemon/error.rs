@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use crate::base::id::ClusterId;
-use crate::registry::store::StoreError;
-use crate::runtime::RuntimeError;
-use crate::transport::join::JoinError;
+use maelstrom_base::id::ClusterId;
+use maelstrom_registry::store::StoreError;
+use maelstrom_runtime::RuntimeError;
+use maelstrom_transport::join::JoinError;
 
 /// A daemon startup or shutdown error.
 #[derive(Debug, thiserror::Error)]

@@ -18,19 +18,19 @@ mod systemd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_io::connections::Server;
+use maelstrom_io::disk::on_disk;
 use tokio::sync::RwLock;
 use tokio_util::task::TaskTracker;
 
-use crate::base::connections::Server;
-use crate::base::disk::on_disk;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::sessions::ExecSessions;
-use crate::daemon::agent::source_workers::SourceDrainHandle;
-use crate::daemon::agent::task::{Message, NodeHandle, StopScope};
-use crate::daemon::cluster::replica::RegistryHandle;
-use crate::daemon::config::{Config, OnShutdown};
-use crate::daemon::network::mesh::MeshServer;
-use crate::daemon::shutdown::Shutdown;
+use crate::agent::Agent;
+use crate::agent::sessions::ExecSessions;
+use crate::agent::source_workers::SourceDrainHandle;
+use crate::agent::task::{Message, NodeHandle, StopScope};
+use crate::cluster::replica::RegistryHandle;
+use crate::config::{Config, OnShutdown};
+use crate::network::mesh::MeshServer;
+use crate::shutdown::Shutdown;
 use servers::Servers;
 
 /// Grace period for remaining service mesh connections when leaving the cluster and when exiting.

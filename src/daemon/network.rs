@@ -8,15 +8,14 @@ pub(crate) mod tcp;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use maelstrom_activation::endpoints::EndpointSet;
+use maelstrom_base::id::InstanceId;
+use maelstrom_io::connections::{DescriptorClass, accept_failed};
+use maelstrom_model::Component;
+use maelstrom_model::failure::Failure;
+use maelstrom_proxy::Forwarder;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::activation::endpoints::EndpointSet;
-use crate::base::connections::{DescriptorClass, accept_failed};
-use crate::base::id::InstanceId;
-use crate::model::Component;
-use crate::model::failure::Failure;
-use crate::proxy::{self, Forwarder};
 
 /// Accept loop, limited by a semaphore. `serve` receives each connection with its client address
 /// and permit.
@@ -28,7 +27,7 @@ async fn accept(
     loop {
         match DescriptorClass::Client.accept(socket).await {
             Ok((stream, client)) => {
-                proxy::tcp::keep_alive(&stream);
+                maelstrom_proxy::tcp::keep_alive(&stream);
                 // The semaphore is never closed.
                 if let Ok(permit) = Arc::clone(connection_limit).acquire_owned().await {
                     serve(stream, client, permit);
@@ -59,12 +58,12 @@ async fn proxy_connection(
         sent: false,
         reason: error.to_string(),
     })?;
-    let destination = proxy::tcp::Destination {
+    let destination = maelstrom_proxy::tcp::Destination {
         component,
         instance,
         port,
         preamble,
     };
-    let connection = proxy::tcp::Connection::new(client, destination);
+    let connection = maelstrom_proxy::tcp::Connection::new(client, destination);
     forwarder.serve_connection(connection, Some(live)).await
 }

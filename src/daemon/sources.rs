@@ -8,21 +8,21 @@ pub(crate) mod queue_advice;
 
 use std::sync::Arc;
 
+use maelstrom_cron::history::NodeIncarnation;
+use maelstrom_io::clock::Clock;
+use maelstrom_source::cron::CronDriver;
+use maelstrom_source::event_sender::EventSender;
+use maelstrom_source::sqs::status::QueueStatuses;
+use maelstrom_source::sqs::worker::SqsSourceWorker;
+use maelstrom_source::worker::SourceWorker;
 use tokio_util::sync::CancellationToken;
 
 use self::event_queue::EventQueue;
-use crate::base::clock::Clock;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::source_workers::{SourceDrainHandle, SourceWorkers};
-use crate::daemon::config::Config;
-use crate::daemon::context::Context;
-use crate::daemon::shutdown::Shutdown;
-use crate::source::cron::driver::CronDriver;
-use crate::source::cron::history::NodeIncarnation;
-use crate::source::event_sender::EventSender;
-use crate::source::sqs::status::QueueStatuses;
-use crate::source::sqs::worker::SqsSourceWorker;
-use crate::source::worker::SourceWorker;
+use crate::agent::Agent;
+use crate::agent::source_workers::{SourceDrainHandle, SourceWorkers};
+use crate::config::Config;
+use crate::context::Context;
+use crate::shutdown::Shutdown;
 
 /// The state of this node's event sources.
 #[derive(Debug)]

@@ -17,20 +17,20 @@ pub(crate) mod status;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_base::id::NodeId;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::volume_move::VolumeAccess;
+use maelstrom_observe::events::Subject;
+use maelstrom_registry::rows::Definitions;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::snapshots::Snapshots;
-use crate::admin::api::{ApiError, ErrorCode};
-use crate::base::id::NodeId;
-use crate::daemon::agent::Agent;
-use crate::daemon::config::Config;
-use crate::daemon::context::Context;
-use crate::daemon::shutdown::Shutdown;
-use crate::model::event_kind::EventKind;
-use crate::model::volume_move::VolumeAccess;
-use crate::observe::events::Subject;
-use crate::registry::rows::Definitions;
+use crate::agent::Agent;
+use crate::config::Config;
+use crate::context::Context;
+use crate::shutdown::Shutdown;
 
 /// The state that this node's volume moves, snapshots and restores share.
 #[derive(Debug)]

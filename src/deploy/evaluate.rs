@@ -7,11 +7,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::deploy::release::MIN_READY_TIME;
-use crate::deploy::revisions::{ChangeReason, Outcome, Revision, Revisions};
-use crate::model::Component;
-use crate::model::bake::BakeReport;
-use crate::model::units::format_duration;
+use maelstrom_model::Component;
+use maelstrom_model::bake::BakeReport;
+use maelstrom_model::units::format_duration;
+
+use crate::release::MIN_READY_TIME;
+use crate::revisions::{ChangeReason, Outcome, Revision, Revisions};
 
 /// Time after which the rollout of a component that is scaled to zero is done, unless an instance
 /// has been requested. Commands that wait for a rollout request one at once.
@@ -191,11 +192,11 @@ fn evaluate_revision(
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::time::Wall;
     use serde_json::json;
 
     use super::*;
-    use crate::base::time::Wall;
-    use crate::deploy::Outcome;
+    use crate::Outcome;
 
     const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -236,7 +237,7 @@ mod tests {
         let component = Component::parse(&"api".parse().expect("a name"), &doc).expect("valid");
         let (requests, answered, failed) = counts;
         let report = BakeReport {
-            new: crate::model::bake::RequestCounts {
+            new: maelstrom_model::bake::RequestCounts {
                 requests,
                 answered,
                 failed,

@@ -18,12 +18,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, NodeId, SourceName};
+use maelstrom_base::time::{Mono, Wall};
+use maelstrom_model::Component;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{ComponentName, NodeId, SourceName};
-use crate::base::time::{Mono, Wall};
-use crate::deploy::Revision;
-use crate::model::Component;
+use crate::Revision;
 
 mod snapshots;
 

@@ -5,14 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::base::time::Wall;
-
 /// History limit, including the current revision; the same number as in Kubernetes. At about 1 KiB
 /// per revision, the row stays small enough to replicate on every change.
-pub const REVISION_HISTORY_LIMIT: usize = 10;
+pub(crate) const REVISION_HISTORY_LIMIT: usize = 10;
 
 /// The cause of a new revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,7 +113,8 @@ pub struct Revisions {
 impl Revisions {
     /// Creates the history of a component that has had only one definition. The document itself
     /// stays in the component's registry row.
-    pub fn first(fingerprint: String, at: Wall) -> Self {
+    #[cfg(test)]
+    pub(crate) fn first(fingerprint: String, at: Wall) -> Self {
         Self::default().with(fingerprint, at)
     }
 
@@ -311,7 +311,7 @@ impl Revisions {
 
     /// Returns the rollback target: the newest revision before `number` with a different definition
     /// that is healthy or in `serving`.
-    pub fn good_before(&self, number: u32, serving: &BTreeSet<String>) -> Option<&Revision> {
+    pub(crate) fn good_before(&self, number: u32, serving: &BTreeSet<String>) -> Option<&Revision> {
         self.others_before(number).find(|revision| {
             let serves = serving.contains(&revision.fingerprint) && revision.outcome.is_none();
             revision.is_healthy() || serves

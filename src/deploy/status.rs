@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_model::failure::Phase;
+use maelstrom_model::instance::InstanceState;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
-use crate::deploy::revisions::{ChangeReason, Revision};
-use crate::model::failure::Phase;
-use crate::model::instance::InstanceState;
+use crate::revisions::{ChangeReason, Revision};
 
 /// An instance, as its node reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct NodeProgress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, Serialize, Deserialize)]
 #[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = RolloutState))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = RolloutState))]
 pub enum State {
     /// All instances have the current definition, which is no longer rolled back automatically.
     Done,
@@ -130,11 +130,11 @@ fn state(revision: &Revision, min: u32, nodes: &BTreeMap<NodeId, NodeProgress>) 
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::time::Wall;
     use serde_json::json;
 
     use super::*;
-    use crate::base::time::Wall;
-    use crate::deploy::{Outcome, Revisions};
+    use crate::{Outcome, Revisions};
 
     fn new(why: ChangeReason, outcome: Option<Outcome>) -> Revision {
         let mut all = Revisions::first("old".into(), Wall(1));

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::base::id::ComponentName;
-use crate::base::time::Mono;
-use crate::deploy::evaluate::StartupObservation;
-use crate::deploy::status::{InstanceReport, StartFailure};
-use crate::model::instance::InstanceState;
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Mono;
+use maelstrom_model::instance::InstanceState;
+
+use crate::evaluate::StartupObservation;
+use crate::status::{InstanceReport, StartFailure};
 
 /// Rollout poll interval. Three failed starts take about a second, so an extra half second of delay
 /// is negligible.
@@ -117,8 +118,9 @@ impl RolloutTracker {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+
     use super::*;
-    use crate::base::id::NodeId;
 
     /// Observes a single instance in `state`, and returns the seconds counted towards the deadline.
     fn tried(tracker: &mut RolloutTracker, state: InstanceState, second: u64) -> u64 {

@@ -8,8 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use foca::ProbeNumber;
-
-use crate::base::time::Mono;
+use maelstrom_base::time::Mono;
 
 /// Number of recent probes for which late acks are still measured.
 const PROBE_HISTORY_LEN: usize = 16;

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use foca::{ProbeNumber, Timer, TimerToken};
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Mono;
 
 use super::congestion::CongestionEstimator;
 use super::packet::{Packet, SyncKind};
 use super::swim::{self, GossipScope, MemberEntry};
 use super::{Event, Member, Membership, Peer, State};
-use crate::base::id::NodeId;
-use crate::base::time::Mono;
 
 /// SWIM's protocol period. An idle node sends only one ping and one ack per period.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(250);

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Mono;
 
 use super::packet::Packet;
 use super::{Member, Membership, Output, Peer, State};
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::base::time::Mono;
 
 const ME: NodeId = NodeId(0);
 const BANNED: NodeId = NodeId(3);
 
 /// The member list stays consistent, bans hold, and the node sends only valid packets. Each line is
 /// a sender, a delay, and either a packet or `S` and a foca message.
-pub(crate) fn datagrams(data: &[u8]) {
+pub fn datagrams(data: &[u8]) {
     let peer = |node: u8| Peer {
         node: NodeId(node.into()),
         address: ([1, 1, 1, node], 1).into(),

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::base::time::Mono;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Mono;
 
 /// Losing more than a third of the members within this time is a mass failure. Covers the longest
 /// suspicion.

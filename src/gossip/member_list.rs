@@ -4,10 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use maelstrom_base::hash::Hash64;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Mono;
+
 use super::{Member, Peer, State};
-use crate::base::hash::Hash64;
-use crate::base::id::NodeId;
-use crate::base::time::Mono;
 
 /// Retention period for members that are down or left.
 const RETENTION: Duration = Duration::from_hours(24);

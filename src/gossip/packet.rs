@@ -2,12 +2,12 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use foca::Header;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::wire::{self, WireError};
 use serde::{Deserialize, Serialize};
 
 use super::swim::MemberEntry;
 use super::{PacketError, Peer};
-use crate::base::id::NodeId;
-use crate::base::wire::{self, WireError};
 
 /// The largest packet in bytes, which fits a QUIC datagram at the minimum MTU of 1,200.
 pub(super) const PACKET_MAX: usize = 1161;
@@ -92,28 +92,23 @@ impl foca::Codec<Peer> for Codec {
 
 /// Serializes a node ID as an integer. The usual string form would take twice the bytes.
 pub(super) mod node_id {
+    use maelstrom_base::id::NodeId;
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-    use crate::base::id::NodeId;
-
-    pub(in crate::gossip) fn serialize<S: Serializer>(
-        id: &NodeId,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
         id.0.serialize(to)
     }
 
-    pub(in crate::gossip) fn deserialize<'a, D: Deserializer<'a>>(
-        from: D,
-    ) -> Result<NodeId, D::Error> {
+    pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<NodeId, D::Error> {
         u64::deserialize(from).map(NodeId)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_testing::fixtures::assert_compatible;
+
     use super::*;
-    use crate::base::fixtures::assert_compatible;
 
     #[test]
     fn released_packets_are_compatible() {

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::net::SocketAddr;
 
+use maelstrom_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::packet::node_id;
-use crate::base::id::NodeId;
 
 /// One incarnation of a node. Two peers with the same node id are ordered: see [`Peer::wins_over`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ impl Peer {
     /// Whether this identity supersedes `other`, which has the same node ID. The order over (start,
     /// incarnation, address) is strict and total; otherwise two nodes with one ID would replace
     /// each other forever.
-    pub fn wins_over(&self, other: &Self) -> bool {
+    pub(crate) fn wins_over(&self, other: &Self) -> bool {
         (self.start, self.incarnation, self.address)
             > (other.start, other.incarnation, other.address)
     }

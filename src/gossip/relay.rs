@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Mono;
 
 use super::packet::Packet;
 use super::{Membership, Output, PacketError, Peer};
-use crate::base::id::NodeId;
-use crate::base::time::Mono;
 
 /// Number of recent senders kept as relay candidates.
 const RECENT_MAX: usize = 8;

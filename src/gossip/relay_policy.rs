@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::base::id::NodeId;
+use maelstrom_base::id::NodeId;
 
 /// TTL of a cached relay search result. It expires because the relay may have lost its connection,
 /// or a closer relay may have appeared.

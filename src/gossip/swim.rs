@@ -9,13 +9,13 @@ use foca::{
     AccumulatingRuntime, Codec as _, Incarnation, Message, NoCustomBroadcast, OwnedNotification,
     Timer,
 };
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Mono;
 
 use super::detector::PROBE_INTERVAL;
 use super::packet::{Codec, MESSAGE_MAX, Packet};
 use super::{Event, Member, Membership, PacketError, Peer, State, TOKENS_MAX};
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::base::time::Mono;
 
 /// How often pending updates are gossiped, each time to three members.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(50);

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use foca::Identity as _;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Mono;
 
 use super::detector::SuspicionCause;
 use super::member_list::fingerprint;
 use super::packet::{ENTRIES_MAX, Packet, SyncKind};
 use super::swim::{self, GossipScope, MemberEntry};
 use super::{Event, Member, Membership, Peer, Phase, State, TOKENS_MAX};
-use crate::base::id::NodeId;
-use crate::base::time::Mono;
 
 /// The delay before a join is retried, which doubles on each attempt.
 const JOIN_RETRY: Duration = Duration::from_millis(200);

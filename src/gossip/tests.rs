@@ -2,11 +2,11 @@
 //! `simulations/membership.rs`.
 
 use foca::{Codec as _, Header, Message};
+use maelstrom_base::rng::Rng;
 use proptest::prelude::*;
 
 use super::packet::{Codec, ENTRIES_MAX, MESSAGE_MAX, SyncKind};
 use super::*;
-use crate::base::rng::Rng;
 
 fn peer(node: u64) -> Peer {
     Peer {

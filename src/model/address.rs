@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 
-use crate::model::validation::ValueError;
+use crate::validation::ValueError;
 
 const HOST_FORM: &str =
     "a hostname without a port, such as api.example.com, *.example.com, or an IP address";
@@ -95,7 +95,7 @@ fn is_label(label: &str) -> bool {
 ///
 /// # Errors
 /// The text has no leading `/`, or has a query, empty segments, `.` or `..` (encoded too), or `*`.
-pub fn parse_prefix(text: &str) -> Result<String, ValueError> {
+pub(crate) fn parse_prefix(text: &str) -> Result<String, ValueError> {
     let reject = |problem: &str| Err(ValueError::new(problem, PREFIX_FORM));
     check_characters(text, PREFIX_FORM)?;
     if text.contains('?') {
@@ -126,7 +126,7 @@ pub fn parse_prefix(text: &str) -> Result<String, ValueError> {
 ///
 /// # Errors
 /// The text has no leading `/`, or has a fragment or characters that must be percent-encoded.
-pub fn target(text: &str) -> Result<String, ValueError> {
+pub(crate) fn target(text: &str) -> Result<String, ValueError> {
     check_characters(text, TARGET_FORM).map(|()| text.to_owned())
 }
 

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 use strum::{Display, EnumString, VariantArray};
-
-use crate::base::time::Wall;
 
 /// A problem that only one node can detect, as reported to its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +20,7 @@ pub struct LocalProblem {
 
 /// The category of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 #[derive(Display, EnumString, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
@@ -81,7 +80,7 @@ impl ProblemKind {
 
 /// The notification format that an alert receiver accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 #[derive(Display, EnumString, VariantArray)]
 #[strum(serialize_all = "kebab-case")]

@@ -22,7 +22,7 @@ pub const ALIASES: &[(&str, &str)] = &[
 
 /// Maps a field name from Compose or the original Maelstrom to its equivalent here, for suggestions
 /// that edit distance would not find.
-pub(in crate::model) fn foreign_name<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
+pub(crate) fn foreign_name<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
     let ours = match name {
         "environment" | "environment_variables" => "env",
         "healthcheck" | "health_check" | "httphealthcheckpath" => "health",

@@ -6,9 +6,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::component::{Component, PullPolicy, VolumeKind, Workload};
-use crate::model::seed::Seed;
-use crate::model::validation::ValueError;
+use crate::component::{Component, PullPolicy, VolumeKind, Workload};
+use crate::seed::Seed;
+use crate::validation::ValueError;
 
 /// Name of the single top-level file or directory in the archive of a `files` mount.
 pub const CONTENT_ENTRY: &str = "content";
@@ -26,8 +26,7 @@ pub struct Digest(pub [u8; 32]);
 
 impl Digest {
     /// Hashes all of `content`.
-    #[cfg(feature = "client")]
-    pub(crate) fn of(mut content: impl std::io::Read) -> std::io::Result<Self> {
+    pub fn of(mut content: impl std::io::Read) -> std::io::Result<Self> {
         let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
         let mut buffer = vec![0; 1 << 16];
         while let read @ 1.. = content.read(&mut buffer)? {

@@ -6,12 +6,13 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::base::id::ComponentName;
-use crate::model::validation::ValueError;
+use maelstrom_base::id::ComponentName;
+
+use crate::validation::ValueError;
 
 /// Maximum name length in bytes. Large frameworks use up to 80 (`SPRING_DATASOURCE_HIKARI_...`).
 /// Still fits a registry key when prefixed with a component name.
-pub const NAME_MAX: usize = 120;
+pub(crate) const NAME_MAX: usize = 120;
 
 /// Maximum value size in bytes: the 64 KiB row limit minus about 40 bytes for version, nonce, tag
 /// and lengths, rounded down.
@@ -30,7 +31,7 @@ const NAME_SYNTAX: &str = "[A-Za-z_][A-Za-z0-9_.-]*, not starting with MAELSTROM
 ///
 /// # Errors
 /// The name is not valid, or is reserved for Maelstrom.
-pub fn check_variable(name: &str) -> Result<(), ValueError> {
+pub(crate) fn check_variable(name: &str) -> Result<(), ValueError> {
     let inner = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
     if !name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') || !name.bytes().all(inner)
     {
@@ -158,7 +159,7 @@ pub enum InjectionMode {
 
 impl InjectionMode {
     /// Returns the environment variable that this injection mode sets, if any.
-    pub fn variable(&self) -> Option<&str> {
+    pub(crate) fn variable(&self) -> Option<&str> {
         match self {
             Self::Variable(name) => Some(name),
             Self::File { variable, .. } => variable.as_deref(),
@@ -206,17 +207,17 @@ impl FromStr for SettingRef {
 }
 
 /// Checks the name of the variable that is to hold a setting.
-pub(in crate::model) fn check_target(text: &str) -> Result<String, ValueError> {
+pub(crate) fn check_target(text: &str) -> Result<String, ValueError> {
     check_own_variable(text).map(|()| text.to_owned())
 }
 
 /// Checks the file that is to hold a setting: an absolute path, or a name, optionally with `./` in
 /// front.
-pub(in crate::model) fn check_path(text: &str) -> Result<String, ValueError> {
+pub(crate) fn check_path(text: &str) -> Result<String, ValueError> {
     const PATHS: &str = "an absolute path such as /etc/tls.key (containers only), or a name such \
                          as tls.key for a file in the directory $MAELSTROM_CFG";
     if text.starts_with('/') {
-        return match crate::model::component::absolute_path(text) {
+        return match crate::component::absolute_path(text) {
             Ok(path) if path != "/" => Ok(path),
             Ok(_) => Err(ValueError::new(
                 "must not be the container's root directory",
@@ -325,7 +326,7 @@ mod tests {
         }
         let longest = format!(
             "{}/{}",
-            "c".repeat(crate::base::id::NAME_MAX),
+            "c".repeat(maelstrom_base::id::NAME_MAX),
             "N".repeat(NAME_MAX)
         );
         assert!(CfgKey::from_row_name(&longest).is_some());

@@ -6,16 +6,16 @@ use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, ProjectName};
 use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
-use crate::base::id::{ComponentName, ProjectName};
-use crate::model::blob::Digest;
-use crate::model::cfg::SettingRef;
-use crate::model::constraint::Constraint;
-use crate::model::overrides::OperatorOverrides;
-use crate::model::seed::Seed;
-use crate::model::volume_move::VolumeMove;
+use crate::blob::Digest;
+use crate::cfg::SettingRef;
+use crate::constraint::Constraint;
+use crate::overrides::OperatorOverrides;
+use crate::seed::Seed;
+use crate::volume_move::VolumeMove;
 
 mod container;
 mod direct;
@@ -39,14 +39,14 @@ pub use container::{ContainerOptions, ENGINE_SOCKET_PATHS, PID_MAX, ulimit};
 pub use direct::HOST_NUMBERS;
 pub use document::merge;
 pub use engine::{DeviceRequest, GPU_LABEL, VolumeDriver, runtime_label};
-pub(in crate::model) use fields::REQUEST_TIMEOUTS;
+pub(crate) use fields::REQUEST_TIMEOUTS;
 pub use fields::{PORT, PORT_VARIABLE, START_TIMEOUT, STOP_SIGNAL};
 pub use mesh::{NetworkAlias, NetworkLink, Protocol, ServiceDependency};
 pub use node_binding::NodeBinding;
 pub use privileges::{Privilege, PrivilegeKind};
 pub use publish::PortMapping;
-pub(in crate::model) use values::component_name;
-pub(in crate::model) use volumes::absolute_path;
+pub(crate) use values::component_name;
+pub(crate) use volumes::absolute_path;
 pub use volumes::check_name as check_volume_name;
 
 /// Label whose value is changed to trigger a rollout, as `kubectl rollout restart` does.
@@ -56,7 +56,7 @@ pub const RESTART_LABEL: &str = "restarted-at";
 ///
 /// # Examples
 /// ```
-/// use maelstrom::model::Component;
+/// use maelstrom_model::Component;
 /// use serde_json::json;
 ///
 /// let name = "web".parse()?;
@@ -268,7 +268,7 @@ impl Component {
 #[serde(rename_all = "lowercase")]
 #[derive(IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema), schema(as = ComponentKind))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = ComponentKind))]
 pub enum Kind {
     /// A long-running HTTP server.
     #[default]
@@ -556,7 +556,7 @@ pub struct Volume {
 /// Volume option: do not populate an empty volume from the image.
 pub const NOCOPY: &str = "nocopy";
 
-/// Volume option: mount only the volume's file [`crate::model::blob::CONTENT_ENTRY`].
+/// Volume option: mount only the volume's file [`crate::blob::CONTENT_ENTRY`].
 pub const SINGLE_FILE: &str = "file";
 
 impl Volume {

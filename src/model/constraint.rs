@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use maelstrom_base::id::NodeId;
+
 use super::ValueError;
-use crate::base::id::NodeId;
 
 /// Maximum length of a label key or value in bytes. More than Docker and Kubernetes allow, and a
 /// hundred such labels still fit in a node's status.
-pub const LABEL_MAX: usize = 128;
+pub(crate) const LABEL_MAX: usize = 128;
 
 /// Built-in label holding the node name. Constraints on it also match the node ID.
 pub const NODE_LABEL: &str = "node";

@@ -3,16 +3,15 @@
 
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::ComponentName;
 
 /// The delivery phase that an event has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Phase {
     /// Waiting for a free permit of a live instance.
     Queue,

@@ -18,16 +18,16 @@ use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, ProjectName};
 use serde_json::{Map, Value, json};
 use strum::VariantArray;
 
-use crate::base::id::{ComponentName, ProjectName};
-use crate::model::schema::FieldType;
-use crate::model::units::{format_bytes, format_duration};
+use crate::schema::FieldType;
+use crate::units::{format_bytes, format_duration};
 
 /// Selects the fields to serialize.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::model) enum FieldSet {
+pub(crate) enum FieldSet {
     /// All fields.
     All,
     /// Fields that differ from their defaults.
@@ -37,7 +37,7 @@ pub(in crate::model) enum FieldSet {
 }
 
 impl FieldSet {
-    pub(in crate::model) fn has<T: PartialEq>(self, live: bool, value: &T, default: &T) -> bool {
+    pub(crate) fn has<T: PartialEq>(self, live: bool, value: &T, default: &T) -> bool {
         match self {
             Self::All => true,
             Self::Set => value != default,
@@ -46,7 +46,7 @@ impl FieldSet {
     }
 
     /// Adds the field `NAME` or `GROUP.NAME` to a document.
-    pub(in crate::model) fn put(self, doc: &mut Map<String, Value>, name: &str, mut value: Value) {
+    pub(crate) fn put(self, doc: &mut Map<String, Value>, name: &str, mut value: Value) {
         if let (Self::Set | Self::Instance, Value::Array(items)) = (self, &mut value) {
             for item in items.iter_mut().filter_map(Value::as_object_mut) {
                 item.retain(|_, value| !matches!(value, Value::Null | Value::Bool(false)));
@@ -72,10 +72,10 @@ macro_rules! fields {
         impl $type {
             /// Parses the fields. An invalid field falls back to its default, so that all errors
             /// are collected.
-            pub(in crate::model) fn read(
+            pub(crate) fn read(
                 $($($given: $given_type,)+)?
-                object: &$crate::model::reader::Object<'_>,
-                e: &mut $crate::model::reader::Errors,
+                object: &$crate::reader::Object<'_>,
+                e: &mut $crate::reader::Errors,
             ) -> Self {
                 $(
                     let value = object.get($name).$how(e $(, $argument)*);
@@ -90,9 +90,9 @@ macro_rules! fields {
                 }
             }
 
-            pub(in crate::model) fn write(
+            pub(crate) fn write(
                 &self,
-                part: $crate::model::fields::FieldSet,
+                part: $crate::fields::FieldSet,
                 doc: &mut serde_json::Map<String, serde_json::Value>,
             ) {
                 let Self { $($($given,)+)? $($member,)+ $($inner,)* .. } = self.clone();
@@ -108,8 +108,8 @@ macro_rules! fields {
                 $($inner.write(part, doc);)*
             }
 
-            pub(in crate::model) fn specs() -> Vec<$crate::model::schema::FieldSpec> {
-                use $crate::model::schema::{FieldSpec, FieldType};
+            pub(crate) fn specs() -> Vec<$crate::schema::FieldSpec> {
+                use $crate::schema::{FieldSpec, FieldType};
                 let own = [$(FieldSpec {
                     path: $name,
                     help: concat!($($help),*).trim_start(),
@@ -132,8 +132,8 @@ macro_rules! fields {
     (@type $member:ident $how:ident $arguments:tt) => { FieldType::Scalar };
     (@flag) => { None };
     (@flag ($heading:ident, $position:literal, $value_name:literal $(, $option:ident = $value:expr)*)) => {
-        Some($crate::model::schema::Flag {
-            heading: $crate::model::schema::Heading::$heading,
+        Some($crate::schema::Flag {
+            heading: $crate::schema::Heading::$heading,
             position: $position,
             value_name: $value_name,
             $($option: $value.into(),)*
@@ -146,15 +146,13 @@ macro_rules! fields {
     (@default $default:expr) => { $default };
     (@live) => { false };
     (@live live) => { true };
-    (@write $member:ident) => { $crate::model::fields::ToDocValue::written(&$member) };
+    (@write $member:ident) => { $crate::fields::ToDocValue::written(&$member) };
     (@write $member:ident, $written:expr) => { $written };
 }
-pub(in crate::model) use fields;
+pub(crate) use fields;
 
 /// An enum whose values have names in documents.
-pub(in crate::model) trait NamedEnum:
-    Copy + PartialEq + VariantArray + Into<&'static str>
-{
+pub(crate) trait NamedEnum: Copy + PartialEq + VariantArray + Into<&'static str> {
     /// The variant that has no name in documents, and is selected by omitting the field.
     const IMPLICIT: Option<Self> = None;
 
@@ -170,7 +168,7 @@ pub(in crate::model) trait NamedEnum:
 }
 
 /// Converts a value to its document representation.
-pub(in crate::model) trait ToDocValue {
+pub(crate) trait ToDocValue {
     fn written(&self) -> Value;
 
     /// Returns the schema type, for fields parsed with `choice` or `with`, whose parser does not
@@ -257,7 +255,7 @@ as_json!(
 );
 
 #[cfg(test)]
-pub(in crate::model) mod tests {
+pub(crate) mod tests {
     use std::fmt::Debug;
 
     use proptest::prelude::*;
@@ -266,9 +264,9 @@ pub(in crate::model) mod tests {
     use super::*;
 
     /// Strategy for an optional field of a generated document.
-    pub(in crate::model) type OptionalFieldStrategy = BoxedStrategy<Option<(&'static str, Value)>>;
+    pub(crate) type OptionalFieldStrategy = BoxedStrategy<Option<(&'static str, Value)>>;
 
-    pub(in crate::model) fn given<T: Serialize + Debug + 'static>(
+    pub(crate) fn given<T: Serialize + Debug + 'static>(
         name: &'static str,
         value: impl Strategy<Value = T> + 'static,
     ) -> OptionalFieldStrategy {
@@ -277,7 +275,7 @@ pub(in crate::model) mod tests {
     }
 
     /// The names of all fields and groups of a document, and `GROUP.NAME` of the fields in a group.
-    pub(in crate::model) fn paths(doc: &Value) -> Vec<String> {
+    pub(crate) fn paths(doc: &Value) -> Vec<String> {
         let mut paths = Vec::new();
         for (name, value) in doc.as_object().expect("an object") {
             paths.push(name.clone());

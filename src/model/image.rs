@@ -3,8 +3,8 @@
 use std::fmt;
 use std::net::Ipv6Addr;
 
-use crate::model::address::without_port;
-use crate::model::validation::ValueError;
+use crate::address::without_port;
+use crate::validation::ValueError;
 
 const REFERENCE_SYNTAX: &str = "[registry[:port]/]name[:tag][@digest] in lower case, such as nginx:1.27 or host:5000/team/api:v2";
 

@@ -16,7 +16,7 @@ pub struct ResourceUsage {
 /// The state of an instance in its life cycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum InstanceState {

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// A node's operator-set mode. Persists across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum NodeMode {

@@ -2,11 +2,11 @@
 //!
 //! Stored separately from the definition, so that a concurrent deploy cannot undo them.
 
+use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 
-use crate::base::time::Wall;
-use crate::model::volume_move::VolumeAccess;
-use crate::model::volume_restore::BootGate;
+use crate::volume_move::VolumeAccess;
+use crate::volume_restore::BootGate;
 
 /// Operator overrides for one component. They persist across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::model::aliases::{ALIASES, SHORTHANDS, foreign_name};
-use crate::model::fields::NamedEnum;
-use crate::model::shell_words;
-use crate::model::suggest::{did_you_mean, nearest};
-use crate::model::units::{format_bytes, format_duration, parse_bytes, parse_duration};
-use crate::model::validation::{FieldError, ValidationErrors, ValueError};
+use crate::aliases::{ALIASES, SHORTHANDS, foreign_name};
+use crate::fields::NamedEnum;
+use crate::shell_words;
+use crate::suggest::{did_you_mean, nearest};
+use crate::units::{format_bytes, format_duration, parse_bytes, parse_duration};
+use crate::validation::{FieldError, ValidationErrors, ValueError};
 
 /// Maximum errors reported per document. Bounds the cost of hostile input.
 const ERRORS_MAX: usize = 100;
@@ -25,18 +25,18 @@ const ERRORS_MAX: usize = 100;
 const DISPLAY_CHARS_MAX: usize = 60;
 
 /// Shown in place of a secret.
-pub(in crate::model) const MASK: &str = "***";
+pub(crate) const MASK: &str = "***";
 
 /// The errors found so far.
 #[derive(Debug, Default)]
-pub(in crate::model) struct Errors {
+pub(crate) struct Errors {
     list: Vec<FieldError>,
     more: usize,
 }
 
 impl Errors {
     /// Records a validation error. `value` is the offending value as displayed to the user.
-    pub(in crate::model) fn add(&mut self, field: &str, value: String, error: ValueError) {
+    pub(crate) fn add(&mut self, field: &str, value: String, error: ValueError) {
         if self.list.len() < ERRORS_MAX {
             let ValueError { problem, allowed } = error;
             self.list.push(FieldError {
@@ -51,7 +51,7 @@ impl Errors {
     }
 
     /// Returns the parsed value if there was no error.
-    pub(in crate::model) fn finish<T>(mut self, parsed: Option<T>) -> Result<T, ValidationErrors> {
+    pub(crate) fn finish<T>(mut self, parsed: Option<T>) -> Result<T, ValidationErrors> {
         if self.more > 0 {
             let problem = format!("has {} more errors", self.more);
             let allowed = "fix the errors above to see the rest".to_owned();
@@ -70,7 +70,7 @@ impl Errors {
 }
 
 /// Parses a document with `read`, returning the result or all errors.
-pub(in crate::model) fn read<T>(
+pub(crate) fn read<T>(
     doc: &Value,
     read: impl FnOnce(&Object<'_>, &mut Errors) -> Option<T>,
 ) -> Result<T, ValidationErrors> {
@@ -86,7 +86,7 @@ pub(in crate::model) fn read<T>(
 
 /// A document object. Tracks which fields are read, in order to detect unknown ones.
 #[derive(Debug)]
-pub(in crate::model) struct Object<'a> {
+pub(crate) struct Object<'a> {
     path: &'a str,
     map: &'a Map<String, Value>,
     known: RefCell<Vec<&'static str>>,
@@ -95,7 +95,7 @@ pub(in crate::model) struct Object<'a> {
 impl<'a> Object<'a> {
     /// Returns the field `NAME` or `GROUP.NAME`, resolving short forms and aliases. Null counts as
     /// missing.
-    pub(in crate::model) fn get(&self, name: &'static str) -> Field<'a> {
+    pub(crate) fn get(&self, name: &'static str) -> Field<'a> {
         let field = self.at(name);
         self.known.borrow_mut().push(name);
         let Some((_, alias)) = ALIASES.iter().find(|(long, _)| *long == name) else {
@@ -111,7 +111,7 @@ impl<'a> Object<'a> {
     }
 
     /// Looks up a field without resolving aliases or marking it as known. For error reporting only.
-    pub(in crate::model) fn at(&self, name: &'a str) -> Field<'a> {
+    pub(crate) fn at(&self, name: &'a str) -> Field<'a> {
         let (path, value) = match name.split_once('.') {
             None => (name, self.map.get(name)),
             Some((group, part)) => match self.map.get(group) {
@@ -198,7 +198,7 @@ fn object_of(names: &[&str]) -> String {
 
 /// A field of the document, which may be missing.
 #[derive(Debug, Clone)]
-pub(in crate::model) struct Field<'a> {
+pub(crate) struct Field<'a> {
     path: Cow<'a, str>,
     value: Option<&'a Value>,
     secret: bool,
@@ -206,7 +206,7 @@ pub(in crate::model) struct Field<'a> {
 
 impl<'a> Field<'a> {
     /// Marks the field as secret, redacting its value in errors.
-    pub(in crate::model) fn secret(self) -> Self {
+    pub(crate) fn secret(self) -> Self {
         Self {
             secret: true,
             ..self
@@ -214,24 +214,24 @@ impl<'a> Field<'a> {
     }
 
     /// Whether the field has a value other than null.
-    pub(in crate::model) fn is_given(&self) -> bool {
+    pub(crate) fn is_given(&self) -> bool {
         self.value.is_some()
     }
 
     /// Whether the field holds an object, for fields that have a short and a long form.
-    pub(in crate::model) fn is_object(&self) -> bool {
+    pub(crate) fn is_object(&self) -> bool {
         self.value.is_some_and(Value::is_object)
     }
 
     /// Whether the field holds an empty list.
-    pub(in crate::model) fn is_empty_list(&self) -> bool {
+    pub(crate) fn is_empty_list(&self) -> bool {
         self.value
             .and_then(Value::as_array)
             .is_some_and(Vec::is_empty)
     }
 
     /// Adds an error about this field.
-    pub(in crate::model) fn reject(
+    pub(crate) fn reject(
         &self,
         e: &mut Errors,
         problem: impl Into<String>,
@@ -246,7 +246,7 @@ impl<'a> Field<'a> {
     }
 
     /// Parses a nested object with `read`. Returns `None` if the field is missing or not an object.
-    pub(in crate::model) fn object<T>(
+    pub(crate) fn object<T>(
         &self,
         e: &mut Errors,
         read: impl FnOnce(&Object<'_>, &mut Errors) -> Option<T>,
@@ -275,7 +275,7 @@ impl<'a> Field<'a> {
     }
 
     /// Parses the field with `read`, if present.
-    pub(in crate::model) fn with<T>(
+    pub(crate) fn with<T>(
         &self,
         e: &mut Errors,
         read: impl FnOnce(&Self, &mut Errors) -> T,
@@ -284,7 +284,7 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the elements of a list field, or records an error if the value is not a list.
-    pub(in crate::model) fn items(&self, e: &mut Errors, form: &str) -> Vec<Self> {
+    pub(crate) fn items(&self, e: &mut Errors, form: &str) -> Vec<Self> {
         let Some(value) = self.value else {
             return Vec::new();
         };
@@ -301,7 +301,7 @@ impl<'a> Field<'a> {
     }
 
     /// Parses the text of each element of a list field, and omits the invalid ones.
-    pub(in crate::model) fn list<T>(
+    pub(crate) fn list<T>(
         &self,
         e: &mut Errors,
         form: &str,
@@ -313,7 +313,7 @@ impl<'a> Field<'a> {
 
     /// Reads a string, number or boolean as a string, because YAML parses unquoted values such as
     /// `10` and `yes` as non-strings.
-    pub(in crate::model) fn scalar(&self, e: &mut Errors) -> Option<Cow<'a, str>> {
+    pub(crate) fn scalar(&self, e: &mut Errors) -> Option<Cow<'a, str>> {
         let value = self.value?;
         let text = match (value.as_str(), value.is_number() || value.is_boolean()) {
             (Some(text), _) => Cow::Borrowed(text),
@@ -331,12 +331,12 @@ impl<'a> Field<'a> {
     }
 
     /// Reads a string that is redacted in errors.
-    pub(in crate::model) fn secret_text(&self, e: &mut Errors) -> Option<String> {
+    pub(crate) fn secret_text(&self, e: &mut Errors) -> Option<String> {
         self.clone().secret().scalar(e).map(Cow::into_owned)
     }
 
     /// Parses the text of the field.
-    pub(in crate::model) fn parsed<T>(
+    pub(crate) fn parsed<T>(
         &self,
         e: &mut Errors,
         parse: impl FnOnce(&str) -> Result<T, ValueError>,
@@ -348,7 +348,7 @@ impl<'a> Field<'a> {
     }
 
     /// Parses a required field.
-    pub(in crate::model) fn required<T>(
+    pub(crate) fn required<T>(
         &self,
         e: &mut Errors,
         form: &str,
@@ -361,7 +361,7 @@ impl<'a> Field<'a> {
     }
 
     /// Parses an integer within `range`.
-    pub(in crate::model) fn whole<T: FromStr>(
+    pub(crate) fn whole<T: FromStr>(
         &self,
         e: &mut Errors,
         range: RangeInclusive<u32>,
@@ -385,7 +385,7 @@ impl<'a> Field<'a> {
     }
 
     /// Parses a duration within `range`.
-    pub(in crate::model) fn duration(
+    pub(crate) fn duration(
         &self,
         e: &mut Errors,
         range: RangeInclusive<Duration>,
@@ -397,23 +397,19 @@ impl<'a> Field<'a> {
     }
 
     /// Parses a byte size within `range`.
-    pub(in crate::model) fn bytes(
-        &self,
-        e: &mut Errors,
-        range: RangeInclusive<u64>,
-    ) -> Option<u64> {
+    pub(crate) fn bytes(&self, e: &mut Errors, range: RangeInclusive<u64>) -> Option<u64> {
         let problems = ["is too small", "is too large"];
         self.parsed(e, |text| {
             within(parse_bytes(text)?, &range, problems, format_bytes)
         })
     }
 
-    pub(in crate::model) fn flag(&self, e: &mut Errors) -> Option<bool> {
+    pub(crate) fn flag(&self, e: &mut Errors) -> Option<bool> {
         self.parsed(e, |text| choose(text, &[("true", true), ("false", false)]))
     }
 
     /// A flag that may also be written as `on` or `off`.
-    pub(in crate::model) fn switch(&self, e: &mut Errors) -> Option<bool> {
+    pub(crate) fn switch(&self, e: &mut Errors) -> Option<bool> {
         let words = [
             ("on", true),
             ("off", false),
@@ -423,12 +419,12 @@ impl<'a> Field<'a> {
         self.parsed(e, |text| choose(text, &words))
     }
 
-    pub(in crate::model) fn choice<T: NamedEnum>(&self, e: &mut Errors) -> Option<T> {
+    pub(crate) fn choice<T: NamedEnum>(&self, e: &mut Errors) -> Option<T> {
         self.parsed(e, |text| choose(text, &Vec::from_iter(T::choices())))
     }
 
     /// Maps the keyword `word` to `None`, and parses anything else with `read`.
-    pub(in crate::model) fn unless<T>(
+    pub(crate) fn unless<T>(
         &self,
         e: &mut Errors,
         word: &str,
@@ -442,7 +438,7 @@ impl<'a> Field<'a> {
     }
 
     /// Parses a command line: a string with shell-style splitting, or a list of arguments.
-    pub(in crate::model) fn command_line(&self, e: &mut Errors) -> Option<Vec<String>> {
+    pub(crate) fn command_line(&self, e: &mut Errors) -> Option<Vec<String>> {
         if self.value?.is_array() {
             let items = self.items(e, "");
             let words = items.iter().filter_map(|item| item.scalar(e));
@@ -463,7 +459,7 @@ impl<'a> Field<'a> {
 
     /// Parses key-value pairs from an object or a list of `NAME=VALUE`. Values are redacted in
     /// errors.
-    pub(in crate::model) fn pairs(
+    pub(crate) fn pairs(
         &self,
         e: &mut Errors,
         name: impl Fn(&str) -> Result<String, ValueError>,
@@ -529,7 +525,7 @@ impl<'a> Field<'a> {
 }
 
 /// Looks up a keyword case-insensitively.
-pub(in crate::model) fn choose<T: Copy>(text: &str, words: &[(&str, T)]) -> Result<T, ValueError> {
+pub(crate) fn choose<T: Copy>(text: &str, words: &[(&str, T)]) -> Result<T, ValueError> {
     let found = words
         .iter()
         .find(|(word, _)| word.eq_ignore_ascii_case(text));

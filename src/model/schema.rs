@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::model::aliases::{ALIASES, SHORTHANDS};
-use crate::model::fields::ToDocValue;
+use crate::aliases::{ALIASES, SHORTHANDS};
+use crate::fields::ToDocValue;
 
 /// One field of a definition.
 #[derive(Debug)]
@@ -184,10 +184,10 @@ pub(super) fn object(fields: &[FieldSpec]) -> Value {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::model::{Component, Source};
+    use crate::{Component, Source};
 
     /// Validates against the subset of JSON Schema that this module emits.
-    pub(in crate::model) fn conforms(schema: &Value, value: &Value) -> bool {
+    pub(crate) fn conforms(schema: &Value, value: &Value) -> bool {
         if let Some(accepts) = schema.as_bool() {
             return accepts;
         }

@@ -9,8 +9,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::blob::{Artifact, Digest};
-use crate::model::validation::ValueError;
+use crate::blob::{Artifact, Digest};
+use crate::validation::ValueError;
 
 /// The largest encoded [`Index`] in bytes, which is about a million files.
 pub const INDEX_MAX: usize = 256 << 20;
@@ -30,7 +30,7 @@ pub struct Seed {
 }
 
 impl Seed {
-    pub fn artifacts(self) -> [Artifact; 2] {
+    pub(crate) fn artifacts(self) -> [Artifact; 2] {
         [self.index, self.archive].map(Artifact::Archive)
     }
 }
@@ -64,7 +64,9 @@ impl fmt::Display for Seed {
 /// What happens to a mounted file that has changed both locally and in its volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema, clap::ValueEnum))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "lowercase")]
 pub enum OnConflict {
     Keep,
     Overwrite,

@@ -1,6 +1,6 @@
 //! Shell-style word splitting, without expansion or execution.
 
-use crate::model::validation::ValueError;
+use crate::validation::ValueError;
 
 const COMMAND_SYNTAX: &str = "plain or quoted arguments, such as `server --name 'my api'`, or a list; for shell syntax, use `sh -c '...'`";
 

@@ -7,10 +7,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::Wall;
 
 mod policy;
 #[cfg(test)]
@@ -50,7 +49,7 @@ const OVERDUE_INTERVALS: u32 = 3;
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
 )]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Trigger {
@@ -251,7 +250,7 @@ impl SnapshotHistory {
     }
 
     /// The snapshot that a restore uses by default.
-    pub fn latest(&self) -> Option<&Snapshot> {
+    pub(crate) fn latest(&self) -> Option<&Snapshot> {
         self.restore_points().next()
     }
 

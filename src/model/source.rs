@@ -1,17 +1,17 @@
 //! Event source definitions. Each kind has a submodule for its document section and an entry in
-//! `triggers!`. Events are produced by a [`SourceWorker`](crate::source::worker::SourceWorker)
+//! `triggers!`. Events are produced by a [`SourceWorker`](maelstrom_source::worker::SourceWorker)
 //! registered in `Daemon::build`.
 
+use maelstrom_base::id::{ComponentName, SourceName};
 use serde_json::{Map, Value, json};
 
-use crate::base::id::{ComponentName, SourceName};
-use crate::model::cfg::CfgName;
-use crate::model::check_size;
-use crate::model::component::component_name;
-use crate::model::fields::FieldSet;
-use crate::model::reader::{self, Errors, Object};
-use crate::model::schema::{self, FieldSpec, FieldType};
-use crate::model::validation::{ValidationErrors, ValueError};
+use crate::cfg::CfgName;
+use crate::check_size;
+use crate::component::component_name;
+use crate::fields::FieldSet;
+use crate::reader::{self, Errors, Object};
+use crate::schema::{self, FieldSpec, FieldType};
+use crate::validation::{ValidationErrors, ValueError};
 
 mod access_policy;
 mod cron;
@@ -30,7 +30,7 @@ pub use cron::{
 };
 pub use http::{Http, RouteOptions};
 pub use request::{METHODS, RequestTemplate};
-pub(in crate::model) use request::{header_name, header_value};
+pub(crate) use request::{header_name, header_value};
 pub use route_path::Segment;
 pub use sqs::{RejectionPolicy, Sqs, WAIT};
 pub use tcp::{ProxyProtocol, Tcp};
@@ -39,7 +39,7 @@ pub use tcp::{ProxyProtocol, Tcp};
 ///
 /// # Examples
 /// ```
-/// use maelstrom::model::Source;
+/// use maelstrom_model::Source;
 /// use serde_json::json;
 ///
 /// let document = json!({"component": "web", "http": {"host": "example.com"}});

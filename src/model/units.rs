@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::validation::ValueError;
+use crate::validation::ValueError;
 
 /// Duration syntax, for error messages.
 pub const DURATION_FORM: &str = "a number with unit ms, s, m, h or d, such as 10s";
@@ -173,7 +173,7 @@ pub fn round_bytes(bytes: u64) -> String {
 }
 
 /// Parses a number with at most three decimals as thousandths: `0.5` is 500.
-pub(in crate::model) fn parse_thousandths(text: &str) -> Option<u64> {
+pub(crate) fn parse_thousandths(text: &str) -> Option<u64> {
     match split_number(text)? {
         (number, "") => scale(number, 1_000).and_then(exact),
         _ => None,

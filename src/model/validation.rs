@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// Invariant: never contains a secret value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FieldError {
     /// Dotted path, such as `health.path` or `volumes[1].target`; `document` for the whole.
     pub field: String,

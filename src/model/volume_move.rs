@@ -10,10 +10,9 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::mutants::{self, Mutant};
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::NodeId;
-use crate::base::mutants::{self, Mutant};
 
 /// The last move or restore of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

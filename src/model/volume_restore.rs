@@ -13,11 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::mutants::{self, Mutant};
 use serde::{Deserialize, Serialize};
-
-use crate::base::hash::hash64;
-use crate::base::id::NodeId;
-use crate::base::mutants::{self, Mutant};
 
 /// Whether a node may start instances on its volumes. In a cluster of three or more nodes, a
 /// booting node must first sync with a majority, because they may have been restored elsewhere.

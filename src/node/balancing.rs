@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use maelstrom_activation::ActivationInput;
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::{Mono, Now};
+use maelstrom_model::instance::InstanceState;
+use maelstrom_observe::outliers::{self, Outlier, PassiveHealth};
+
 use super::Node;
-use crate::activation::ActivationInput;
-use crate::base::id::ComponentName;
-use crate::base::time::{Mono, Now};
-use crate::model::instance::InstanceState;
-use crate::observe::outliers::{self, Outlier, PassiveHealth};
 
 const OUTLIER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 

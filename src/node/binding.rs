@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_model::Component;
+use maelstrom_model::component::NodeBinding;
+
 use super::status::{NodeInfo, StatusView};
-use crate::base::id::NodeId;
-use crate::model::Component;
-use crate::model::component::NodeBinding;
 
 mod direct;
 mod project;
@@ -202,11 +203,11 @@ fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_placement::{PlacementSnapshot, Planner, PlannerInput};
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::node::status::{ComponentLoad, node_of};
-    use crate::placement::{PlacementSnapshot, Planner, PlannerInput};
+    use crate::status::{ComponentLoad, node_of};
 
     /// Test cluster with live, down and removed nodes.
     struct TestCluster {

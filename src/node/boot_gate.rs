@@ -7,13 +7,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_activation::ActivationInput;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::time::Now;
+use maelstrom_model::volume_move::VolumeAccess;
+use maelstrom_model::volume_restore::{BootGate, is_majority};
+
 use super::{Node, Output};
-use crate::activation::ActivationInput;
-use crate::base::id::NodeId;
-use crate::base::mutants::{self, Mutant};
-use crate::base::time::Now;
-use crate::model::volume_move::VolumeAccess;
-use crate::model::volume_restore::{BootGate, is_majority};
 
 /// The smallest cluster with a boot gate. With two nodes, neither could boot without the other.
 const GATED_MEMBERS_MIN: usize = 3;

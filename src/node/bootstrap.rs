@@ -7,9 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::NodeId;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::NodeId;
 
 /// A node's progress towards cluster membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

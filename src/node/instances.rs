@@ -9,12 +9,13 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use maelstrom_activation::endpoints::EndpointSets;
+use maelstrom_activation::{Activation, ActivationInput, Effect, Headroom, START_SLOT_DURATION};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, Now};
+
 use super::timers::TimerQueue;
-use crate::activation::endpoints::EndpointSets;
-use crate::activation::{Activation, ActivationInput, Effect, Headroom, START_SLOT_DURATION};
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::rng::Rng;
-use crate::base::time::{Mono, Now};
 use memory::MemoryClaim;
 use steps::WorkItem;
 
@@ -105,7 +106,7 @@ impl InstanceManager {
 
     /// Limits how many instances may start at the same time.
     #[must_use]
-    pub fn with_starts(self, starts_max: usize) -> Self {
+    pub(crate) fn with_starts(self, starts_max: usize) -> Self {
         Self { starts_max, ..self }
     }
 
@@ -144,7 +145,7 @@ impl InstanceManager {
 
     /// Adopts an instance from a previous daemon process, passing the input event to its
     /// component's activation. Call before any other input, followed by [`Self::settle_all`].
-    pub fn adopt(&mut self, id: InstanceId, input: ActivationInput, now: Now) {
+    pub(crate) fn adopt(&mut self, id: InstanceId, input: ActivationInput, now: Now) {
         let name = id.component();
         match self.activations.get_mut(&name) {
             Some(activation) => {
@@ -159,7 +160,7 @@ impl InstanceManager {
     }
 
     /// Begins shutdown: stops starting instances and rejects all events.
-    pub fn drain(&mut self, now: Now) {
+    pub(crate) fn drain(&mut self, now: Now) {
         self.draining = true;
         let names: Vec<_> = self.activations.keys().cloned().collect();
         for name in names {
@@ -169,14 +170,14 @@ impl InstanceManager {
     }
 
     /// Fires all due timers.
-    pub fn handle_timeout(&mut self, now: Now) {
+    pub(crate) fn handle_timeout(&mut self, now: Now) {
         while let Some(name) = self.timers.pop_due(now.mono) {
             self.run(name, ActivationInput::Tick, now);
         }
     }
 
     /// Reconciles every component with its loaded state. Call first after startup.
-    pub fn settle_all(&mut self, now: Now) {
+    pub(crate) fn settle_all(&mut self, now: Now) {
         let names: Vec<_> = self.activations.keys().cloned().collect();
         for name in names {
             self.run(name, ActivationInput::Tick, now);
@@ -190,12 +191,12 @@ impl InstanceManager {
 
     /// The components whose instances were added or removed, or changed their state, since the last
     /// call.
-    pub fn take_changed(&mut self) -> BTreeSet<ComponentName> {
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<ComponentName> {
         std::mem::take(&mut self.changed)
     }
 
     /// Returns the next deadline for [`Self::handle_timeout`].
-    pub fn poll_timeout(&self) -> Option<Mono> {
+    pub(crate) fn poll_timeout(&self) -> Option<Mono> {
         self.timers.first().map(|&(moment, _)| moment)
     }
 
@@ -302,7 +303,7 @@ impl InstanceManager {
     /// Rejects an event for a removed component, so that every ticket is resolved exactly once.
     fn reject_unknown(&mut self, name: ComponentName, input: ActivationInput) {
         if let ActivationInput::Wait(waiter) = input {
-            let failure = crate::model::failure::Failure::NoComponent(name.clone());
+            let failure = maelstrom_model::failure::Failure::NoComponent(name.clone());
             self.effects
                 .push_back((name, Effect::Reject(waiter.ticket, failure)));
         }
@@ -329,9 +330,10 @@ mod tests {
         reason = "a story looks at one effect among many"
     )]
 
+    use maelstrom_model::Component;
+    use maelstrom_model::node_target::NodeTarget;
+
     use super::*;
-    use crate::model::Component;
-    use crate::model::node_target::NodeTarget;
 
     #[test]
     fn totals_stay_consistent_after_change_and_removal() {
@@ -343,7 +345,7 @@ mod tests {
         let mut node = InstanceManager::new(Rng::from_seed(1), Arc::new(EndpointSets::default()));
         let now = Now {
             mono: Mono(0),
-            wall: crate::base::time::Wall(0),
+            wall: maelstrom_base::time::Wall(0),
         };
         let walked = |node: &InstanceManager| {
             let totals = node.iter().map(ResourceTotals::of);
@@ -393,7 +395,7 @@ mod tests {
             .with_capacity(150 << 20);
         let mut now = Now {
             mono: Mono(0),
-            wall: crate::base::time::Wall(0),
+            wall: maelstrom_base::time::Wall(0),
         };
         for name in &names {
             let doc = serde_json::json!({"command": ["x"], "memory": "64MiB"});
@@ -422,7 +424,7 @@ mod tests {
 
     fn wait(node: &mut InstanceManager, name: &ComponentName, now: Now) {
         let deadline = now.mono.after(std::time::Duration::from_secs(60));
-        let waiter = crate::activation::queue::Waiter {
+        let waiter = maelstrom_activation::queue::Waiter {
             ticket: now.mono.0,
             since: now.mono,
             deadline,
@@ -456,7 +458,7 @@ mod tests {
                 Effect::Stop(id, _) => stops.push(id),
                 Effect::Reject(_, failure) => {
                     assert!(
-                        matches!(failure, crate::model::failure::Failure::NoRoom { .. }),
+                        matches!(failure, maelstrom_model::failure::Failure::NoRoom { .. }),
                         "{failure}"
                     );
                     rejections += 1;
@@ -549,7 +551,7 @@ mod tests {
             .with_capacity(150 << 20);
         let now = Now {
             mono: Mono(0),
-            wall: crate::base::time::Wall(0),
+            wall: maelstrom_base::time::Wall(0),
         };
         let [small, big]: [ComponentName; 2] = ["small", "big"].map(|name| name.parse().unwrap());
         for (name, memory) in [(&small, "16MiB"), (&big, "140MiB")] {
@@ -585,7 +587,7 @@ mod tests {
     fn an_event_that_no_node_has_memory_for_waits_until_an_instance_ends() {
         let (mut node, [one, _, other], now) = full();
         let deadline = now.mono.after(std::time::Duration::from_secs(60));
-        let waiter = crate::activation::queue::Waiter {
+        let waiter = maelstrom_activation::queue::Waiter {
             ticket: 7,
             since: now.mono,
             deadline,
@@ -616,7 +618,7 @@ mod tests {
             .with_starts(2);
         let mut now = Now {
             mono: Mono(0),
-            wall: crate::base::time::Wall(0),
+            wall: maelstrom_base::time::Wall(0),
         };
         for number in 0..4 {
             let name: ComponentName = format!("c{number}").parse().expect("a name");

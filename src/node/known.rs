@@ -4,13 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::{Mono, Wall};
+use maelstrom_cron::claim::CLOCK_TOLERANCE;
+use maelstrom_gossip::{Member, Membership, State};
+use maelstrom_placement::lease::VOTE_DURATION;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::NodeId;
-use crate::base::time::{Mono, Wall};
-use crate::gossip::{Member, Membership, State};
-use crate::placement::lease::VOTE_DURATION;
-use crate::source::cron::claim::CLOCK_TOLERANCE;
 
 /// Time a node must be listed as alive to prove coexistence without a direct connection. A dead
 /// node stays listed for a few seconds, during which its machine may rejoin under a new ID.
@@ -109,9 +108,10 @@ impl KnownNodes {
 #[cfg(test)]
 mod tests {
 
+    use maelstrom_base::rng::Rng;
+    use maelstrom_gossip::Peer;
+
     use super::*;
-    use crate::base::rng::Rng;
-    use crate::gossip::Peer;
 
     fn peer(node: u64) -> Peer {
         Peer {

@@ -6,21 +6,21 @@
 //!   counters.
 //! - To other nodes that run the component and forward their overflow: whether events are queued.
 //!
-//! Forwarding nodes also learn the load from responses ([`crate::placement::routes`]).
+//! Forwarding nodes also learn the load from responses ([`maelstrom_placement::routes`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_crdt::Kind;
+use maelstrom_model::bake::BakeReport;
+use maelstrom_model::component::Kind as ComponentKind;
 use serde::Serialize;
 
 use super::Node;
 use super::status::{self, ComponentLoad, LoadSample};
 use super::status_sync::StatusSync;
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::Mono;
-use crate::crdt::Kind;
-use crate::model::bake::BakeReport;
-use crate::model::component::Kind as ComponentKind;
 
 /// Debounce time before saturation or an open connection is broadcast (five load polls). Without
 /// it, every short request to a function would cause a broadcast. Decreases are broadcast

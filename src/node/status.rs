@@ -6,35 +6,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use crate::activation::Activation;
-use crate::base::hash::hash64;
-use crate::base::id::{ComponentName, InstanceId, NodeId, SourceName};
-use crate::base::time::Mono;
-use crate::crdt::{Key, Kind, Row};
-use crate::deploy::{self, InstanceReport};
-use crate::gossip::{Member, State};
-use crate::model::Component;
-use crate::model::alert::{LocalProblem, ProblemKind};
-use crate::model::bake::BakeReport;
-use crate::model::component::Workload;
-use crate::model::constraint::{NODE_ID_LABEL, NODE_LABEL};
-use crate::model::failure::Phase;
-use crate::model::image::ImageRef;
-use crate::model::instance::InstanceState;
-use crate::model::node_mode::NodeMode;
-use crate::model::node_target::NodeTarget;
-use crate::model::snapshot::SnapshotSupport;
-use crate::observe::outliers::LatencyEstimate;
-use crate::pki::certificates::CaId;
-use crate::placement::assignments::PartitionClaim;
-use crate::placement::forwarding::{Destination, PeerLoad, choose};
-use crate::placement::routes::PeerRoutes;
-use crate::placement::scheduler::{
+use maelstrom_activation::Activation;
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom_base::time::Mono;
+use maelstrom_crdt::{Key, Kind, Row};
+use maelstrom_deploy::InstanceReport;
+use maelstrom_gossip::{Member, State};
+use maelstrom_model::Component;
+use maelstrom_model::alert::{LocalProblem, ProblemKind};
+use maelstrom_model::bake::BakeReport;
+use maelstrom_model::component::Workload;
+use maelstrom_model::constraint::{NODE_ID_LABEL, NODE_LABEL};
+use maelstrom_model::failure::Phase;
+use maelstrom_model::image::ImageRef;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_model::node_target::NodeTarget;
+use maelstrom_model::snapshot::SnapshotSupport;
+use maelstrom_observe::outliers::LatencyEstimate;
+use maelstrom_pki::certificates::CaId;
+use maelstrom_placement::assignments::PartitionClaim;
+use maelstrom_placement::forwarding::{Destination, PeerLoad, choose};
+use maelstrom_placement::routes::PeerRoutes;
+use maelstrom_placement::scheduler::{
     DesiredCount, InstanceCounts, ObservedComponent, SchedulingSpec, needs,
 };
-use crate::placement::{Engine, Node, NodeLiveness, PlacementSnapshot, Targets, active};
+use maelstrom_placement::{Engine, Node, NodeLiveness, PlacementSnapshot, Targets, active};
+use serde::{Deserialize, Serialize};
 
 /// Row format version. Rows are JSON, so that fields can be added.
 pub const FORMAT: u16 = 1;
@@ -320,7 +319,7 @@ impl StatusView {
     /// Applies a row that another node has changed, or removed if `None`.
     ///
     /// An undecodable row comes from a newer version and is treated as removed.
-    pub fn apply(&mut self, owner: NodeId, key: &Key, row: Option<&Row>) {
+    pub(crate) fn apply(&mut self, owner: NodeId, key: &Key, row: Option<&Row>) {
         match key.kind() {
             Kind::NODE_INFO => match value(row) {
                 Some(node_info) => drop(self.nodes.insert(owner, node_info)),
@@ -356,7 +355,12 @@ impl StatusView {
         }
     }
 
-    pub fn set_load(&mut self, component: &ComponentName, of: NodeId, load: Option<ComponentLoad>) {
+    pub(crate) fn set_load(
+        &mut self,
+        component: &ComponentName,
+        of: NodeId,
+        load: Option<ComponentLoad>,
+    ) {
         let before = self.load(component, of).into_iter();
         let after = load.iter().flat_map(ComponentLoad::ready_instances);
         if !before.flat_map(ComponentLoad::ready_instances).eq(after) {
@@ -381,7 +385,7 @@ impl StatusView {
         put(&mut self.bake_reports, component, of, bake_report);
     }
 
-    pub fn set_job_targets(&mut self, component: &ComponentName, targets: Targets) {
+    pub(crate) fn set_job_targets(&mut self, component: &ComponentName, targets: Targets) {
         if targets.is_empty() {
             drop(self.job_targets.remove(component))
         } else {
@@ -389,7 +393,7 @@ impl StatusView {
         }
     }
 
-    pub fn set_desired(
+    pub(crate) fn set_desired(
         &mut self,
         component: &ComponentName,
         by: NodeId,
@@ -398,7 +402,7 @@ impl StatusView {
         put(&mut self.desired, component, by, desired);
     }
 
-    pub fn set_partitions(
+    pub(crate) fn set_partitions(
         &mut self,
         source: &SourceName,
         of: NodeId,
@@ -423,7 +427,7 @@ impl StatusView {
 
     /// Returns a node's in-flight and queued events. Exact only on that node and on the component's
     /// owner; a lower bound elsewhere.
-    pub fn events(&self, component: &ComponentName, node: NodeId) -> u32 {
+    pub(crate) fn events(&self, component: &ComponentName, node: NodeId) -> u32 {
         let sent = self.demand.get(component).and_then(|all| all.get(&node));
         let least = self.load(component, node).map_or(0, |load| load.min_events);
         least.max(sent.copied().unwrap_or(0))
@@ -467,7 +471,7 @@ impl StatusView {
     }
 
     /// Returns a node's instance count per component.
-    pub fn instance_counts(&self, node: NodeId) -> BTreeMap<ComponentName, u32> {
+    pub(crate) fn instance_counts(&self, node: NodeId) -> BTreeMap<ComponentName, u32> {
         let counts = self.loads.iter().filter_map(|(name, loads)| {
             let load = loads.get(&node)?;
             Some((name.clone(), load.ready.saturating_add(load.starting)))
@@ -478,7 +482,7 @@ impl StatusView {
     /// Builds the node set for placement. `before`, the previous result, supplies nodes whose
     /// status was dropped, because a merely missing node keeps its place in the plan. `is_frozen`
     /// indicates a mass failure.
-    pub fn placement_nodes<'a>(
+    pub(crate) fn placement_nodes<'a>(
         &self,
         before: &BTreeMap<NodeId, Node>,
         members: impl IntoIterator<Item = &'a Member>,
@@ -515,7 +519,7 @@ impl StatusView {
 
     /// Whether a majority of the cluster is present and can vote. `others` counts the known peers,
     /// including those last seen before a restart.
-    pub fn has_quorum(&self, nodes: &BTreeMap<NodeId, Node>, others: usize) -> bool {
+    pub(crate) fn has_quorum(&self, nodes: &BTreeMap<NodeId, Node>, others: usize) -> bool {
         let abstains = |id| self.nodes.get(id).is_some_and(|info| info.abstains);
         let voters = (nodes.iter()).filter(|(id, node)| node.presence.can_act() && !abstains(id));
         voters.count() * 2 > others + 1
@@ -524,7 +528,7 @@ impl StatusView {
     /// Builds the node set for partition assignment, cordoning nodes that cannot serve event
     /// sources yet. If every disk is failing, nodes stay eligible so that a cleanup schedule can
     /// still run.
-    pub fn source_nodes(&self, mut nodes: BTreeMap<NodeId, Node>) -> BTreeMap<NodeId, Node> {
+    pub(crate) fn source_nodes(&self, mut nodes: BTreeMap<NodeId, Node>) -> BTreeMap<NodeId, Node> {
         let serves = |id: &NodeId| self.nodes.get(id).is_none_or(|info| info.serves_sources);
         let lacks_disk = |id: &NodeId| self.nodes.get(id).is_some_and(|info| info.lacks_disk);
         let has_disk = active(&nodes).any(|(id, _)| serves(&id));
@@ -563,13 +567,13 @@ impl StatusView {
     }
 
     /// Whether any node has instances of a component, events for it, or a desired count.
-    pub fn is_in_use(&self, component: &ComponentName) -> bool {
+    pub(crate) fn is_in_use(&self, component: &ComponentName) -> bool {
         self.loads.contains_key(component) || self.desired.contains_key(component)
     }
 
     /// Returns the effective target of node `me`. Only an operator-requested drain stops instances;
     /// on daemon shutdown, the configuration decides.
-    pub fn follow(&self, me: NodeId, target: NodeTarget) -> NodeTarget {
+    pub(crate) fn follow(&self, me: NodeId, target: NodeTarget) -> NodeTarget {
         let is_set_to_drain = || {
             let node_info = self.nodes.get(&me);
             node_info.is_some_and(|node_info| node_info.mode == NodeMode::Draining)
@@ -581,7 +585,7 @@ impl StatusView {
     }
 
     /// Routes an event that found no free permit on node `me`, to any node except those in `avoid`.
-    pub fn destination(
+    pub(crate) fn destination(
         &self,
         me: NodeId,
         component: &Component,
@@ -697,16 +701,18 @@ impl StatusView {
     pub fn start_failures<'a>(
         &'a self,
         name: &ComponentName,
-    ) -> impl Iterator<Item = deploy::StartFailure<'a>> + use<'a> {
+    ) -> impl Iterator<Item = maelstrom_deploy::StartFailure<'a>> + use<'a> {
         let loads = self.loads.get(name).into_iter().flatten();
         loads.filter_map(|(node, load)| {
-            load.failure.as_ref().map(|failure| deploy::StartFailure {
-                node: *node,
-                fingerprint: &failure.version,
-                count: failure.failures,
-                phase: failure.phase,
-                problem: &failure.problem,
-            })
+            load.failure
+                .as_ref()
+                .map(|failure| maelstrom_deploy::StartFailure {
+                    node: *node,
+                    fingerprint: &failure.version,
+                    count: failure.failures,
+                    phase: failure.phase,
+                    problem: &failure.problem,
+                })
         })
     }
 
@@ -728,7 +734,7 @@ impl StatusView {
     }
 
     /// Returns a predicate for nodes that have the component's image. Always true if it needs none.
-    pub fn has_image(&self, component: &Component) -> impl Fn(NodeId) -> bool {
+    pub(crate) fn has_image(&self, component: &Component) -> impl Fn(NodeId) -> bool {
         let image = match &component.workload {
             Workload::Image(image) => image_hash(&image.resolved_reference()),
             Workload::Command(_) => None,
@@ -740,7 +746,7 @@ impl StatusView {
     }
 
     /// Whether an event may wait on node `me`: it runs an instance or could run one.
-    pub fn can_wait(
+    pub(crate) fn can_wait(
         &self,
         me: NodeId,
         component: &Component,
@@ -758,7 +764,7 @@ impl StatusView {
 }
 
 /// Serializes a value as a status row.
-pub fn row<T: Serialize>(value: &T) -> Option<Row> {
+pub(crate) fn row<T: Serialize>(value: &T) -> Option<Row> {
     // Structs of strings and numbers can always be serialized.
     Some(Row {
         format: FORMAT,
@@ -843,8 +849,9 @@ pub(super) fn node_of(id: NodeId, node_info: &NodeInfo) -> Option<Node> {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_gossip::Peer;
+
     use super::*;
-    use crate::gossip::Peer;
 
     #[test]
     fn revision_is_not_evaluated_until_all_reports_arrive() {
@@ -1006,7 +1013,7 @@ mod tests {
         let component = Component::parse(&name, &doc).expect("a component");
         let members = members(&[State::Alive; 2]);
         let nodes = status.placement_nodes(&BTreeMap::new(), &members, NodeId(1), false);
-        let mut scheduler = crate::placement::Scheduler::new(NodeId(1));
+        let mut scheduler = maelstrom_placement::Scheduler::new(NodeId(1));
         scheduler.handle_nodes(nodes, true);
         scheduler.settle(Mono(0));
         let placement = scheduler.take_snapshot().expect("it is new");

@@ -1,7 +1,7 @@
 //! Sends the status of this node to its peers, and keeps theirs.
 //!
 //! Each peer first gets all of the status and then the changes, one delta at a time. Decides when
-//! to send; [`crate::crdt::status`] decides what.
+//! to send; [`maelstrom_crdt::status`] decides what.
 //!
 //! Cursors and rows outlive timeouts and a peer's being declared down. Both are symptoms of overload,
 //! which snapshots would make worse, so only a peer that lacks earlier writes gets one.
@@ -9,14 +9,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Backoff, Mono};
+use maelstrom_crdt::status::{Cursor, DeltaAck, DeltaError, StatusDelta, StatusReplica};
+use maelstrom_crdt::{Key, Row};
+use maelstrom_gossip::Peer;
+
 use super::Request;
 use super::timers::TimerQueue;
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::base::time::{Backoff, Mono};
-use crate::crdt::status::{Cursor, DeltaAck, DeltaError, StatusDelta, StatusReplica};
-use crate::crdt::{Key, Row};
-use crate::gossip::Peer;
 
 /// Batching window for deltas. Warm requests never wait for it, and a cold start takes longer. At
 /// 1,000 changes per second it saves 90 % of deltas.

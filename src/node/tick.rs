@@ -3,16 +3,17 @@
 
 use std::time::Duration;
 
+use maelstrom_activation::{Activation, ActivationInput, Effect};
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::{Mono, Now};
+use maelstrom_crdt::Kind;
+use maelstrom_crdt::PeerChange;
+use maelstrom_gossip::{Event, Member, Output as Gossip, State};
+use maelstrom_placement::assignments::{Assignments, Output as Assignment};
+use maelstrom_placement::scheduler::{Output as Plan, SchedulingSpec};
+
 use super::view::STALL_THRESHOLD;
 use super::{Node, Output, Request, status};
-use crate::activation::{Activation, ActivationInput, Effect};
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::{Mono, Now};
-use crate::crdt::Kind;
-use crate::crdt::PeerChange;
-use crate::gossip::{Event, Member, Output as Gossip, State};
-use crate::placement::assignments::{Assignments, Output as Assignment};
-use crate::placement::scheduler::{Output as Plan, SchedulingSpec};
 
 /// Maximum rounds per tick. A few normally suffice; reaching this indicates a livelock between
 /// state machines.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::time::Mono;
+use maelstrom_base::time::Mono;
 
 /// At most one timer for each key.
 #[derive(Debug)]

@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use maelstrom_activation::endpoints::Endpoint;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::{Mono, Now};
+use maelstrom_model::Component;
+use maelstrom_model::volume_restore::BootGate;
+use maelstrom_placement::PlacementSnapshot;
+use maelstrom_placement::controller::ElectionView;
+use maelstrom_placement::forwarding::{self, Destination, LocalLoad, PeerLoad};
+use maelstrom_placement::{Planner, PlannerInput};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::status::{NodeInfo, StatusView};
-use crate::activation::endpoints::Endpoint;
-use crate::base::id::NodeId;
-use crate::base::time::{Mono, Now};
-use crate::model::Component;
-use crate::model::volume_restore::BootGate;
-use crate::placement::PlacementSnapshot;
-use crate::placement::controller::ElectionView;
-use crate::placement::forwarding::{self, Destination, LocalLoad, PeerLoad};
 
 /// Gap between ticks above which the node counts as stalled, e.g. by a stopped process or suspended
 /// machine. Peers take about as long to declare a node dead.
@@ -43,11 +44,8 @@ impl ClusterView {
         }
     }
 
-    /// The view of node 1 in a cluster of idle nodes, which are numbered from 1.
-    #[cfg(all(test, feature = "daemon"))]
-    pub(crate) fn of_idle_nodes(nodes: impl IntoIterator<Item = NodeInfo>) -> Self {
-        use crate::placement::{Planner, PlannerInput};
-
+    /// The view of node 1 in a cluster of idle nodes, which are numbered from 1. For tests.
+    pub fn of_idle_nodes(nodes: impl IntoIterator<Item = NodeInfo>) -> Self {
         let (view, mut planner) = (Self::new(NodeId(1)), Planner::of(&PlannerInput::default()));
         for (id, info) in (1..).map(NodeId).zip(nodes) {
             planner.handle_node(id, super::status::node_of(id, &info));

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::base::rng::Rng;
-use crate::base::time::{Backoff, Mono, Now};
-use crate::model::alert::{Alert, AlertFormat, ProblemKind};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Backoff, Mono, Now};
+use maelstrom_model::alert::{Alert, AlertFormat, ProblemKind};
 
 mod message;
 mod notification_log;

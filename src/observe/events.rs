@@ -3,16 +3,16 @@
 //! Each node keeps its latest entries in blocks, replicated as rows of its node status. Readers
 //! merge all nodes' blocks by time. The caller handles replication and reports node departures.
 
+use maelstrom_base::time::Wall;
+use maelstrom_model::event_kind::EventKind;
 use serde::{Deserialize, Serialize};
-
-use crate::base::time::Wall;
-use crate::model::event_kind::EventKind;
 
 mod merged;
 mod ring;
 
 pub use merged::{EventRecord, Filter, MergedEventLog};
-pub use ring::{BLOCKS_PER_NODE, ENTRIES_PER_NODE, EventBlock, EventRing};
+pub(crate) use ring::ENTRIES_PER_NODE;
+pub use ring::{EventBlock, EventRing};
 
 /// Maximum text length in bytes; longer texts are truncated. Fits two wide terminal lines: a reason
 /// and an instance's last output line.

@@ -6,9 +6,8 @@ mod outage;
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-
-use crate::base::id::ComponentName;
-use crate::base::time::Wall;
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
 
 pub use outage::OutageDetector;
 

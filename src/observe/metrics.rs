@@ -55,7 +55,7 @@ impl MetricCounters {
     }
 
     /// Merges another interval of the same instances. Gauges take the maximum.
-    pub fn append(&mut self, other: &Self) {
+    pub(crate) fn append(&mut self, other: &Self) {
         self.merge(other, u64::max);
     }
 

@@ -10,10 +10,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use maelstrom_base::id::{InstanceId, NodeId};
+use maelstrom_base::time::Mono;
 use parking_lot::Mutex;
-
-use crate::base::id::{InstanceId, NodeId};
-use crate::base::time::Mono;
 
 /// Number of samples retained per backend.
 const WINDOW: usize = 32;
@@ -313,8 +312,9 @@ pub fn detect(backends: &[&PassiveHealth], now: Mono) -> Vec<usize> {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::rng::Rng;
+
     use super::*;
-    use crate::base::rng::Rng;
 
     const GOOD: (u64, Outcome) = (50, Outcome::Success);
     const SLOW: (u64, Outcome) = (2_000, Outcome::Success);

@@ -10,10 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::time::{Backoff, Wall};
 use serde::{Deserialize, Serialize};
-
-use crate::base::hash::hash64;
-use crate::base::time::{Backoff, Wall};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);

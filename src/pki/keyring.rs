@@ -10,9 +10,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use maelstrom_base::time::{Mono, Wall};
 use serde::{Deserialize, Serialize};
-
-use crate::base::time::{Mono, Wall};
 
 /// Name of the keyring's registry row.
 pub const ROW: &str = "keyring";

@@ -12,10 +12,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use maelstrom_base::id::{NodeId, SourceName};
+use maelstrom_base::time::Mono;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::{NodeId, SourceName};
-use crate::base::time::Mono;
 
 use super::elect;
 use super::view::{Node, NodeMode};
@@ -44,11 +43,11 @@ pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delay before restarting a partition whose worker exited unexpectedly. Limits the error log to
 /// one message per second.
-pub const RESTART_DELAY: Duration = Duration::from_secs(1);
+pub(crate) const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum number of partitions of one source. One poller of a queue receives some 2,000
 /// messages a second; 64 pollers exceed what SQS delivers.
-pub const PARTITIONS_MAX: u32 = 64;
+pub(crate) const PARTITIONS_MAX: u32 = 64;
 
 /// A node's announced claims on one source's partitions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::{Backoff, Mono};
+
 use super::rendezvous::Key;
 use super::{Candidate, leader};
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::{Backoff, Mono};
 
 /// Default reconcile backoff. Most failures are a full disk or a restarting container engine;
 /// retries are cheap, and work should resume within seconds of recovery.
@@ -87,10 +88,10 @@ impl ElectionView {
 ///
 /// # Examples
 /// ```
-/// use maelstrom::base::{id::NodeId, time::Mono};
-/// use maelstrom::placement::Candidate;
-/// use maelstrom::placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
-/// use maelstrom::placement::rendezvous::Key;
+/// use maelstrom_base::{id::NodeId, time::Mono};
+/// use maelstrom_placement::Candidate;
+/// use maelstrom_placement::controller::{DEFAULT_BACKOFF, ElectionView, Scope, WorkQueue};
+/// use maelstrom_placement::rendezvous::Key;
 ///
 /// let me = NodeId(1);
 /// let view = ElectionView { me, is_stale: false, candidates: vec![Candidate::new(me)] };

@@ -7,11 +7,12 @@
 
 use std::time::Duration;
 
-use crate::base::id::{InstanceId, NodeId};
-use crate::base::time::Backoff;
-use crate::model::Component;
-use crate::model::failure::{Failure, Phase};
-use crate::placement::forwarding::Destination;
+use maelstrom_base::id::{InstanceId, NodeId};
+use maelstrom_base::time::Backoff;
+use maelstrom_model::Component;
+use maelstrom_model::failure::{Failure, Phase};
+
+use crate::forwarding::Destination;
 
 /// Maximum peers tried per request before it queues locally. Each costs a round trip, and
 /// lower-ranked peers are no better.

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-use crate::base::id::{ComponentName, NodeId, SourceName};
+use maelstrom_base::id::{ComponentName, NodeId, SourceName};
 
 use super::rendezvous::{InverseWeight, Key, elected};
 use super::view::{Node, NodeMode};
@@ -61,7 +61,7 @@ pub fn leader(key: &Key, candidates: impl IntoIterator<Item = Candidate>) -> Opt
 /// The node that sums up the demand for a component and publishes its desired count. It is the node
 /// where the first instance would be placed if all could run it, so most of the demand is local. If
 /// no node is active, one that is cordoned or draining is elected.
-pub fn owner(component: &ComponentName, nodes: &BTreeMap<NodeId, Node>) -> Option<NodeId> {
+pub(crate) fn owner(component: &ComponentName, nodes: &BTreeMap<NodeId, Node>) -> Option<NodeId> {
     leader(
         &Key::component(component),
         nodes.iter().filter_map(Candidate::of),
@@ -70,7 +70,7 @@ pub fn owner(component: &ComponentName, nodes: &BTreeMap<NodeId, Node>) -> Optio
 
 /// Elects the node that owns a partition, i.e. polls the queue or fires the schedule. Draining,
 /// cordoned and newly started nodes are ineligible. Returns `None` if no node is eligible.
-pub fn poller(
+pub(crate) fn poller(
     source: &SourceName,
     partition: u32,
     nodes: &BTreeMap<NodeId, Node>,
@@ -90,7 +90,7 @@ pub fn active(nodes: &BTreeMap<NodeId, Node>) -> impl Iterator<Item = (NodeId, N
 mod tests {
     use super::super::samples;
     use super::*;
-    use crate::placement::NodeLiveness;
+    use crate::NodeLiveness;
 
     #[test]
     fn partition_moves_only_when_its_owner_leaves_or_is_outranked() {

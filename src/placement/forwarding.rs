@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::observe::outliers::LatencyEstimate;
+use maelstrom_base::id::NodeId;
+use maelstrom_observe::outliers::LatencyEstimate;
 
 /// Expected latency below which a request stays local, because a hop doubles the proxy's CPU cost.
 const LOCAL_LATENCY_MAX: Duration = Duration::from_millis(10);
@@ -24,7 +24,7 @@ const LATENCY_NOISE: Duration = Duration::from_millis(20);
 pub struct LocalLoad {
     pub in_flight: u32,
     pub latency: LatencyEstimate,
-    /// See [`crate::observe::outliers::PassiveHealth::is_suspect`].
+    /// See [`maelstrom_observe::outliers::PassiveHealth::is_suspect`].
     pub is_suspect: bool,
 }
 

@@ -18,11 +18,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::time::Mono;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::mutants::{self, Mutant};
-use crate::base::time::Mono;
 
 /// How long a lease vote binds the voter. This bounds a singleton's downtime after a node loss, so
 /// it is as short as `LEASE_DURATION` and `RENEW_DEADLINE` allow.
@@ -464,8 +463,9 @@ impl SingletonLeases {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::rng::Rng;
+
     use super::*;
-    use crate::base::rng::Rng;
 
     const MS: Duration = Duration::from_millis(1);
 

@@ -35,7 +35,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use crate::base::id::{ComponentName, NodeId};
+use maelstrom_base::id::{ComponentName, NodeId};
 
 use super::rendezvous::{InverseWeight, Key};
 use super::view::{Node, NodeLiveness, NodeMode, PlacementRequest, PlannerInput, Singleton};
@@ -55,7 +55,7 @@ pub use explain::{Explanation, NodeRequirements, NodeVerdict, UnschedulableReaso
 /// Load bound as a multiple of a node's fair share: 1.25. With a hundred typical instances per
 /// node, only 2 % of nodes reach it by chance, so few instances spill over, and a node at its bound
 /// has a fifth less headroom than average. HAProxy and Envoy recommend 1.25 to 1.5.
-pub const LOAD_BOUND_FACTOR: (u64, u64) = (5, 4);
+pub(crate) const LOAD_BOUND_FACTOR: (u64, u64) = (5, 4);
 
 /// A node's minimum load bound is its memory divided by this value. Without a minimum, the fair
 /// share in a lightly loaded cluster is below one instance, and each new instance would displace
@@ -210,7 +210,7 @@ impl Planner {
 
     /// Sets whether this node sees more than half of the known members. Without a majority no
     /// strict singleton is placed.
-    pub fn handle_majority(&mut self, majority: bool) {
+    pub(crate) fn handle_majority(&mut self, majority: bool) {
         if self.majority != majority {
             self.majority = majority;
             for entry in self.entry_of.values().copied().collect::<Vec<_>>() {
@@ -222,7 +222,7 @@ impl Planner {
         }
     }
 
-    pub fn sees_majority(&self) -> bool {
+    pub(crate) fn sees_majority(&self) -> bool {
         self.majority
     }
 
@@ -243,7 +243,7 @@ impl Planner {
     }
 
     /// Returns how many of the component's `count` highest-priority instances are placed on `node`.
-    pub fn first(&self, name: &ComponentName, node: NodeId, count: u32) -> u32 {
+    pub(crate) fn first(&self, name: &ComponentName, node: NodeId, count: u32) -> u32 {
         let Some(entry) = self
             .entry_of
             .get(name)
@@ -271,14 +271,14 @@ impl Planner {
     }
 
     /// The memory that the node's planned instances reserve, and the node's load bound.
-    pub fn load(&self, node: NodeId) -> Option<(u64, u64)> {
+    pub(crate) fn load(&self, node: NodeId) -> Option<(u64, u64)> {
         self.host_of
             .get(&node)
             .map(|host| &self.hosts[*host as usize])
             .map(|host| (host.allocations.load(), host.limit))
     }
 
-    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         self.host_of
             .iter()
             .map(|(id, host)| (*id, &self.hosts[*host as usize].node))
@@ -290,7 +290,7 @@ impl Planner {
             .map(|host| &self.hosts[*host as usize].node)
     }
 
-    pub fn want(&self, name: &ComponentName) -> Option<&PlacementRequest> {
+    pub(crate) fn want(&self, name: &ComponentName) -> Option<&PlacementRequest> {
         self.entry_of
             .get(name)
             .map(|entry| &self.entries[*entry as usize].want)

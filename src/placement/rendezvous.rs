@@ -8,8 +8,8 @@
 
 use std::num::NonZeroU32;
 
-use crate::base::hash::Hash64;
-use crate::base::id::{ComponentName, NodeId, SourceName};
+use maelstrom_base::hash::Hash64;
+use maelstrom_base::id::{ComponentName, NodeId, SourceName};
 
 /// Intervals in the logarithm table. The interpolation error is at most 1 in 2,000,
 /// indistinguishable from noise with 1,000 nodes.
@@ -60,8 +60,8 @@ fn minus_log2(hash: u64) -> u64 {
 ///
 /// # Examples
 /// ```
-/// use maelstrom::base::id::NodeId;
-/// use maelstrom::placement::rendezvous::{Key, ranked};
+/// use maelstrom_base::id::NodeId;
+/// use maelstrom_placement::rendezvous::{Key, ranked};
 ///
 /// let key = Key::component(&"web".parse()?);
 /// let ranking = ranked(&key, (1..=5).map(NodeId));
@@ -102,7 +102,7 @@ impl Key {
 
     /// The key that elects the node for one partition of an event source.
     #[must_use]
-    pub fn partition(source: &SourceName, partition: u32) -> Self {
+    pub(crate) fn partition(source: &SourceName, partition: u32) -> Self {
         let mut hash = Hash64::default();
         hash.bytes(source.as_str().as_bytes());
         // Hashing the partition also separates this key from that of a component with the same
@@ -148,7 +148,10 @@ impl InverseWeight {
 }
 
 /// The highest-ranked node for this key, or `None` if there are no nodes.
-pub fn elected(key: &Key, nodes: impl IntoIterator<Item = (NodeId, NonZeroU32)>) -> Option<NodeId> {
+pub(crate) fn elected(
+    key: &Key,
+    nodes: impl IntoIterator<Item = (NodeId, NonZeroU32)>,
+) -> Option<NodeId> {
     nodes
         .into_iter()
         .map(|(node, weight)| (key.cost(node, InverseWeight::of(weight)), node))

@@ -7,12 +7,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use crate::base::hash::Hash64;
-use crate::base::id::NodeId;
-use crate::model::blob::Digest;
+use maelstrom_base::hash::Hash64;
+use maelstrom_base::id::NodeId;
+use maelstrom_model::blob::Digest;
 
 /// Replication factor, which tolerates the loss of any one node.
-pub const REPLICATION_FACTOR: usize = 2;
+pub(crate) const REPLICATION_FACTOR: usize = 2;
 
 /// Ranks the nodes for fetching or storing a blob.
 pub fn ranked(digest: Digest, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_observe::outliers::{PassiveHealth, SAMPLE_RETENTION};
 use parking_lot::RwLock;
 
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::Mono;
-use crate::observe::outliers::{PassiveHealth, SAMPLE_RETENTION};
-use crate::placement::forwarding::PeerLoad;
+use crate::forwarding::PeerLoad;
 
 /// Delay of a status report: a load poll plus propagation. A piggybacked load that is younger than
 /// this overrides the report.
@@ -147,9 +147,10 @@ impl Drop for OutstandingRequest {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_observe::outliers::LatencyEstimate;
+
     use super::*;
-    use crate::observe::outliers::LatencyEstimate;
-    use crate::placement::samples::name;
+    use crate::samples::name;
 
     #[test]
     fn own_requests_count_once_and_a_piggybacked_load_expires() {

@@ -2,13 +2,14 @@
 
 use std::num::NonZeroU32;
 
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::rng::Rng;
-use crate::model::constraint::NODE_LABEL;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::rng::Rng;
+use maelstrom_model::constraint::Constraint;
+use maelstrom_model::constraint::NODE_LABEL;
 
 use super::scale::ScaleReason;
 use super::view::{
-    Constraint, Engine, Node, NodeLiveness, NodeMode, PlacementRequest, PlannerInput, Singleton,
+    Engine, Node, NodeLiveness, NodeMode, PlacementRequest, PlannerInput, Singleton,
 };
 
 pub(super) const MIB: u64 = 1 << 20;

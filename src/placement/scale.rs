@@ -17,15 +17,14 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
-use crate::base::time::Mono;
-use crate::model::Component;
 pub(super) use cold_start::ColdStart;
+use maelstrom_base::time::Mono;
+use maelstrom_model::Component;
+use serde::{Deserialize, Serialize};
 
 /// Maximum scale-down stabilization window. 30 s is the time after which an idle instance is
 /// frozen; Knative waits 60 s, but has no frozen instances to fall back on.
-pub const WINDOW: Duration = Duration::from_secs(30);
+pub(crate) const WINDOW: Duration = Duration::from_secs(30);
 
 /// Number of buckets in the sliding stabilization window. With six, a scale-down is at most 5 s
 /// late.
@@ -80,7 +79,7 @@ pub struct ScalingPolicy {
 impl ScalingPolicy {
     /// Lowers the concurrency limit to a measured one, and the target to the default share of it.
     #[must_use]
-    pub fn with_limit(self, limit: NonZeroU32) -> Self {
+    pub(crate) fn with_limit(self, limit: NonZeroU32) -> Self {
         let target = NonZeroU32::new(limit.get().saturating_mul(70) / 100).unwrap_or(limit);
         Self {
             limit: limit.min(self.limit),
@@ -220,7 +219,7 @@ impl Autoscaler {
     /// Resumes from an existing count as if demand had required it until now, so that a change of
     /// owner does not cause a premature scale-down.
     #[must_use]
-    pub fn resume(policy: &ScalingPolicy, count: u32, now: Mono) -> Self {
+    pub(crate) fn resume(policy: &ScalingPolicy, count: u32, now: Mono) -> Self {
         let count = count.clamp(policy.min, policy.max);
         let level = u64::from(count) * u64::from(policy.target.get()) * MILLI * 100
             / (100 + SCALE_DOWN_MARGIN_PERCENT);
@@ -240,7 +239,7 @@ impl Autoscaler {
     }
 
     /// The desired count and the reason for it.
-    pub fn wanted(&self) -> (u32, ScaleReason) {
+    pub(crate) fn wanted(&self) -> (u32, ScaleReason) {
         (self.count, self.because)
     }
 
@@ -251,7 +250,7 @@ impl Autoscaler {
     }
 
     /// Processes the current demand of the whole cluster and returns the desired count.
-    pub fn handle(&mut self, policy: &ScalingPolicy, demand: u32, now: Mono) -> u32 {
+    pub(crate) fn handle(&mut self, policy: &ScalingPolicy, demand: u32, now: Mono) -> u32 {
         self.smooth(demand, now);
         self.slide(policy, now);
         if demand > 0 {

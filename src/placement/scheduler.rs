@@ -10,6 +10,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::time::Mono;
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, RolloutOrder, Workload};
+use maelstrom_model::node_target::NodeTarget;
 use serde::{Deserialize, Serialize};
 
 use super::elect::{Candidate, leader};
@@ -18,13 +25,6 @@ use super::rendezvous::{InverseWeight, Key};
 use super::scale::{Autoscaler, ColdStart, ScaleReason, ScalingPolicy, WINDOW};
 use super::snapshot::PlacementSnapshot;
 use super::view::{Constraint, Engine, Node, NodeMode, PlacementRequest, Singleton};
-use crate::base::hash::hash64;
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::mutants::{self, Mutant};
-use crate::base::time::Mono;
-use crate::model::Component;
-use crate::model::component::{Kind, RolloutOrder, Workload};
-use crate::model::node_target::NodeTarget;
 
 /// The parts of a component's definition that placement uses.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::id::{ComponentName, NodeId};
+
 use super::Candidate;
 use super::planner::{NodeRequirements, Planner, UnschedulableReason};
 use super::rendezvous::{InverseWeight, Key};
 use super::view::{Node, NodeMode};
-use crate::base::id::{ComponentName, NodeId};
 
 /// Maximum nodes listed in an error message.
 const LISTED_NODES_MAX: usize = 3;
@@ -52,7 +53,7 @@ impl PlacementSnapshot {
     /// Accounts for the memory that running instances reserve, so that a start evicts none of them
     /// while another node has room.
     #[must_use]
-    pub fn with_reserved(mut self, reserved: &BTreeMap<NodeId, u64>) -> Self {
+    pub(crate) fn with_reserved(mut self, reserved: &BTreeMap<NodeId, u64>) -> Self {
         for (id, planned) in &mut self.nodes {
             planned.load = planned.load.max(reserved.get(id).copied().unwrap_or(0));
         }

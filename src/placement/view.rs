@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
-use crate::base::id::{ComponentName, NodeId, NodeName};
+use maelstrom_base::id::{ComponentName, NodeId, NodeName};
 
 use super::rendezvous::Key;
 use super::scale::ScaleReason;
-pub use crate::model::component::Singleton;
-pub use crate::model::constraint::Constraint;
-pub use crate::model::node_mode::NodeMode;
+pub use maelstrom_model::component::Singleton;
+pub(crate) use maelstrom_model::constraint::Constraint;
+pub use maelstrom_model::node_mode::NodeMode;
 
 /// A complete planner input, for simulations and tests. The daemon updates a [`super::Planner`]
 /// incrementally instead.
@@ -63,7 +63,7 @@ pub enum NodeLiveness {
 
 impl NodeLiveness {
     /// Whether instances on a node in this state count as placed.
-    pub fn keeps_instances(self) -> bool {
+    pub(crate) fn keeps_instances(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect | Self::Missing)
     }
 
@@ -99,7 +99,7 @@ pub struct PlacementRequest {
 
 impl PlacementRequest {
     /// The number of instances to plan: at most one for a singleton.
-    pub fn count(&self) -> u32 {
+    pub(crate) fn count(&self) -> u32 {
         if self.singleton == Singleton::No {
             self.wanted
         } else {

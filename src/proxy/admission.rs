@@ -10,15 +10,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use http::HeaderValue;
+use maelstrom_activation::endpoints::{Endpoint, EndpointSet};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_model::Component;
+use maelstrom_model::failure::Failure;
+pub use maelstrom_placement::forwarding::Destination;
+pub use maelstrom_placement::routes::OutstandingRequest;
 use tokio::sync::SemaphorePermit;
-
-use crate::activation::endpoints::{Endpoint, EndpointSet};
-use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::base::time::Mono;
-use crate::model::Component;
-use crate::model::failure::Failure;
-pub use crate::placement::forwarding::Destination;
-pub use crate::placement::routes::OutstandingRequest;
 
 /// An event's request for a permit.
 #[derive(Debug, Clone)]
@@ -241,7 +240,7 @@ impl Permit {
 
     /// Tries to acquire a slot for a WebSocket or event stream, by least connections. `limit` is
     /// per instance, separate from requests.
-    pub fn try_connect(
+    pub(crate) fn try_connect(
         admission: &Arc<dyn Admission>,
         endpoints: &Arc<EndpointSet>,
         avoid: &[InstanceId],
@@ -267,7 +266,7 @@ impl Permit {
 
     /// Exchanges the request slot for a connection slot, once the request is long-lived or no
     /// longer occupies the instance. Returns false if no connection slot is free.
-    pub fn become_connection(&mut self, limit: u32) -> bool {
+    pub(crate) fn become_connection(&mut self, limit: u32) -> bool {
         if self.is_connection || !self.endpoint.try_connect(limit) {
             return self.is_connection;
         }
@@ -281,7 +280,7 @@ impl Permit {
 
     /// Returns the number of the component's in-flight and queued events on this node, excluding
     /// this one.
-    pub fn other_events(&self) -> u32 {
+    pub(crate) fn other_events(&self) -> u32 {
         let own = u32::from(!self.is_connection);
         self.endpoints.events().saturating_sub(own)
     }

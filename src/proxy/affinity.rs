@@ -2,11 +2,11 @@
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Response, StatusCode, request};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_model::Component;
+use maelstrom_model::component::{Affinity, Kind};
 
 use super::headers::{has_token, join_cookies};
-use crate::base::id::{ComponentName, InstanceId};
-use crate::model::Component;
-use crate::model::component::{Affinity, Kind};
 
 /// Prefix of the affinity cookie's name, followed by the component name.
 const COOKIE_PREFIX: &[u8] = b"maelstrom-instance-";

@@ -15,17 +15,17 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use http_body_util::combinators::BoxBody;
 use hyper::body::Incoming;
+use maelstrom_io::connections::{ActiveRequest, ConnectionSlot};
+use maelstrom_io::telemetry;
 use tokio::sync::mpsc;
 use tokio::time::Sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use crate::base::connections::{ActiveRequest, ConnectionSlot};
-use crate::base::telemetry;
-use crate::proxy::admission::Permit;
-use crate::proxy::headers;
-use crate::proxy::hop::body::PeerBody;
-use crate::proxy::long_lived::LongLivedGuard;
-use crate::proxy::upstream::UpstreamHandle;
+use crate::admission::Permit;
+use crate::headers;
+use crate::hop::body::PeerBody;
+use crate::long_lived::LongLivedGuard;
+use crate::upstream::UpstreamHandle;
 
 /// An error that ended a body early.
 #[derive(Debug, thiserror::Error)]
@@ -283,7 +283,7 @@ impl From<Bytes> for Payload {
 impl Payload {
     /// Wraps the body of an incoming client request. `head` holds the request's HTTP version and
     /// headers.
-    pub fn incoming(body: Incoming, head: &http::request::Parts) -> Self {
+    pub(crate) fn incoming(body: Incoming, head: &http::request::Parts) -> Self {
         if body.is_end_stream() {
             return Self::default();
         }
@@ -422,7 +422,7 @@ impl AsRef<[u8]> for ChargedChunk {
 }
 
 /// Counts the bytes of a [`Body`], and is dropped together with it.
-pub trait ByteCounter: Send {
+pub(crate) trait ByteCounter: Send {
     fn sent(&mut self, bytes: usize);
 }
 
@@ -450,20 +450,24 @@ impl From<Bytes> for Body {
 }
 
 impl Body {
-    pub fn empty() -> Self {
+    pub(crate) fn empty() -> Self {
         Self::default()
     }
 
     /// Keeps `guard` and `slots` until the body is dropped: after its last byte, or when the client
     /// has gone.
     #[must_use]
-    pub fn keep(mut self, guard: ActiveRequest, slots: Option<Arc<[ConnectionSlot]>>) -> Self {
+    pub(crate) fn keep(
+        mut self,
+        guard: ActiveRequest,
+        slots: Option<Arc<[ConnectionSlot]>>,
+    ) -> Self {
         self.guard = Some(guard);
         self.slots = slots;
         self
     }
 
-    pub fn count_bytes(&mut self, count: Box<dyn ByteCounter>) {
+    pub(crate) fn count_bytes(&mut self, count: Box<dyn ByteCounter>) {
         self.count = Some(count);
     }
 

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::activation::endpoints::EndpointSet;
-use crate::base::id::ComponentName;
-use crate::model::Component;
-use crate::model::cfg::CfgName;
+use maelstrom_activation::endpoints::EndpointSet;
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::Component;
+use maelstrom_model::cfg::CfgName;
 
 /// A component and its live instances.
 pub type LiveComponent = (Arc<Component>, Arc<EndpointSet>);

@@ -6,9 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue};
+use maelstrom_base::id::ComponentName;
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::ComponentName;
 
 /// Maximum encoded size of a request. Leaves room for its delivery state in a registry row.
 pub const REQUEST_MAX: usize = 255 << 10;

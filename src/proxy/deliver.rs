@@ -7,15 +7,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_activation::endpoints::EndpointSet;
+use maelstrom_base::id::{InstanceId, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_model::Component;
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_placement::dispatch::{DispatchAction, DispatchState, PeerRejection};
 use tokio::sync::Mutex;
 
-use crate::activation::endpoints::EndpointSet;
-use crate::base::id::{InstanceId, NodeId};
-use crate::base::time::Mono;
-use crate::model::Component;
-use crate::model::failure::{Failure, Phase};
-use crate::placement::dispatch::{DispatchAction, DispatchState, PeerRejection};
-use crate::proxy::admission::{
+use crate::admission::{
     Admission, AdmissionOutcome, ForwardGuard, OutstandingRequest, Permit, PermitRequest,
 };
 
@@ -341,13 +341,13 @@ mod tests {
     use std::future::{Future, ready};
     use std::pin::Pin;
 
+    use maelstrom_activation::endpoints::Endpoint;
+    use maelstrom_base::id::ComponentName;
+    use maelstrom_placement::dispatch::DispatchScope;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
     use super::*;
-    use crate::activation::endpoints::Endpoint;
-    use crate::base::id::ComponentName;
-    use crate::placement::dispatch::DispatchScope;
-    use crate::proxy::admission::{Destination, WaitResult};
+    use crate::admission::{Destination, WaitResult};
 
     /// Fake admission that redirects every queued event to peers 2 and 3.
     #[derive(Debug)]

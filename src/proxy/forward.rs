@@ -18,30 +18,31 @@ use http::header::HeaderValue;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Request, Response, Uri, Version, request};
 use http_body::Body as _;
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::Mono;
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_model::failure::Failure;
+use maelstrom_placement::dispatch::{DispatchScope, DispatchState};
+use maelstrom_router::{RouteTarget, pattern};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::base::id::InstanceId;
-use crate::base::time::Mono;
-use crate::model::Component;
-use crate::model::component::Kind;
-use crate::model::failure::Failure;
-use crate::placement::dispatch::{DispatchScope, DispatchState};
-use crate::proxy::admission::Admission;
-use crate::proxy::affinity::StickySession;
-use crate::proxy::body::{Body, Payload};
-use crate::proxy::components::LiveComponent;
-use crate::proxy::deliver::DeliveryOutcome;
-use crate::proxy::headers::{self, ForwardingInfo};
-use crate::proxy::hop::PeerStreamOpener;
-use crate::proxy::origin::{Origin, TrustedProxies};
-use crate::proxy::outcome::{self, RequestOutcome};
-use crate::proxy::pool::Pool;
-use crate::proxy::router::{RouteTarget, pattern};
-use crate::proxy::tcp::TcpConnections;
-use crate::proxy::upgrade::Tunnels;
-use crate::proxy::upstream_tls;
-pub use connect::{AcceptedConnection, UpstreamConnection};
+use crate::admission::Admission;
+use crate::affinity::StickySession;
+use crate::body::{Body, Payload};
+use crate::components::LiveComponent;
+use crate::deliver::DeliveryOutcome;
+use crate::headers::{self, ForwardingInfo};
+use crate::hop::PeerStreamOpener;
+use crate::origin::{Origin, TrustedProxies};
+use crate::outcome::{self, RequestOutcome};
+use crate::pool::Pool;
+use crate::tcp::TcpConnections;
+use crate::upgrade::Tunnels;
+use crate::upstream_tls;
+pub(crate) use connect::AcceptedConnection;
+pub use connect::UpstreamConnection;
 use response::UpstreamResponse;
 pub use serve::StreamHandoff;
 
@@ -182,7 +183,7 @@ impl Forwarder {
     }
 
     /// Closes all current and future upgraded connections.
-    pub fn close_tunnels(&self) {
+    pub(crate) fn close_tunnels(&self) {
         self.tunnels.close();
     }
 
@@ -205,7 +206,7 @@ impl Forwarder {
     /// Any reason why the component did not respond, see [`Failure`]. Dropping the future cancels
     /// the request: the connection to the instance is closed and the permit released. Under an
     /// adaptive limit, the permit is held while the request may still be queued in the instance.
-    pub async fn forward(
+    pub(crate) async fn forward(
         &self,
         target: &RouteTarget,
         request: Request<Payload>,

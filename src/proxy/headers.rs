@@ -9,18 +9,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Version, request, response};
+use maelstrom_base::id::ComponentName;
+use maelstrom_router::RouteTarget;
 
-use crate::base::id::ComponentName;
-use crate::proxy::origin::{HeaderKind, Origin, TrustedProxies, header_kind};
-use crate::proxy::router::RouteTarget;
-use crate::proxy::upstream_tls;
+use crate::origin::{HeaderKind, Origin, TrustedProxies, header_kind};
+use crate::upstream_tls;
 
 /// The id of the request, sent to the instance and back to the client.
-pub const REQUEST_ID: HeaderName = HeaderName::from_static("maelstrom-request-id");
+pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("maelstrom-request-id");
 /// Milliseconds left for the handler. Relative, so that clocks need not agree.
-pub const DEADLINE_MS: HeaderName = HeaderName::from_static("maelstrom-deadline-ms");
+pub(crate) const DEADLINE_MS: HeaderName = HeaderName::from_static("maelstrom-deadline-ms");
 /// The component that the request is for.
-pub const COMPONENT: HeaderName = HeaderName::from_static("maelstrom-component");
+pub(crate) const COMPONENT: HeaderName = HeaderName::from_static("maelstrom-component");
 
 /// Header set to `at-most-once` on events that must not be retried.
 pub const DELIVERY: HeaderName = HeaderName::from_static("maelstrom-delivery");
@@ -39,11 +39,11 @@ pub const START_WITHIN: HeaderName = HeaderName::from_static("maelstrom-start-wi
 pub const DELIVERY_ID: HeaderName = HeaderName::from_static("maelstrom-delivery-id");
 
 /// The addresses of the client and of the proxies on the way.
-pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// The client address behind all trusted proxies, which becomes a function's `sourceIp`.
 const CLIENT_IP: HeaderName = HeaderName::from_static("maelstrom-client-ip");
 /// The client's original scheme: `https` or `http`.
-pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// The template route that matched, such as `GET /todos/{id}`.
 const ROUTE: HeaderName = HeaderName::from_static("maelstrom-route");
@@ -81,7 +81,7 @@ impl IdentityHeaders {
 
 /// Maximum headers per message. hyper's default of 100 is too few for some applications' cookies.
 /// Unused slots cost no instructions; see `profile.release.package.hyper` in Cargo.toml.
-pub const FIELDS_MAX: usize = 512;
+pub(crate) const FIELDS_MAX: usize = 512;
 
 /// Maximum headers added to a request, for preallocation.
 const ADDED_HEADERS_MAX: usize = 10;
@@ -114,12 +114,12 @@ pub(crate) fn upgrade(parts: &request::Parts) -> Option<HeaderValue> {
 }
 
 /// Whether the client waits for `100 Continue` before sending its body.
-pub fn expects_continue(headers: &HeaderMap) -> bool {
+pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
     headers.contains_key(header::EXPECT)
 }
 
 /// Whether this is a gRPC call, which goes to the instance over HTTP/2.
-pub fn is_grpc(headers: &HeaderMap) -> bool {
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     headers.get(header::CONTENT_TYPE).is_some_and(|value| {
         value
             .as_bytes()
@@ -129,7 +129,7 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Whether a comma-separated header contains a token.
-pub fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
+pub(crate) fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     headers
         .get_all(name)
         .iter()
@@ -339,7 +339,7 @@ pub(crate) fn strip_request(headers: &mut HeaderMap, origin: Option<&Origin>) {
 }
 
 /// Removes hop-by-hop headers and those that only Maelstrom may set from a response.
-pub fn strip_response(headers: &mut HeaderMap) {
+pub(crate) fn strip_response(headers: &mut HeaderMap) {
     strip(headers, |name| is_hop_by_hop(name) || is_reserved(name));
 }
 
@@ -409,7 +409,7 @@ pub(super) fn join_cookies(headers: &mut HeaderMap) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proxy::origin::{ConnectionInfo, Scheme};
+    use crate::origin::{ConnectionInfo, Scheme};
 
     fn parts(headers: &[(&'static str, &str)]) -> request::Parts {
         let mut request = http::Request::builder().uri("/");

@@ -15,10 +15,10 @@ use std::io;
 use std::pin::Pin;
 
 use futures_util::future::BoxFuture;
+use maelstrom_base::id::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::tcp::TunnelId;
-use crate::base::id::NodeId;
 
 pub(crate) mod body;
 pub(crate) mod call;

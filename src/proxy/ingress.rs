@@ -12,10 +12,10 @@ mod connection;
 mod cors;
 mod enqueue;
 mod error_page;
-pub mod error_response;
+pub(crate) mod error_response;
 mod forward_auth;
 #[cfg(feature = "fuzz")]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod htpasswd;
 pub mod log_sink;
 mod policy;
@@ -33,23 +33,23 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use http::Response;
-use tokio::net::{TcpListener, TcpStream};
-use tokio_util::sync::CancellationToken;
-
-use crate::base::connections::{
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_io::connections::{
     self, ClientKey, ConnectionActivity, ConnectionSlot, ConnectionSlots, Connections,
     DescriptorClass, Limits,
 };
-use crate::base::hash::hash64;
-use crate::base::id::NodeId;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::workers::WorkerStream;
-use crate::model::failure::Failure;
-use crate::proxy::components::ComponentLookup;
-use crate::proxy::deferred::Enqueue;
-use crate::proxy::ingress::log_sink::LogSink;
-use crate::proxy::router::{RouteTarget, Table};
-use crate::proxy::{Body, ConnectionInfo, Forwarder, Scheme, TrustedProxies};
+use maelstrom_io::workers::WorkerStream;
+use maelstrom_model::failure::Failure;
+use maelstrom_router::{RouteTarget, Table};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
+
+use crate::components::ComponentLookup;
+use crate::deferred::Enqueue;
+use crate::ingress::log_sink::LogSink;
+use crate::{Body, ConnectionInfo, Forwarder, Scheme, TrustedProxies};
 use buffers::BodyBuffers;
 use error_response::ErrorFormat;
 use policy::RateLimiter;

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::proxy::upstream_tls::MaybeTlsStream;
+use crate::upstream_tls::MaybeTlsStream;
 
 /// Hides a failed write until everything that was received has been read.
 ///

@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use maelstrom_activation::endpoints::{Endpoint, GracePeriod};
+use maelstrom_base::time::Mono;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::activation::endpoints::{Endpoint, GracePeriod};
-use crate::base::time::Mono;
-use crate::proxy::admission::Permit;
+use crate::admission::Permit;
 
 /// Age until which a TCP connection delays the stop signal. Even a server that shuts down
 /// gracefully drops the connections whose first request it has not read yet.
@@ -144,8 +144,9 @@ impl LongLivedTracker {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::InstanceId;
+
     use super::*;
-    use crate::base::id::InstanceId;
 
     fn endpoint() -> Arc<Endpoint> {
         let id = InstanceId::new(&"api".parse().expect("a name"), 1);

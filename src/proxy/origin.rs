@@ -10,10 +10,10 @@ use std::sync::OnceLock;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::ValueError;
 
 use super::headers::{FORWARDED_FOR, FORWARDED_PROTO};
-use crate::base::id::ComponentName;
-use crate::model::ValueError;
 
 /// Identifies the calling component. Stripped from all client requests.
 const CALLER: HeaderName = HeaderName::from_static("maelstrom-caller");
@@ -123,7 +123,7 @@ impl FromStr for TrustedProxies {
 impl TrustedProxies {
     /// Returns the rightmost untrusted `X-Forwarded-For` address; earlier ones can be spoofed. An
     /// unparsable entry yields `0.0.0.0`, so that the client cannot impersonate `proxy`.
-    pub fn client_behind(&self, proxy: IpAddr, headers: &HeaderMap) -> IpAddr {
+    pub(crate) fn client_behind(&self, proxy: IpAddr, headers: &HeaderMap) -> IpAddr {
         let mut client = proxy;
         let values = headers.get_all(FORWARDED_FOR).iter().rev();
         for text in values.flat_map(|value| value.to_str().unwrap_or_default().rsplit(',')) {
@@ -138,7 +138,7 @@ impl TrustedProxies {
     }
 
     /// Whether `address` is trusted. IPv4 addresses mapped into IPv6 count as IPv4.
-    pub fn contains(&self, address: IpAddr) -> bool {
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         self.0.iter().any(|network| network.contains(&address))
     }
@@ -169,7 +169,7 @@ impl ConnectionInfo {
 
 /// Origin of a request; created once per connection.
 #[derive(Debug, Clone)]
-pub struct Origin(OriginKind);
+pub(crate) struct Origin(OriginKind);
 
 #[derive(Debug, Clone)]
 enum OriginKind {
@@ -208,7 +208,7 @@ struct HostHeaders {
 impl Origin {
     /// A client's connection. If `is_trusted`, the client is a proxy and its forwarding headers are
     /// kept.
-    pub fn connection(info: ConnectionInfo, is_trusted: bool) -> Self {
+    pub(crate) fn connection(info: ConnectionInfo, is_trusted: bool) -> Self {
         let client = info.client.ip().to_canonical();
         let node = match client {
             IpAddr::V4(address) => address.to_string(),
@@ -229,7 +229,7 @@ impl Origin {
     /// A service mesh connection. Forwarding headers pass through unchanged, as on a Docker
     /// network, because applications that trust one proxy treat the last `X-Forwarded-For` entry as
     /// the client.
-    pub fn call(info: ConnectionInfo, caller: &ComponentName) -> Self {
+    pub(crate) fn call(info: ConnectionInfo, caller: &ComponentName) -> Self {
         Self(OriginKind::Mesh {
             // A component name is always a valid header value.
             caller: HeaderValue::from_str(caller.as_str())
@@ -245,7 +245,7 @@ impl Origin {
     /// Creates the origin of an internal event: a scheduled run, queue message or invocation. No
     /// forwarding headers are added. `event_headers` are the `maelstrom-*` headers that describe
     /// the event; they replace any in the request.
-    pub fn internal(event_headers: HeaderMap) -> Self {
+    pub(crate) fn internal(event_headers: HeaderMap) -> Self {
         Self(OriginKind::Internal(event_headers))
     }
 

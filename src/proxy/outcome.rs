@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use http::uri::PathAndQuery;
 use http::{Method, Request, StatusCode};
+use maelstrom_activation::endpoints::EndpointSet;
+use maelstrom_base::time::Mono;
+use maelstrom_model::failure::Failure;
+use maelstrom_observe::metrics::StatusClass;
+use maelstrom_observe::outliers::Outcome;
 
-use crate::activation::endpoints::EndpointSet;
-use crate::base::time::Mono;
-use crate::model::failure::Failure;
-use crate::observe::metrics::StatusClass;
-use crate::observe::outliers::Outcome;
-use crate::proxy::admission::Admission;
-use crate::proxy::body::Payload;
+use crate::admission::Admission;
+use crate::body::Payload;
 
 /// A client that disconnects sooner has canceled its request, and has not timed out.
 pub(super) const ABANDONED_MIN: Duration = Duration::from_millis(500);

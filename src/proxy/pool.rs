@@ -14,14 +14,14 @@ use arc_swap::ArcSwap;
 use http::HeaderValue;
 use hyper::client::conn::http2;
 use hyper_util::rt::TokioIo;
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::Mono;
+use maelstrom_io::{telemetry, workers};
 use parking_lot::Mutex;
 
-use crate::base::id::InstanceId;
-use crate::base::time::Mono;
-use crate::base::{telemetry, workers};
-use crate::proxy::body::Payload;
-use crate::proxy::upstream::{ConnectError, Upstream, UpstreamAddress};
-use crate::proxy::upstream_tls;
+use crate::body::Payload;
+use crate::upstream::{ConnectError, Upstream, UpstreamAddress};
+use crate::upstream_tls;
 
 /// Maximum idle time for connection reuse. gunicorn closes idle connections after 2 s, Node.js and
 /// uvicorn after 5 s. A request that races with the close fails with an unknown outcome.
@@ -81,7 +81,7 @@ struct IdleConnection {
 
 impl Pool {
     /// An empty pool that keeps up to `capacity` idle connections per instance and worker.
-    pub fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
             instances: ArcSwap::default(),
             capacity,

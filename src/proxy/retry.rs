@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use http::{Method, Request, request};
 use http_body::Body as _;
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::component::Kind;
+use maelstrom_model::failure::Failure;
 
-use crate::base::id::ComponentName;
-use crate::model::component::Kind;
-use crate::model::failure::Failure;
-use crate::proxy::body::Payload;
-use crate::proxy::headers::DELIVERY;
+use crate::body::Payload;
+use crate::headers::DELIVERY;
 
 const BACKLOG_FULL: &str = "the application's listen backlog is full";
 

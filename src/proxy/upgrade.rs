@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use maelstrom_io::wake::poll_on_wake;
 use tokio::io::copy_bidirectional;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::base::wake::poll_on_wake;
-use crate::proxy::admission::Permit;
-use crate::proxy::hop::PeerStream;
-use crate::proxy::long_lived::LongLivedTracker;
+use crate::admission::Permit;
+use crate::hop::PeerStream;
+use crate::long_lived::LongLivedTracker;
 
 /// All open tunnels. Their number is bounded by `concurrency.connections`.
 #[derive(Debug, Default)]

@@ -14,17 +14,17 @@ use http_body::{Body as _, Frame};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::{TrySendError, http1};
 use hyper_util::rt::TokioIo;
+use maelstrom_base::time::Mono;
+use maelstrom_io::connections::DescriptorClass;
+use maelstrom_io::telemetry;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::base::connections::DescriptorClass;
-use crate::base::telemetry;
-use crate::base::time::Mono;
-use crate::proxy::body::Payload;
-use crate::proxy::headers::FIELDS_MAX;
-use crate::proxy::instance_stream::InstanceStream;
-use crate::proxy::pool::InstancePool;
-use crate::proxy::upstream_tls::{self, MaybeTlsStream};
+use crate::body::Payload;
+use crate::headers::FIELDS_MAX;
+use crate::instance_stream::InstanceStream;
+use crate::pool::InstancePool;
+use crate::upstream_tls::{self, MaybeTlsStream};
 
 /// Failure to connect to an instance. No request data was sent.
 #[derive(Debug, thiserror::Error)]

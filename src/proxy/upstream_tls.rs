@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
+use maelstrom_io::workers::WorkerStream;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -16,8 +17,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-use crate::base::workers::WorkerStream;
-use crate::proxy::upstream::{ConnectError, UpstreamAddress, dial};
+use crate::upstream::{ConnectError, UpstreamAddress, dial};
 
 /// Tells the instance's node to use TLS, with this server name. Clients cannot set or remove a
 /// reserved header.

@@ -12,9 +12,10 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::Component;
+
 use super::rows::Definitions;
-use crate::base::id::ComponentName;
-use crate::model::Component;
 
 mod calls;
 mod change;
@@ -23,12 +24,12 @@ mod references;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use calls::{Caller, visible_names};
-pub(crate) use change::Change;
+pub use calls::{Caller, visible_names};
+pub use change::Change;
 
 /// On whose behalf an edit is made.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) enum Principal {
+pub enum Principal {
     /// The node itself, which only carries out what was authorized before.
     #[default]
     System,
@@ -40,26 +41,26 @@ pub(crate) enum Principal {
 
 /// An API token with the `deploy` role.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Token {
-    pub(crate) name: String,
+pub struct Token {
+    pub name: String,
     /// The patterns of the projects that it [`covers`].
-    pub(crate) only: Vec<String>,
+    pub only: Vec<String>,
     /// Whether it may use host privileges, which makes it equivalent to root.
-    pub(crate) is_privileged: bool,
+    pub is_privileged: bool,
     /// The listener ports of all nodes.
-    pub(crate) node_ports: BTreeSet<u16>,
+    pub node_ports: BTreeSet<u16>,
 }
 
 /// An authorization failure.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{message}; {hint}")]
-pub(crate) struct Denied {
+pub struct Denied {
     pub(crate) message: String,
     pub(crate) hint: String,
 }
 
 /// Whether any pattern, a name or `prefix*`, matches `name`. An empty list matches all names.
-pub(crate) fn covers(patterns: &[String], name: &str) -> bool {
+pub fn covers(patterns: &[String], name: &str) -> bool {
     let matches = |pattern: &String| {
         pattern
             .strip_suffix('*')
@@ -70,14 +71,14 @@ pub(crate) fn covers(patterns: &[String], name: &str) -> bool {
 
 impl Definitions {
     /// The project of a component, which need not exist.
-    pub(crate) fn project_of<'a>(&'a self, name: &'a ComponentName) -> &'a str {
+    pub fn project_of<'a>(&'a self, name: &'a ComponentName) -> &'a str {
         let project = self.projects.containing(name);
         project.map_or(name.as_str(), |(project, _)| project.as_str())
     }
 
     /// The project that a volume or network is named after. Compose names both `PROJECT_NAME`, and
     /// a project's name can contain `_` too.
-    pub(crate) fn project_named_in<'a>(&self, name: &'a str, own: Option<&str>) -> &'a str {
+    pub fn project_named_in<'a>(&self, name: &'a str, own: Option<&str>) -> &'a str {
         let exists = |project: &str| {
             own == Some(project)
                 || self.projects.keys().any(|name| name.as_str() == project)

@@ -1,9 +1,10 @@
 //! Converts rejected edits to errors of the admin API.
 
+use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_crdt::PutError;
+
 use super::access::Denied;
 use super::edit::EditError;
-use crate::admin::api::{ApiError, ErrorCode};
-use crate::crdt::PutError;
 
 impl From<Denied> for ApiError {
     fn from(denied: Denied) -> Self {

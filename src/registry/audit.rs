@@ -2,23 +2,23 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::Subject;
 use serde_json::Value;
 
 use super::rows::Definitions;
-use crate::base::id::ComponentName;
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
 
 /// Event log entry describing an edit.
 #[derive(Debug)]
-pub(crate) struct AuditEntry {
-    pub(crate) what: EventKind,
-    pub(crate) subject: Subject,
+pub struct AuditEntry {
+    pub what: EventKind,
+    pub subject: Subject,
     /// The component under which the entry appears in the event log.
-    pub(crate) component: Option<ComponentName>,
-    pub(crate) text: String,
+    pub component: Option<ComponentName>,
+    pub text: String,
     /// The component's previous fingerprint, if the change may trigger a rollout.
-    pub(crate) before: Option<String>,
+    pub before: Option<String>,
 }
 
 impl AuditEntry {
@@ -79,7 +79,7 @@ pub(crate) fn changed_fields(before: &Value, after: &Value) -> String {
     Vec::from_iter(names).join(",")
 }
 
-pub(crate) fn fingerprint(definitions: &Definitions, name: &ComponentName) -> Option<String> {
+pub fn fingerprint(definitions: &Definitions, name: &ComponentName) -> Option<String> {
     Some(definitions.fingerprint(&definitions.component(name)?.value))
 }
 

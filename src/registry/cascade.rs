@@ -8,10 +8,11 @@
 
 use std::collections::VecDeque;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_crdt::{Dot, Key, Kind, Registry};
+
 use super::edit::Edit;
 use super::rows::Definitions;
-use crate::base::id::ComponentName;
-use crate::crdt::{Dot, Key, Kind, Registry};
 
 /// Maximum number of deleted rows retained, more than any component has sources and settings. They
 /// are needed only for the few seconds until the rest of the removal has replicated.
@@ -77,12 +78,13 @@ impl CascadeDeletes {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+    use maelstrom_base::time::Wall;
+    use maelstrom_crdt::{Hlc, Register, WritePrecondition};
+    use maelstrom_model::{Component, Source};
+
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::base::time::Wall;
-    use crate::crdt::{Hlc, Register, WritePrecondition};
-    use crate::model::{Component, Source};
-    use crate::registry::rows::{components, sources};
+    use crate::rows::{components, sources};
 
     /// Applies each edit at its timestamp and returns the resulting definitions.
     fn edit(registry: &mut Registry, edits: Vec<(u64, Edit)>) -> Definitions {
@@ -104,7 +106,7 @@ mod tests {
             ends_instances: false,
             node_binding: None,
             is_serving: false,
-            reason: crate::deploy::ChangeReason::Put,
+            reason: maelstrom_deploy::ChangeReason::Put,
         })
     }
 

@@ -5,6 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use maelstrom_activation::endpoints::{EndpointSet, EndpointSets};
+use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom_crdt::{Key, Row};
+use maelstrom_model::Component;
+use maelstrom_model::blob::Artifact;
+use maelstrom_model::cfg::{CfgKey, CfgName, NotTextError, SettingValue, VALUE_MAX};
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_node::ComponentDefinitions;
+use maelstrom_proxy::components::ComponentLookup;
+use maelstrom_router::Table;
+use maelstrom_runtime::InstanceSpec;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, watch};
 
@@ -13,22 +25,10 @@ use super::rows::nodes::NodeModes;
 use super::rows::settings::{Setting, SettingRows};
 use super::rows::{self, Definitions, Rows as _};
 use super::secrets::{self, ClusterKey, SecretError};
-use crate::activation::endpoints::{EndpointSet, EndpointSets};
-use crate::admin::api::{ApiError, ErrorCode};
-use crate::base::id::{ComponentName, InstanceId, NodeId, SourceName};
-use crate::crdt::{Key, Row};
-use crate::model::Component;
-use crate::model::blob::Artifact;
-use crate::model::cfg::{CfgKey, CfgName, NotTextError, SettingValue, VALUE_MAX};
-use crate::model::node_mode::NodeMode;
-use crate::node::ComponentDefinitions;
-use crate::proxy::components::ComponentLookup;
-use crate::proxy::router::Table;
-use crate::runtime::InstanceSpec;
 
 /// An error that prevents a setting from being delivered to an instance.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SettingError {
+pub enum SettingError {
     #[error("{key} does not exist but is required by component {component}; create the setting \
          with `maelctl cfg put {}=VALUE` (add --component {component} to set it for this component only)", key.name)]
     Missing {
@@ -45,35 +45,35 @@ pub(crate) enum SettingError {
 
 /// The definitions and the routing table, shared by all readers.
 #[derive(Debug)]
-pub(crate) struct Catalog {
+pub struct Catalog {
     definitions: RwLock<Definitions>,
-    pub(crate) table: Arc<ArcSwap<Table>>,
-    pub(crate) endpoint_sets: Arc<EndpointSets>,
+    pub table: Arc<ArcSwap<Table>>,
+    pub endpoint_sets: Arc<EndpointSets>,
     /// Encrypts secrets.
-    pub(crate) cluster_key: ClusterKey,
+    pub cluster_key: ClusterKey,
     /// Nodes whose permanent removal is durable.
-    pub(crate) removed: watch::Sender<BTreeSet<NodeId>>,
-    pub(crate) modes: watch::Sender<NodeModes>,
+    pub removed: watch::Sender<BTreeSet<NodeId>>,
+    pub modes: watch::Sender<NodeModes>,
     /// The peers whose rows this node has fetched since it started. Updated only while it has a
     /// subscriber, and after those rows were announced.
-    pub(crate) synced: watch::Sender<BTreeSet<NodeId>>,
+    pub synced: watch::Sender<BTreeSet<NodeId>>,
     changes: watch::Sender<u64>,
     /// Components whose definition or settings changed, for the node task.
     changed: Mutex<BTreeSet<ComponentName>>,
     has_changed: Notify,
     /// Wakes the embedded queue's controller.
-    pub(crate) queue_changed: Notify,
+    pub queue_changed: Notify,
     /// Notifies tasks that follow the runs of a schedule.
     run_updates: Mutex<BTreeMap<SourceName, watch::Sender<u64>>>,
 }
 
 impl Catalog {
-    pub(crate) fn node_mode(&self, node: NodeId) -> NodeMode {
+    pub fn node_mode(&self, node: NodeId) -> NodeMode {
         let modes = self.modes.borrow();
         modes.get(&node).map(|set| set.mode).unwrap_or_default()
     }
 
-    pub(crate) fn new(definitions: Definitions, cluster_key: ClusterKey) -> Self {
+    pub fn new(definitions: Definitions, cluster_key: ClusterKey) -> Self {
         cluster_key
             .keyring
             .send_replace(cluster_key.keyring_with(&definitions.keyring.0));
@@ -95,7 +95,7 @@ impl Catalog {
         catalog
     }
 
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Definitions> {
+    pub fn read(&self) -> RwLockReadGuard<'_, Definitions> {
         self.definitions.read()
     }
 
@@ -111,7 +111,7 @@ impl Catalog {
     }
 
     /// Subscribes to durable changes of a schedule's run history.
-    pub(crate) fn run_updates(&self, name: &SourceName) -> watch::Receiver<u64> {
+    pub fn run_updates(&self, name: &SourceName) -> watch::Receiver<u64> {
         let mut senders = self.run_updates.lock();
         senders
             .entry(name.clone())
@@ -144,23 +144,23 @@ impl Catalog {
     }
 
     /// The components that changed since the last call.
-    pub(crate) fn take_changed(&self) -> BTreeSet<ComponentName> {
+    pub fn take_changed(&self) -> BTreeSet<ComponentName> {
         std::mem::take(&mut *self.changed.lock())
     }
 
     /// Waits until a component has changed.
-    pub(crate) async fn has_changed(&self) {
+    pub async fn has_changed(&self) {
         self.has_changed.notified().await;
     }
 
     /// Subscribes to definition changes.
-    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+    pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
     /// Encodes the value of a setting as a row. Returns a warning if a plain value is stored as a
     /// secret because the setting already is one.
-    pub(crate) fn setting_row(
+    pub fn setting_row(
         &self,
         key: &CfgKey,
         value: &[u8],
@@ -197,7 +197,7 @@ impl Catalog {
     ///
     /// # Errors
     /// A user-facing message if a setting is missing or cannot be decrypted.
-    pub(crate) fn decrypted_settings(
+    pub fn decrypted_settings(
         &self,
         component: &Component,
     ) -> Result<Vec<SettingValue>, SettingError> {
@@ -224,7 +224,7 @@ impl Catalog {
     ///
     /// # Errors
     /// As [`Self::decrypted_settings`].
-    pub(crate) fn instance_spec(
+    pub fn instance_spec(
         &self,
         id: InstanceId,
         component: Arc<Component>,
@@ -241,7 +241,7 @@ impl Catalog {
 
     /// Returns the artifacts referenced by definitions, revisions and releases. Blocks for a few
     /// milliseconds per hundred components.
-    pub(crate) fn artifacts(&self) -> BTreeSet<Artifact> {
+    pub fn artifacts(&self) -> BTreeSet<Artifact> {
         let mut all = self.read().project_artifacts();
         self.for_each_revision(|_, component| all.extend(component.artifacts()));
         all
@@ -249,7 +249,7 @@ impl Catalog {
 
     /// Visits the current and earlier definitions of all components, holding the read lock. Those
     /// of a newer version lack the fields that this one does not know.
-    pub(crate) fn for_each_revision(&self, mut visit: impl FnMut(&Definitions, &Component)) {
+    pub fn for_each_revision(&self, mut visit: impl FnMut(&Definitions, &Component)) {
         let names = Vec::from_iter(self.read().names().cloned());
         for name in names {
             // Lock per component to avoid blocking the writer.
@@ -266,7 +266,7 @@ impl Catalog {
     }
 
     /// Returns the source that shadows `source` with the same host and path.
-    pub(crate) fn shadowed_by(&self, source: &SourceName) -> Option<SourceName> {
+    pub fn shadowed_by(&self, source: &SourceName) -> Option<SourceName> {
         let table = self.table.load();
         let mut pairs = table.shadowed().iter();
         let pair = pairs.find(|pair| pair.loser == *source)?;

@@ -3,20 +3,21 @@
 
 use std::fmt;
 
+use maelstrom_base::id::{ComponentName, SourceName};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::writer::WriteError;
+use maelstrom_crdt::{PutError, Version, Write};
+use maelstrom_model::cfg::{CfgKey, CfgName};
+use maelstrom_model::{ValidationErrors, suggest};
+
 use super::access::{Change, Denied, Principal};
 use super::rows::Definitions;
-use crate::base::id::{ComponentName, SourceName};
-use crate::base::time::Wall;
-use crate::crdt::writer::WriteError;
-use crate::crdt::{PutError, Version, Write};
-use crate::model::cfg::{CfgKey, CfgName};
-use crate::model::{ValidationErrors, suggest};
-use crate::registry::audit::AuditEntry;
+use crate::audit::AuditEntry;
 
 type EditFn = dyn FnOnce(&Definitions, Wall) -> Result<EditOutcome, EditError> + Send + Sync;
 
 /// A registry change, validated against the definitions current when it is applied.
-pub(crate) struct Edit(Box<EditFn>);
+pub struct Edit(Box<EditFn>);
 
 impl Edit {
     /// Creates an edit from a closure that receives the current definitions and time, and returns
@@ -28,7 +29,7 @@ impl Edit {
     }
 
     /// Makes this an edit on behalf of `principal` instead of the node.
-    pub(crate) fn by(self, principal: Principal) -> Self {
+    pub fn by(self, principal: Principal) -> Self {
         Self::new(|definitions, now| {
             Ok(EditOutcome {
                 principal,
@@ -48,11 +49,7 @@ impl Edit {
         Ok(outcome)
     }
 
-    pub(crate) fn check(
-        self,
-        definitions: &Definitions,
-        now: Wall,
-    ) -> Result<EditOutcome, EditError> {
+    pub fn check(self, definitions: &Definitions, now: Wall) -> Result<EditOutcome, EditError> {
         self.0(definitions, now)
     }
 }
@@ -65,22 +62,22 @@ impl fmt::Debug for Edit {
 
 /// The result of a change.
 #[derive(Debug, Default)]
-pub(crate) struct EditOutcome {
+pub struct EditOutcome {
     /// Rows to write atomically. The registry writer consumes them and sets `version` (of the last
     /// row) and `changed`.
-    pub(crate) writes: Vec<Write>,
-    pub(crate) principal: Principal,
-    pub(crate) audit: Vec<AuditEntry>,
-    pub(crate) version: Option<Version>,
-    pub(crate) created: bool,
-    pub(crate) changed: bool,
-    pub(crate) warnings: Vec<String>,
+    pub writes: Vec<Write>,
+    pub principal: Principal,
+    pub audit: Vec<AuditEntry>,
+    pub version: Option<Version>,
+    pub created: bool,
+    pub changed: bool,
+    pub warnings: Vec<String>,
     /// Sources that were removed with their component.
-    pub(crate) sources: Vec<SourceName>,
+    pub sources: Vec<SourceName>,
     /// Settings of the component itself that were removed with it.
-    pub(crate) settings: Vec<CfgName>,
+    pub settings: Vec<CfgName>,
     /// The number of queued events and dead letters that were removed with their component.
-    pub(crate) queued_events: usize,
+    pub queued_events: usize,
 }
 
 impl EditOutcome {
@@ -100,7 +97,7 @@ impl EditOutcome {
 
 /// Reason for rejecting an edit. The registry is unchanged.
 #[derive(Debug, Clone, thiserror::Error)]
-pub(crate) enum EditError {
+pub enum EditError {
     #[error("{0}")]
     Invalid(ValidationErrors),
     #[error("{kind} {name} does not exist")]

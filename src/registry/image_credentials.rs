@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_crdt::{Key, PutError};
+use maelstrom_model::Component;
+use maelstrom_model::component::{Credentials, Image, Workload};
+use maelstrom_model::image::ImageRef;
+
 use super::catalog::Catalog;
 use super::edit::EditError;
 use super::rows::Rows as _;
 use super::rows::components::ComponentRows;
 use super::secrets::row_of;
-use crate::base::id::ComponentName;
-use crate::crdt::{Key, PutError};
-use crate::model::Component;
-use crate::model::component::{Credentials, Image, Workload};
-use crate::model::image::ImageRef;
 
 /// Prefix that distinguishes an encrypted password from the plaintext that a client submits.
 const SEALED: &str = "sealed:";
@@ -38,7 +39,7 @@ impl Catalog {
     ///
     /// # Errors
     /// The stored password belongs to another registry, or the system RNG failed.
-    pub(crate) fn seal_login(&self, new: &mut Component) -> Result<(), EditError> {
+    pub fn seal_login(&self, new: &mut Component) -> Result<(), EditError> {
         let (
             name,
             Workload::Image(Image {
@@ -109,7 +110,7 @@ impl Catalog {
 
     /// Whether the component's image registry password is encrypted under an expired cluster
     /// secret.
-    pub(crate) fn is_login_exposed(&self, component: &Component) -> bool {
+    pub fn is_login_exposed(&self, component: &Component) -> bool {
         let sealed = login(component).and_then(|login| login.password.strip_prefix(SEALED));
         let Workload::Image(image) = &component.workload else {
             return false;

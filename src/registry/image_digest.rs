@@ -3,26 +3,26 @@
 
 use std::sync::Arc;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::Component;
+use maelstrom_model::component::{Image, PullPolicy, Workload};
+use maelstrom_runtime::{ImageDigest, Runtime};
 use serde_json::Value;
 
 use super::catalog::Catalog;
-use crate::base::id::ComponentName;
-use crate::model::Component;
-use crate::model::component::{Image, PullPolicy, Workload};
-use crate::runtime::{ImageDigest, Runtime};
 
 /// An image digest could not be resolved from a registry.
 #[derive(Debug)]
-pub(crate) struct UnresolvedDigest {
+pub struct UnresolvedDigest {
     /// User-facing warning.
-    pub(crate) note: String,
+    pub note: String,
     /// Whether a registry digest is retained because its registry could not be asked.
-    pub(crate) is_kept: bool,
+    pub is_kept: bool,
 }
 
 /// Resolves the image tag and adds its digest to the component's document. An invalid document is
 /// returned unchanged, to be rejected by later validation.
-pub(crate) async fn pin(
+pub async fn pin(
     runtime: &Arc<dyn Runtime>,
     catalog: &Catalog,
     name: &ComponentName,
@@ -112,17 +112,17 @@ fn pinned_before(catalog: &Catalog, name: &ComponentName, image: &Image) -> Opti
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::{InstanceId, NodeId};
+    use maelstrom_base::time::Wall;
+    use maelstrom_crdt::{Hlc, Kind, Registry, WritePrecondition};
+    use maelstrom_model::failure::Phase;
+    use maelstrom_runtime::{
+        AdoptedInstance, BoxFuture, InstanceSpec, ProgressCallback, RunningInstance, RuntimeError,
+    };
     use serde_json::json;
 
     use super::*;
-    use crate::base::id::{InstanceId, NodeId};
-    use crate::base::time::Wall;
-    use crate::crdt::{Hlc, Kind, Registry, WritePrecondition};
-    use crate::model::failure::Phase;
-    use crate::registry::rows::{Definitions, json_row};
-    use crate::runtime::{
-        AdoptedInstance, BoxFuture, InstanceSpec, ProgressCallback, RunningInstance, RuntimeError,
-    };
+    use crate::rows::{Definitions, json_row};
 
     const ONE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
 
@@ -199,9 +199,8 @@ mod tests {
                 .put(Kind::COMPONENT, "api", row, WritePrecondition::Any, Wall(1))
                 .expect("written");
         }
-        let secret = crate::transport::token::Secret::from_bytes([1; 32]);
-        let seal =
-            crate::registry::secrets::ClusterKey::new(crate::base::id::ClusterId(1), &secret);
+        let secret = maelstrom_transport::token::Secret::from_bytes([1; 32]);
+        let seal = crate::secrets::ClusterKey::new(maelstrom_base::id::ClusterId(1), &secret);
         Catalog::new(Definitions::of(&registry), seal)
     }
 

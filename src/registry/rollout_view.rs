@@ -5,18 +5,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use maelstrom_admin::api::{BakeView, RolloutNode, RolloutView};
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_deploy::{
+    ChangeReason, NodeProgress, Outcome, Revision, START_WINDOW, State, progress,
+};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::bake::BakeReport;
+use maelstrom_node::ClusterView;
+use maelstrom_node::status::ComponentCounters;
+
 use super::catalog::Catalog;
 use super::rows::{Definitions, revisions};
-use crate::admin::api::{BakeView, RolloutNode, RolloutView};
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, NodeId};
-use crate::deploy::{ChangeReason, NodeProgress, Outcome, Revision, START_WINDOW, State, progress};
-use crate::model::bake::BakeReport;
-use crate::node::ClusterView;
-use crate::node::status::ComponentCounters;
 
 /// The state of the rollout of a component. `None` if there is no such component.
-pub(crate) fn status(
+pub fn status(
     catalog: &Catalog,
     cluster: &ClusterView,
     name: &ComponentName,
@@ -152,7 +155,7 @@ fn message(
 }
 
 /// Whether instances of the current definition are serving.
-pub(crate) fn serves(catalog: &Catalog, view: &ClusterView, name: &ComponentName) -> bool {
+pub fn serves(catalog: &Catalog, view: &ClusterView, name: &ComponentName) -> bool {
     let fingerprint = {
         let definitions = catalog.read();
         let current = definitions.component(name);

@@ -9,54 +9,54 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{
+    Key, Kind, PutError, Register, Registry, Row, Sibling, Version, Write, WritePrecondition,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::catalog::{Catalog, parallel_map};
 use super::edit::{Edit, EditError};
-use crate::base::id::ComponentName;
-use crate::base::time::Wall;
-use crate::crdt::{
-    Key, Kind, PutError, Register, Registry, Row, Sibling, Version, Write, WritePrecondition,
-};
 
-pub(crate) mod alerts;
-pub(crate) mod certificates;
-pub(crate) mod components;
-pub(crate) mod image_volumes;
-pub(crate) mod keyring;
-pub(crate) mod node_bindings;
-pub(crate) mod node_labels;
-pub(crate) mod nodes;
-pub(crate) mod notification_logs;
-pub(crate) mod observations;
-pub(crate) mod offsite;
-pub(crate) mod overrides;
-pub(crate) mod previews;
-pub(crate) mod project_nodes;
-pub(crate) mod projects;
-pub(crate) mod queued_events;
-pub(crate) mod releases;
-pub(crate) mod revisions;
-pub(crate) mod runs;
-pub(crate) mod settings;
-pub(crate) mod snapshot_keys;
-pub(crate) mod snapshot_policies;
-pub(crate) mod snapshots;
-pub(crate) mod sources;
-pub(crate) mod tls_keys;
-pub(crate) mod tokens;
-pub(crate) mod used_tickets;
-pub(crate) mod volume_claims;
-pub(crate) mod volume_moves;
-pub(crate) mod volume_restores;
+pub mod alerts;
+pub mod certificates;
+pub mod components;
+pub mod image_volumes;
+pub mod keyring;
+pub mod node_bindings;
+pub mod node_labels;
+pub mod nodes;
+pub mod notification_logs;
+pub mod observations;
+pub mod offsite;
+pub mod overrides;
+pub mod previews;
+pub mod project_nodes;
+pub mod projects;
+pub mod queued_events;
+pub mod releases;
+pub mod revisions;
+pub mod runs;
+pub mod settings;
+pub mod snapshot_keys;
+pub mod snapshot_policies;
+pub mod snapshots;
+pub mod sources;
+pub mod tls_keys;
+pub mod tokens;
+pub mod used_tickets;
+pub mod volume_claims;
+pub mod volume_moves;
+pub mod volume_restores;
 
 /// The format of the rows that this version writes.
 const ROW_FORMAT: u16 = 1;
 
 /// A kind of registry row. The implementing type is the in-memory view of all rows of that kind,
 /// and a field of [`Definitions`].
-pub(crate) trait Rows: Default {
+pub trait Rows: Default {
     /// The row kind's number. Stored in each key, so it must never change. New kinds use `Kind(N)`
     /// with N of 27 or more; duplicates fail to compile. Displayed as `kind-N` unless [`Kind`] has
     /// a name for it.
@@ -112,8 +112,8 @@ macro_rules! kinds {
 
         /// The views of all rows. Only the registry writer changes them.
         #[derive(Debug, Default)]
-        pub(crate) struct Definitions {
-            $(pub(crate) $field: $rows,)+
+        pub struct Definitions {
+            $(pub $field: $rows,)+
         }
 
         /// A parsed row that has not been applied to its view yet.
@@ -209,7 +209,7 @@ kinds! {
 impl Definitions {
     /// Reads the whole registry. A row that this version cannot read is left out with a warning and
     /// stays stored.
-    pub(crate) fn of(registry: &Registry) -> Self {
+    pub fn of(registry: &Registry) -> Self {
         let mut all = Self::default();
         let rows: Vec<(&Key, &Register)> = registry.registers().collect();
         let read = parallel_map(&rows, |(key, register)| {
@@ -224,12 +224,12 @@ impl Definitions {
 
 /// A definition and the state of its row.
 #[derive(Debug, Clone)]
-pub(crate) struct Entry<T> {
-    pub(crate) value: Arc<T>,
-    pub(crate) version: Version,
-    pub(crate) updated: Wall,
+pub struct Entry<T> {
+    pub value: Arc<T>,
+    pub version: Version,
+    pub updated: Wall,
     /// Unresolved conflicting siblings. Almost always empty.
-    pub(crate) others: Vec<Sibling>,
+    pub others: Vec<Sibling>,
 }
 
 fn entry<T, E: Display>(
@@ -271,7 +271,7 @@ fn entry<T, E: Display>(
 }
 
 /// Serializes a value as a JSON registry row.
-pub(crate) fn json_row(value: &impl Serialize) -> Row {
+pub fn json_row(value: &impl Serialize) -> Row {
     // Serialization fails only for non-string map keys, which no row has.
     row(serde_json::to_vec(value).unwrap_or_default())
 }
@@ -333,10 +333,11 @@ fn reindex<'a, K: Ord + Clone + 'a>(
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+    use maelstrom_crdt::{Dot, Hlc};
+    use maelstrom_testing::fixtures::samples;
+
     use super::*;
-    use crate::base::fixtures::samples;
-    use crate::base::id::NodeId;
-    use crate::crdt::{Dot, Hlc};
 
     #[test]
     fn released_rows_are_readable() {

@@ -13,18 +13,17 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use maelstrom_base::id::ClusterId;
+use maelstrom_base::wire;
+use maelstrom_crdt::row::ROW_MAX;
+use maelstrom_crdt::{Key, Row};
+use maelstrom_pki::keyring::{Keyring, SecretGeneration};
+use maelstrom_transport::token::Secret;
+use maelstrom_transport::trust;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-
-use crate::base::id::ClusterId;
-use crate::base::wire;
-use crate::crdt::row::ROW_MAX;
-use crate::crdt::{Key, Row};
-use crate::pki::keyring::{Keyring, SecretGeneration};
-use crate::transport::token::Secret;
-use crate::transport::trust;
 
 /// The format of the rows that this version writes.
 const FORMAT: u16 = 1;
@@ -44,7 +43,7 @@ enum StoredValue {
 
 /// Encryption or decryption error. The message completes a sentence whose subject is the setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum SecretError {
+pub enum SecretError {
     /// The value was written by a newer Maelstrom version.
     #[error("was written by a newer version of Maelstrom; upgrade this node")]
     Newer,
@@ -63,12 +62,12 @@ pub(crate) enum SecretError {
 }
 
 /// The keys that encrypt the settings of a cluster: one for each of its secrets.
-pub(crate) struct ClusterKey {
-    pub(crate) cluster: ClusterId,
+pub struct ClusterKey {
+    pub cluster: ClusterId,
     /// The secret with which this node joined the cluster.
     own: [u8; 32],
     /// The last durably committed keyring.
-    pub(crate) keyring: watch::Sender<Keyring>,
+    pub keyring: watch::Sender<Keyring>,
 }
 
 impl fmt::Debug for ClusterKey {
@@ -78,7 +77,7 @@ impl fmt::Debug for ClusterKey {
 }
 
 impl ClusterKey {
-    pub(crate) fn new(cluster: ClusterId, own: &Secret) -> Self {
+    pub fn new(cluster: ClusterId, own: &Secret) -> Self {
         let own = *own.as_bytes();
         let keyring = watch::Sender::new(Keyring::new(own, []));
         Self {
@@ -89,7 +88,7 @@ impl ClusterKey {
     }
 
     /// Builds a keyring from this node's secret and the `stored` generations.
-    pub(crate) fn keyring_with(&self, stored: &[SecretGeneration]) -> Keyring {
+    pub fn keyring_with(&self, stored: &[SecretGeneration]) -> Keyring {
         Keyring::new(self.own, stored.iter().cloned())
     }
 
@@ -109,12 +108,12 @@ impl ClusterKey {
     ///
     /// # Errors
     /// The system RNG failed.
-    pub(crate) fn seal(&self, key: &Key, value: &[u8]) -> Result<String, SecretError> {
+    pub fn seal(&self, key: &Key, value: &[u8]) -> Result<String, SecretError> {
         Ok(BASE64_STANDARD.encode(self.encrypt(key, value)?.bytes))
     }
 
     /// Whether the row is encrypted under an earlier secret, whose holders may know the value.
-    pub(crate) fn is_exposed(&self, key: &Key, row: &Row) -> bool {
+    pub fn is_exposed(&self, key: &Key, row: &Row) -> bool {
         let keyring = self.keyring.borrow();
         let newest = std::slice::from_ref(keyring.newest());
         keyring.all().len() > 1 && self.open(key, row, newest) == Err(SecretError::Sealed)
@@ -124,7 +123,7 @@ impl ClusterKey {
     ///
     /// # Errors
     /// The system provides no randomness.
-    pub(crate) fn encrypt(&self, key: &Key, value: &[u8]) -> Result<Row, SecretError> {
+    pub fn encrypt(&self, key: &Key, value: &[u8]) -> Result<Row, SecretError> {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new()
             .fill(&mut nonce)
@@ -148,7 +147,7 @@ impl ClusterKey {
     ///
     /// # Errors
     /// The row is corrupt, has a newer format, or fails authentication.
-    pub(crate) fn decrypt(&self, key: &Key, row: &Row) -> Result<Vec<u8>, SecretError> {
+    pub fn decrypt(&self, key: &Key, row: &Row) -> Result<Vec<u8>, SecretError> {
         self.open(key, row, self.keyring.borrow().all())
     }
 
@@ -178,7 +177,7 @@ impl ClusterKey {
 }
 
 /// Decodes the output of [`ClusterKey::seal`] into a row.
-pub(crate) fn row_of(sealed: &str) -> Row {
+pub fn row_of(sealed: &str) -> Row {
     Row {
         format: FORMAT,
         bytes: BASE64_STANDARD.decode(sealed).unwrap_or_default().into(),
@@ -191,7 +190,7 @@ pub(crate) fn plain(value: &[u8]) -> Row {
 }
 
 /// The value of a row if it is not encrypted. A row that cannot be read counts as encrypted.
-pub(crate) fn plaintext_value(row: &Row) -> Option<Vec<u8>> {
+pub fn plaintext_value(row: &Row) -> Option<Vec<u8>> {
     match decode(row) {
         Ok(StoredValue::Plain(value)) => Some(value),
         Ok(StoredValue::Sealed { .. }) | Err(_) => None,
@@ -215,11 +214,11 @@ fn decode(row: &Row) -> Result<StoredValue, SecretError> {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_crdt::Kind;
+    use maelstrom_model::cfg::VALUE_MAX;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::crdt::Kind;
-    use crate::model::cfg::VALUE_MAX;
 
     fn seal(cluster: u64, secret: u8) -> ClusterKey {
         ClusterKey::new(ClusterId(cluster), &Secret::from_bytes([secret; 32]))
@@ -231,7 +230,7 @@ mod tests {
 
     #[test]
     fn released_values_are_compatible() {
-        crate::base::fixtures::assert_compatible::<StoredValue>("StoredValue");
+        maelstrom_testing::fixtures::assert_compatible::<StoredValue>("StoredValue");
     }
 
     #[test]

@@ -14,15 +14,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use maelstrom_base::id::{ClusterId, NodeId};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::Kind;
+use maelstrom_crdt::clock::Hlc;
+use maelstrom_crdt::registry::Change;
+use maelstrom_crdt::row::{Key, Register};
 use redb::Database;
-
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::rng::Rng;
-use crate::base::time::Wall;
-use crate::crdt::Kind;
-use crate::crdt::clock::Hlc;
-use crate::crdt::registry::Change;
-use crate::crdt::row::{Key, Register};
 
 mod error;
 mod file;
@@ -30,7 +29,7 @@ mod file;
 pub use error::StoreError;
 
 /// The file format version, incremented whenever older releases can no longer read the file.
-pub const FORMAT: u64 = 4;
+pub(crate) const FORMAT: u64 = 4;
 
 /// The last file format version that used a different checksum algorithm. Recognized only to report
 /// such files as incompatible instead of corrupt.
@@ -271,7 +270,7 @@ impl Store {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub fn snapshot(&mut self) -> Result<Snapshot, StoreError> {
+    pub(crate) fn snapshot(&mut self) -> Result<Snapshot, StoreError> {
         let frozen = self.with("read", file::freeze)?;
         Ok(Snapshot {
             path: self.path.clone(),
@@ -337,7 +336,7 @@ impl Store {
 
     /// Counter incremented before and after each operation, so odd while one is in progress. Lets
     /// other threads detect disk stalls.
-    pub fn steps(&self) -> Arc<AtomicU64> {
+    pub(crate) fn steps(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.steps)
     }
 

@@ -1,23 +1,23 @@
 //! Worker validation and inference: workers cannot have event sources, and services that behave
 //! like workers are reclassified.
 
+use maelstrom_base::id::SourceName;
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
 use serde_json::Value;
 
 use super::edit::EditError;
 use super::rows::Definitions;
-use crate::base::id::SourceName;
-use crate::model::Component;
-use crate::model::component::Kind;
 
 /// Whether a component definition sets `kind` explicitly. If not, the component defaults to a
 /// service or keeps its previous kind.
-pub(crate) fn has_explicit_kind(doc: &Value) -> bool {
+pub fn has_explicit_kind(doc: &Value) -> bool {
     doc.get("kind").is_some_and(|kind| !kind.is_null())
 }
 
 /// Validates a new definition against its event sources. A worker stays a worker unless `kind` is
 /// explicit or there is evidence of a server.
-pub(crate) fn checked(
+pub fn checked(
     definitions: &Definitions,
     new: Component,
     has_explicit_kind: bool,
@@ -39,7 +39,7 @@ pub(crate) fn checked(
 
 /// Converts a service to a worker. `None` if there is evidence of a server: a port, health check,
 /// event source, or earlier revision that served.
-pub(crate) fn infer_worker(definitions: &Definitions, service: &Component) -> Option<Component> {
+pub fn infer_worker(definitions: &Definitions, service: &Component) -> Option<Component> {
     let has_served = definitions.revisions(&service.name).is_some_and(|all| {
         all.iter().any(|revision| {
             let kind = revision.doc.as_ref().and_then(|doc| doc.get("kind"));

@@ -9,22 +9,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use maelstrom_base::id::{ComponentName, NodeId, SourceName};
+use maelstrom_base::time::Mono;
+use maelstrom_base::wire;
+use maelstrom_crdt::replica::{Replica, ReplicationLag, SyncState};
+use maelstrom_crdt::writer::{BATCH_MAX, Commit, Output};
+use maelstrom_crdt::{Key, Kind, PeerChange, Registry, WriteReceipt, Writer};
+use maelstrom_io::clock::Clock;
+use maelstrom_io::telemetry;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::cascade::CascadeDeletes;
 use super::catalog::{Catalog, PARALLEL_THRESHOLD, parallel_map, run_both};
 use super::edit::{Edit, EditError, EditOutcome};
 use super::rows::{Definitions, ParsedRow, runs};
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, NodeId, SourceName};
-use crate::base::telemetry;
-use crate::base::time::Mono;
-use crate::base::wire;
-use crate::crdt::replica::{Replica, ReplicationLag, SyncState};
-use crate::crdt::writer::{BATCH_MAX, Commit, Output};
-use crate::crdt::{Key, Kind, PeerChange, Registry, WriteReceipt, Writer};
-use crate::registry::rows::runs::RunClaim;
-use crate::registry::store::{Snapshot, Store, StoreError};
+use crate::rows::runs::RunClaim;
+use crate::store::{Snapshot, Store, StoreError};
 
 /// Disk stall threshold: slower writes count as failed until they return, which may take minutes.
 /// The slowest healthy disks (SD cards) take half a second.
@@ -72,12 +72,12 @@ enum WriterRequest {
 
 /// Handle to the registry writer thread, which exits when closed or when all handles are dropped.
 #[derive(Debug, Clone)]
-pub(crate) struct RegistryWriter(mpsc::Sender<WriterRequest>);
+pub struct RegistryWriter(mpsc::Sender<WriterRequest>);
 
 impl RegistryWriter {
     /// Spawns the thread. The returned task completes once the thread has exited and the store is
     /// closed. `disk` reports disk health: the last write succeeded and none is stalled.
-    pub(crate) fn start(
+    pub fn start(
         replica: Replica,
         store: Store,
         catalog: Arc<Catalog>,
@@ -110,11 +110,11 @@ impl RegistryWriter {
     }
 
     /// Stops the thread after draining queued requests. Later edits are rejected.
-    pub(crate) async fn close(&self) {
+    pub async fn close(&self) {
         let _ = self.0.send(WriterRequest::Close).await;
     }
 
-    pub(crate) async fn edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
+    pub async fn edit(&self, edit: Edit) -> Result<EditOutcome, EditError> {
         let (reply, answer) = oneshot::channel();
         self.0
             .try_send(WriterRequest::Edit(edit, reply))
@@ -126,7 +126,7 @@ impl RegistryWriter {
     }
 
     /// Enqueues a peer's frame. Returns false if the queue is full; anti-entropy repairs the loss.
-    pub(crate) fn frame(&self, from: NodeId, bytes: Bytes) -> bool {
+    pub fn frame(&self, from: NodeId, bytes: Bytes) -> bool {
         self.0.capacity() > RESERVED_QUEUE_SLOTS
             && self.0.try_send(WriterRequest::Frame(from, bytes)).is_ok()
     }
@@ -135,7 +135,7 @@ impl RegistryWriter {
     ///
     /// # Errors
     /// Returns the change if the queue is full; the caller must retry.
-    pub(crate) fn peer_change(&self, change: PeerChange) -> Result<(), PeerChange> {
+    pub fn peer_change(&self, change: PeerChange) -> Result<(), PeerChange> {
         match self.0.try_send(WriterRequest::Peer(change)) {
             Err(mpsc::error::TrySendError::Full(WriterRequest::Peer(change))) => Err(change),
             // A closed channel is not an error: the writer thread exits only at daemon shutdown.
@@ -144,7 +144,7 @@ impl RegistryWriter {
     }
 
     /// Persists a metadata entry for the next daemon start, and waits for the disk write.
-    pub(crate) async fn note(&self, name: &'static str, value: &impl serde::Serialize) {
+    pub async fn note(&self, name: &'static str, value: &impl serde::Serialize) {
         // Encoding addresses and short names cannot fail.
         let bytes = wire::encode(value).unwrap_or_default();
         let (done, stored) = oneshot::channel();
@@ -157,20 +157,20 @@ impl RegistryWriter {
 
     /// Grants a claim on an at-most-once run and persists the grant. Returns `false` if the same or
     /// a later scheduled time was already granted.
-    pub(crate) async fn grant(&self, claim: RunClaim) -> bool {
+    pub async fn grant(&self, claim: RunClaim) -> bool {
         let (reply, answer) = oneshot::channel();
         self.0.try_send(WriterRequest::Grant(claim, reply)).is_ok() && answer.await.unwrap_or(false)
     }
 
     /// Takes a store snapshot. `None` during shutdown.
-    pub(crate) async fn snapshot(&self) -> Option<Result<Snapshot, StoreError>> {
+    pub async fn snapshot(&self) -> Option<Result<Snapshot, StoreError>> {
         let (reply, answer) = oneshot::channel();
         self.0.send(WriterRequest::Snapshot(reply)).await.ok()?;
         answer.await.ok()
     }
 
     /// Returns the replication lag of `peers`, in order. Empty during shutdown or a disk stall.
-    pub(crate) async fn lags(&self, peers: Vec<NodeId>) -> Vec<ReplicationLag> {
+    pub async fn lags(&self, peers: Vec<NodeId>) -> Vec<ReplicationLag> {
         let (reply, answer) = oneshot::channel();
         let lags = async {
             let _ = self.0.send(WriterRequest::Lags(peers, reply)).await;

@@ -18,16 +18,16 @@ const DISK_FULL_THRESHOLD: u64 = 64 << 10;
 const FREE_MIN: u64 = 4 * SIZE;
 
 #[derive(Debug, Clone)]
-pub(crate) struct BallastFile(PathBuf);
+pub struct BallastFile(PathBuf);
 
 impl BallastFile {
-    pub(crate) fn new(data_dir: &Path) -> Self {
+    pub fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("reserve"))
     }
 
     /// Deletes the ballast file if the disk is full. Call this before starting the daemon or an
     /// instance.
-    pub(crate) fn release_if_full(&self) {
+    pub fn release_if_full(&self) {
         if self.free().is_some_and(|free| free < DISK_FULL_THRESHOLD)
             && fs::remove_file(&self.0).is_ok()
         {
@@ -39,7 +39,7 @@ impl BallastFile {
     }
 
     /// Allocates the ballast if enough space is free.
-    pub(crate) fn take(&self) {
+    pub fn take(&self) {
         if self.0.exists() || self.free().is_none_or(|free| free < FREE_MIN) {
             return;
         }

@@ -10,12 +10,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use maelstrom_base::time::Wall;
+use maelstrom_model::blob::{Artifact, CONTENT_ENTRY, Digest, MANIFEST_MAX, Manifest};
+use maelstrom_model::units::round_bytes;
 use ring::digest::{Context, SHA256};
 use tempfile::NamedTempFile;
-
-use crate::base::time::Wall;
-use crate::model::blob::{Artifact, CONTENT_ENTRY, Digest, MANIFEST_MAX, Manifest};
-use crate::model::units::round_bytes;
 
 /// How long a blob is kept after it was last needed.
 pub const BLOB_RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -120,7 +119,7 @@ impl BlobStore {
     }
 
     /// Reads a manifest. `None` if the blob is missing or is not a manifest.
-    pub fn manifest(&self, digest: Digest) -> Option<Manifest> {
+    pub(crate) fn manifest(&self, digest: Digest) -> Option<Manifest> {
         let file = File::open(self.path(digest)).ok()?;
         serde_json::from_reader(io::BufReader::new(file.take(MANIFEST_MAX))).ok()
     }
@@ -169,7 +168,7 @@ impl BlobStore {
     }
 
     /// Removes a blob that fails digest verification, so that it is refetched.
-    pub fn remove_if_damaged(&self, digest: Digest) {
+    pub(crate) fn remove_if_damaged(&self, digest: Digest) {
         let found = File::open(self.path(digest)).and_then(Digest::of);
         if found.is_ok_and(|found| found != digest) {
             tracing::warn!(%digest, "removing a corrupt blob from the artifact store");
@@ -181,7 +180,7 @@ impl BlobStore {
     ///
     /// # Errors
     /// The blob is missing or not a valid archive, or the disk is full.
-    pub fn unpacked(&self, digest: Digest) -> Result<PathBuf, BlobError> {
+    pub(crate) fn unpacked(&self, digest: Digest) -> Result<PathBuf, BlobError> {
         let dir = self.path(digest).with_extension(UNPACKED_EXTENSION);
         if !dir.exists() {
             let archive = File::open(self.path(digest))?;

@@ -9,11 +9,10 @@ use http::HeaderMap;
 use http::header::HOST;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::rt::TokioIo;
+use maelstrom_model::component::LOCALHOST;
+use maelstrom_supervisor::SECRET_HEADER;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
-
-use crate::model::component::LOCALHOST;
-use crate::supervisor::SECRET_HEADER;
 
 /// Header names for job status queries; must match `src/supervisor/job.rs`.
 const STATUS_QUERY_HEADER: &str = "maelstrom-taken";

@@ -10,6 +10,12 @@ use std::time::Duration;
 
 use bollard::models::SystemInfo;
 use bollard::query_parameters::RemoveImageOptions;
+use maelstrom_base::id::{InstanceId, NodeId};
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::component::{GPU_LABEL, Image, runtime_label};
+use maelstrom_model::failure::Phase;
+use maelstrom_model::instance::ResourceUsage;
+use maelstrom_session::Exec;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -22,13 +28,7 @@ use super::{
     InstanceSpec, LogStore, ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent,
     VolumeState, VolumeWriter, listening,
 };
-use crate::base::disk::on_disk;
-use crate::base::id::{InstanceId, NodeId};
-use crate::model::component::{GPU_LABEL, Image, runtime_label};
-use crate::model::failure::Phase;
-use crate::model::instance::ResourceUsage;
-use crate::model::session::Exec;
-use crate::runtime::{CheckError, ExecError};
+use crate::{CheckError, ExecError};
 
 mod adopt;
 mod capture;
@@ -58,13 +58,10 @@ mod termination;
 mod tty_logs;
 mod volumes;
 
-pub(crate) use volumes::undeclared as undeclared_volumes;
+pub use volumes::undeclared as undeclared_volumes;
 
 pub use super::volume::CopyError;
 pub use copier::{PendingImport, VolumeCopier};
-pub use create::{
-    LABEL_CLUSTER, LABEL_COMPONENT, LABEL_INSTANCE, LABEL_NODE, LABEL_PORT, LABEL_VERSION,
-};
 pub use parking::ParkedContainers;
 pub use project_networks::{DEFAULT_POOL, NetworkOwner, ProjectNetworks};
 pub use quiesce::run_thaw_watchdog;
@@ -176,7 +173,7 @@ impl DockerRuntime {
             exited_before_adoption: std::sync::OnceLock::new(),
             closed: CancellationToken::new(),
         });
-        crate::base::telemetry::spawn_critical("docker-events", events::run(Arc::clone(&shared)));
+        maelstrom_io::telemetry::spawn_critical("docker-events", events::run(Arc::clone(&shared)));
         Ok(Self(shared))
     }
 
@@ -375,7 +372,7 @@ impl Runtime for DockerRuntime {
         // Spawned for cancellation safety: anything created is cleaned up even if the caller is
         // canceled.
         let (reply, result) = oneshot::channel();
-        crate::base::telemetry::spawn("docker-start", start::start(shared, spec, progress, reply));
+        maelstrom_io::telemetry::spawn("docker-start", start::start(shared, spec, progress, reply));
         Box::pin(async move { result.await.unwrap_or_else(|_| Err(panicked())) })
     }
 
@@ -407,7 +404,7 @@ impl Runtime for DockerRuntime {
     ) -> BoxFuture<'a, Result<(), RuntimeError>> {
         let (shared, id, signal) = (Arc::clone(&self.0), id.clone(), signal.to_owned());
         // Spawned so that the stop completes even if the caller is canceled.
-        let task = crate::base::telemetry::spawn("docker-stop", async move {
+        let task = maelstrom_io::telemetry::spawn("docker-stop", async move {
             termination::stop(&shared, &id, &signal, grace).await
         });
         Box::pin(async move { task.await.unwrap_or_else(|_| Err(panicked())) })

@@ -4,14 +4,14 @@
 use std::fmt;
 use std::sync::Arc;
 
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, Volume, VolumeKind, Workload};
+use maelstrom_session::Exec;
+use maelstrom_supervisor::exec::{IDLE_ARG, SESSION_ARG};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{AdoptedInstance, InstanceSpec, supervisor};
-use crate::model::Component;
-use crate::model::component::{Kind, Volume, VolumeKind, Workload};
-use crate::model::session::Exec;
-use crate::runtime::ExecError;
-use crate::supervisor::exec::{IDLE_ARG, SESSION_ARG};
+use crate::ExecError;
 
 /// Sentinel version that identifies temporary instances on adoption. Cannot collide with a
 /// fingerprint.

@@ -11,14 +11,14 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_model::cfg::InjectionMode;
+use maelstrom_model::failure::Phase;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::mesh_names::MeshNames;
 use super::{InstanceOwner, InstanceSpec, RuntimeError};
-use crate::base::id::InstanceId;
-use crate::model::cfg::InjectionMode;
-use crate::model::failure::Phase;
 
 /// Common tmpfs mount points.
 const TMPFS_MOUNTS: [&str; 2] = ["/dev/shm", "/run"];
@@ -327,9 +327,10 @@ fn check_root(root: &Path) -> io::Result<()> {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use maelstrom_base::id::{ClusterId, NodeId};
+    use maelstrom_model::cfg::SettingValue;
+
     use super::*;
-    use crate::base::id::{ClusterId, NodeId};
-    use crate::model::cfg::SettingValue;
 
     fn spec(cfg: Vec<SettingValue>) -> InstanceSpec {
         InstanceSpec {

@@ -11,11 +11,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::RawFd;
 
+use maelstrom_sys::tcp_table;
 use procfs::process::{FDTarget, Process};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-use crate::base::tcp_table;
-use crate::runtime::CheckError;
+use crate::CheckError;
 
 /// Docker's DNS resolver, which listens inside containers on user-defined networks.
 const RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));

@@ -12,14 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::Wall;
+use maelstrom_io::disk::on_disk;
+use maelstrom_io::telemetry;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-
-use crate::base::disk::on_disk;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::telemetry;
-use crate::base::time::Wall;
 
 mod retention;
 mod search;
@@ -297,7 +296,7 @@ impl LogStore {
     }
 
     /// Waits until a log reader requests that pending instance output be captured immediately.
-    pub async fn catch_up_requested(&self) {
+    pub(crate) async fn catch_up_requested(&self) {
         self.catch_up_notify.notified().await;
     }
 
@@ -305,7 +304,7 @@ impl LogStore {
     /// [`LINE_MAX`] becomes several lines. A full disk does not stop an instance: lines that cannot
     /// be written are counted, and their number is written as a system line as soon as writing
     /// succeeds again.
-    pub fn append(&self, component: &ComponentName, lines: impl IntoIterator<Item = Line>) {
+    pub(crate) fn append(&self, component: &ComponentName, lines: impl IntoIterator<Item = Line>) {
         drop(self.log(&LogName::output(component)).write(lines));
     }
 

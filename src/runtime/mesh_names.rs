@@ -12,14 +12,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::{fs, io};
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_model::component::{Component, Kind, ServiceDependency, Workload};
+use maelstrom_supervisor::dns::{DnsTable, TABLE_FILE};
+use maelstrom_sys::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use super::InstanceSpec;
-use crate::base::atomic_file::{self, Durability};
-use crate::base::hash::hash64;
-use crate::base::id::{ComponentName, ProjectName};
-use crate::model::component::{Component, Kind, ServiceDependency, Workload};
-use crate::supervisor::dns::{DnsTable, TABLE_FILE};
 
 /// Port on each mesh address that maps to the callee's main port. Above Linux's ephemeral range,
 /// which ends at 60999.
@@ -304,10 +304,10 @@ impl MeshNames {
 mod tests {
     use std::sync::Arc;
 
+    use maelstrom_model::Component;
     use serde_json::json;
 
     use super::*;
-    use crate::model::Component;
 
     fn variables(doc: &serde_json::Value) -> Vec<String> {
         let mut spec = InstanceSpec::example("a");

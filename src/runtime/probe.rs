@@ -10,13 +10,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Empty;
 use hyper_util::rt::TokioIo;
+use maelstrom_model::component::{Component, HealthCheckConfig, Kind, LOCALHOST, Workload};
+use maelstrom_supervisor::SECRET_HEADER;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::model::component::{Component, HealthCheckConfig, Kind, LOCALHOST, Workload};
-use crate::runtime::CheckError;
-use crate::supervisor::SECRET_HEADER;
+use crate::CheckError;
 
 /// Initial retry delay. Processes can be ready about 1 ms after spawning, and a refused local
 /// connection costs only 20 µs.

@@ -24,6 +24,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_io::clock::Clock;
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::failure::Phase;
+use maelstrom_model::instance::ResourceUsage;
+use maelstrom_session::Exec;
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
@@ -38,13 +44,7 @@ use super::{
     AdoptedInstance, BlobFetcher, BoxFuture, InstanceOwner, InstanceSpec, Progress,
     ProgressCallback, RunningInstance, Runtime, RuntimeError, RuntimeEvent, listening,
 };
-use crate::base::clock::Clock;
-use crate::base::disk::on_disk;
-use crate::base::id::InstanceId;
-use crate::model::failure::Phase;
-use crate::model::instance::ResourceUsage;
-use crate::model::session::Exec;
-use crate::runtime::{CheckError, ExecError};
+use crate::{CheckError, ExecError};
 
 pub use file_limit::set_file_limit;
 use record::{InstanceDir, ProcessRecord};
@@ -334,8 +334,8 @@ mod tests {
     #[test]
     fn kill_finds_container_processes_by_environment_without_docker() {
         let owner = InstanceOwner {
-            node: crate::base::id::NodeId(71),
-            cluster: crate::base::id::ClusterId(72),
+            node: maelstrom_base::id::NodeId(71),
+            cluster: maelstrom_base::id::ClusterId(72),
         };
         let spawn = |id: &str| {
             let mut command = Command::new("sleep");

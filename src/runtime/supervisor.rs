@@ -1,4 +1,4 @@
-//! Locates and configures the supervisor (`src/supervisor.rs`), which runs a job or function as its
+//! Locates and configures the supervisor ([`maelstrom_supervisor`]), which runs a job or function as its
 //! child, delivers events and reports the exit status. Other instances also launch through it if
 //! they use the service mesh.
 
@@ -10,19 +10,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_model::failure::Phase;
+use maelstrom_sys::atomic_file::{self, Durability};
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::{Value, json};
 
 use super::RuntimeError;
 use super::mesh_names::{CALL_PORT, MeshNames};
-use crate::base::atomic_file::{self, Durability};
-use crate::base::id::InstanceId;
-use crate::model::Component;
-use crate::model::component::Kind;
-use crate::model::failure::Phase;
 
-pub(super) use crate::supervisor::VARIABLE;
+pub(super) use maelstrom_supervisor::VARIABLE;
 
 /// The name of the supervisor binary, installed next to `maelstromd`.
 const BINARY_NAME: &str = "maelstrom-supervisor";

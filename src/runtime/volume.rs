@@ -13,6 +13,7 @@ use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use maelstrom_io::disk::try_on_disk;
 use rustix::fs::FileType;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::runtime::Handle;
@@ -20,13 +21,12 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use self::reader::Walk;
-use crate::base::disk::try_on_disk;
 
 pub(super) mod archive;
 mod error;
 pub(super) mod extract;
 #[cfg(feature = "fuzz")]
-pub(crate) mod fuzz;
+pub mod fuzz;
 pub(super) mod merge;
 mod reader;
 pub(super) mod staging;

@@ -2,34 +2,34 @@
 //! destinations.
 
 use http::{HeaderMap, HeaderValue, header};
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
+use maelstrom_model::component::function_arn;
+use maelstrom_model::failure::Failure;
+use maelstrom_proxy::deferred::DeferredRequest;
 use serde_json::{Value, json};
 
-use crate::base::id::ComponentName;
-use crate::base::time::Wall;
-use crate::model::component::function_arn;
-use crate::model::failure::Failure;
-use crate::proxy::deferred::DeferredRequest;
-use crate::source::event_sender::EventResponse;
+use crate::event_sender::EventResponse;
 
 /// Maximum bytes of the last response to include: enough for a stack trace, and below a function's
 /// payload limit.
-pub(crate) const RESPONSE_MAX: usize = 64 * 1024;
+pub const RESPONSE_MAX: usize = 64 * 1024;
 
 /// An event that exhausted its retries.
 #[derive(Debug)]
-pub(crate) struct DeadLetter<'a> {
-    pub(crate) id: &'a str,
-    pub(crate) component: &'a ComponentName,
+pub struct DeadLetter<'a> {
+    pub id: &'a str,
+    pub component: &'a ComponentName,
     /// The body of the event.
-    pub(crate) body: Option<&'a str>,
+    pub body: Option<&'a str>,
     /// The function's last response; see [`last_response`].
-    pub(crate) response: Value,
-    pub(crate) attempts: u32,
+    pub response: Value,
+    pub attempts: u32,
 }
 
 impl DeadLetter<'_> {
     /// Builds the request to the dead-letter component.
-    pub(crate) fn request(self, now: Wall) -> DeferredRequest {
+    pub fn request(self, now: Wall) -> DeferredRequest {
         let payload = |body| serde_json::from_str(body).unwrap_or_else(|_| Value::from(body));
         let record = json!({
             "version": "1.0",
@@ -64,7 +64,7 @@ impl DeadLetter<'_> {
 }
 
 /// Returns the function's JSON error object, or one built from `problem`.
-pub(crate) fn last_response(result: &Result<EventResponse, Failure>, problem: &str) -> Value {
+pub fn last_response(result: &Result<EventResponse, Failure>, problem: &str) -> Value {
     let response = result.as_ref().ok();
     let response = response.and_then(|response| serde_json::from_slice(&response.body).ok());
     let response = response.filter(Value::is_object);

@@ -7,11 +7,11 @@ use std::fmt;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Mono;
+use maelstrom_model::failure::Failure;
 
-use crate::base::id::ComponentName;
-use crate::base::time::Mono;
-use crate::model::failure::Failure;
-use crate::source::event_sender::EventResponse;
+use crate::event_sender::EventResponse;
 
 /// How long to keep searching for a job while a node that may run it is unreachable. Must be at
 /// least `ORPHAN_TIMEOUT` (`src/supervisor/job.rs`), after which an orphaned job is terminated.

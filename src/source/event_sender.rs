@@ -10,22 +10,22 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt as _;
-use tokio_util::sync::CancellationToken;
-
-use crate::base::id::{ComponentName, NameError, SourceName};
-use crate::base::time::Mono;
-use crate::model::component::Kind;
-use crate::model::failure::{Failure, Phase};
-use crate::model::source::Trigger;
-use crate::model::{self, Component, Source};
-use crate::proxy::admission::{Destination, Permit, PermitRequest};
-use crate::proxy::components::{ComponentLookup, LiveComponent};
-use crate::proxy::ingress::log_sink::LogSink;
-use crate::proxy::router::RouteTarget;
-use crate::proxy::{
+use maelstrom_base::id::{ComponentName, NameError, SourceName};
+use maelstrom_base::time::Mono;
+use maelstrom_model::component::Kind;
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_model::source::Trigger;
+use maelstrom_model::{Component, Source};
+use maelstrom_proxy::admission::{Destination, Permit, PermitRequest};
+use maelstrom_proxy::components::{ComponentLookup, LiveComponent};
+use maelstrom_proxy::ingress::log_sink::LogSink;
+use maelstrom_proxy::{
     Body, BodyError, DELIVERY_ID, EVENT, ExitCode, Forwarder, Payload, RUN_ID, Timing,
 };
-use crate::source::delivery::{self, DeliveryLookup};
+use maelstrom_router::RouteTarget;
+use tokio_util::sync::CancellationToken;
+
+use crate::delivery::{self, DeliveryLookup};
 
 /// Timeout for a component definition to replicate to this node, which usually takes milliseconds.
 const DEFINITION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,9 +69,9 @@ pub struct Event {
 impl Event {
     /// Builds an event from a source's request template. `identity` must be stable across
     /// redeliveries: it becomes the `idempotency-key` header, unless the user sets that header.
-    pub fn of(
+    pub(crate) fn of(
         source: &Source,
-        request: &model::source::RequestTemplate,
+        request: &maelstrom_model::source::RequestTemplate,
         identity: &str,
         mut event_headers: HeaderMap,
     ) -> Self {
@@ -113,8 +113,8 @@ impl Event {
 }
 
 /// The header that disables retries once any byte of the event has been sent.
-pub const AT_MOST_ONCE: (HeaderName, HeaderValue) = (
-    crate::proxy::DELIVERY,
+pub(crate) const AT_MOST_ONCE: (HeaderName, HeaderValue) = (
+    maelstrom_proxy::DELIVERY,
     HeaderValue::from_static("at-most-once"),
 );
 
@@ -243,7 +243,7 @@ impl EventSender {
     }
 
     /// Returns the current monotonic time.
-    pub fn now(&self) -> Mono {
+    pub(crate) fn now(&self) -> Mono {
         self.forwarder.admission().now()
     }
 
@@ -254,7 +254,7 @@ impl EventSender {
     }
 
     /// Returns a random `u64`.
-    pub fn random(&self) -> u64 {
+    pub(crate) fn random(&self) -> u64 {
         self.forwarder.admission().random()
     }
 
@@ -263,7 +263,7 @@ impl EventSender {
     ///
     /// # Errors
     /// [`Failure::Ended`] if an operator terminated the job.
-    pub async fn result(
+    pub(crate) async fn result(
         &self,
         component: &ComponentName,
         delivery: &str,
@@ -279,7 +279,7 @@ impl EventSender {
     }
 
     /// Terminates the job handling an abandoned delivery.
-    pub async fn end(&self, component: &ComponentName, delivery: &str) {
+    pub(crate) async fn end(&self, component: &ComponentName, delivery: &str) {
         if (self.component(component)).is_some_and(|found| found.kind == Kind::Job) {
             self.deliveries.end(component, delivery).await;
         }

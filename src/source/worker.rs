@@ -6,12 +6,11 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use maelstrom_model::Source;
+use maelstrom_model::event_kind::EventKind;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-use crate::model::Source;
-use crate::model::event_kind::EventKind;
 
 /// Processes the partitions of one kind of source.
 pub trait SourceWorker: fmt::Debug + Send + Sync + 'static {
@@ -41,12 +40,12 @@ impl EventLogReporter {
     }
 
     /// Reports a source failure.
-    pub fn failed(&self, problem: &str) {
+    pub(crate) fn failed(&self, problem: &str) {
         (self.0)(EventKind::Failed, problem);
     }
 
     /// Reports recovery from a failure.
-    pub fn recovered(&self, text: &str) {
+    pub(crate) fn recovered(&self, text: &str) {
         (self.0)(EventKind::Ready, text);
     }
 }

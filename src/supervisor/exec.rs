@@ -14,14 +14,14 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use maelstrom_session::file_copy::{Destination, pack};
+use maelstrom_session::{CHUNK, Exec, FileCopy, Frame, HEARTBEAT, INPUT_WINDOW, TerminalSize};
 use rustix::process::{Pid, Signal, WaitOptions};
 use rustix::pty::OpenptFlags;
 use rustix::termios::Winsize;
 
 use super::process::exit_code;
 use super::{SUPERVISOR_ERROR_CODE, VARIABLE, start_failure};
-use crate::base::file_copy::{Destination, pack};
-use crate::model::session::{CHUNK, Exec, FileCopy, Frame, HEARTBEAT, INPUT_WINDOW, TerminalSize};
 
 /// The first argument of a supervisor that serves a session. The second one is an [`Exec`] as JSON.
 pub const SESSION_ARG: &str = "--exec-session";

@@ -5,7 +5,7 @@ mod environment;
 mod events;
 mod extensions;
 #[cfg(feature = "fuzz")]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod header_names;
 mod http_event;
 mod http_response;

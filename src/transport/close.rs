@@ -3,9 +3,8 @@
 use std::fmt;
 use std::net::SocketAddr;
 
+use maelstrom_base::id::NodeId;
 use quinn::{ConnectionError, VarInt};
-
-use crate::base::id::NodeId;
 
 /// QUIC application close code. Values are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]

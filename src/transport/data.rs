@@ -8,6 +8,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use maelstrom_base::id::NodeId;
+use maelstrom_gossip::relay_policy::RelayPolicy;
+use maelstrom_io::{telemetry, workers};
 use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, Notify, watch};
@@ -18,9 +21,6 @@ use super::close::DialError;
 use super::hello::PeerConnection;
 use super::usage::{self, LinkActivity};
 use super::{ConnectionKind, Inner, relay, settings};
-use crate::base::id::NodeId;
-use crate::base::{telemetry, workers};
-use crate::gossip::relay_policy::RelayPolicy;
 
 /// A bidirectional stream.
 #[derive(Debug)]

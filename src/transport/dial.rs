@@ -5,6 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_io::connections::Quota;
+use maelstrom_io::{telemetry, workers};
 use quinn::crypto::rustls::HandshakeData;
 use tokio::sync::mpsc::Permit;
 use tokio::sync::watch;
@@ -15,9 +18,6 @@ use super::link::{self, Link};
 use super::table::DialWatch;
 use super::trust::{ALPN_DATA, ALPN_JOIN, ALPN_RELAY, SERVER_NAME};
 use super::{ConnectionKind, Inner, Transport, TransportEvent, data, join, settings};
-use crate::base::connections::Quota;
-use crate::base::id::NodeId;
-use crate::base::{telemetry, workers};
 
 /// The time limit for a background dial, and for an accepted connection until its hello is
 /// complete. A handshake takes two round trips; a lost first packet is sent again after 0.3 s, then

@@ -7,6 +7,9 @@ use std::net::SocketAddr;
 use std::ops::Deref;
 
 use bytes::Bytes;
+use maelstrom_base::id::{NodeId, NodeName};
+use maelstrom_base::time::Wall;
+use maelstrom_base::wire;
 use quinn::{Connection, SendStream};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -14,9 +17,6 @@ use serde::{Deserialize, Serialize};
 use super::close::{CloseCode, DialError};
 use super::frame::{self, FrameError, MESSAGE_TIMEOUT};
 use super::trust;
-use crate::base::id::{NodeId, NodeName};
-use crate::base::time::Wall;
-use crate::base::wire;
 
 /// Maximum size of a hello message in bytes. A 60-byte node name and a 64-byte version take about
 /// 170; the rest is reserved for future fields.
@@ -98,7 +98,7 @@ impl Deref for PeerConnection {
 /// process may have stalled during that interval, which the RTT does not reveal, so only the
 /// distance from the interval counts as skew.
 #[must_use]
-pub fn clock_offset_ms(sent: Wall, started_at: Wall, received: Wall) -> i64 {
+pub(crate) fn clock_offset_ms(sent: Wall, started_at: Wall, received: Wall) -> i64 {
     // Avoid `clamp`, which would panic if our clock was set back.
     let nearest = sent.max(started_at).min(received);
     let offset = i128::from(sent.0) - i128::from(nearest.0);

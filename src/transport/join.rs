@@ -9,6 +9,10 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
+use maelstrom_base::id::ClusterId;
+use maelstrom_base::time::Wall;
+use maelstrom_base::wire;
+use maelstrom_model::authority::CaPublicKey;
 use ring::hmac;
 use tokio::sync::{mpsc, oneshot};
 
@@ -16,10 +20,6 @@ use super::close::{CloseCode, DialError};
 use super::frame;
 use super::token::{self, Secret, Token, TokenError};
 use super::trust::{self, SERVER_NAME, TrustError};
-use crate::base::id::ClusterId;
-use crate::base::time::Wall;
-use crate::base::wire;
-use crate::model::authority::CaPublicKey;
 
 const PREFIX: &str = "mael2-";
 

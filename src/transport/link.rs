@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use maelstrom_io::telemetry;
 use parking_lot::Mutex;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::mpsc::Sender;
@@ -19,7 +20,6 @@ use super::frame::{self, BUDGET_UNIT, FrameError, MESSAGE_MAX, MESSAGE_TIMEOUT};
 use super::hello::{PeerConnection, PeerInfo};
 use super::probe::PortProber;
 use super::usage::LinkActivity;
-use crate::base::telemetry;
 
 /// Per-peer limit on received bytes still held by the daemon: four maximum-size messages.
 pub(super) const RECEIVE_BUDGET: usize = 4 * MESSAGE_MAX;

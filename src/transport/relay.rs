@@ -15,6 +15,9 @@ use std::time::Duration;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use maelstrom_base::id::NodeId;
+use maelstrom_gossip::relay_policy::{RelayPolicy, RelayRoute, TrafficClass};
+use maelstrom_io::telemetry;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::OwnedMutexGuard;
 
@@ -23,9 +26,6 @@ use super::data::{self, DataStream};
 use super::frame::{self, MESSAGE_MAX};
 use super::link::Reply;
 use super::{ConnectionKind, Inner, TransportEvent};
-use crate::base::id::NodeId;
-use crate::base::telemetry;
-use crate::gossip::relay_policy::{RelayPolicy, RelayRoute, TrafficClass};
 
 /// Number of peers probed per relay search, chosen at a random offset.
 const SEARCH_FANOUT: usize = 8;

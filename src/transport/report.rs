@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use maelstrom_base::id::NodeId;
 
 use super::close::{CloseReason, DialError};
 use super::frame::MESSAGE_MAX;
 use super::hello::{self, PeerInfo};
 use super::link::Reply;
 use super::trust::TrustError;
-use crate::base::id::NodeId;
 
 /// An inbound transport event. Push and call payloads count against the sender's budget until
 /// dropped, so copy any bytes to be retained.

@@ -6,6 +6,7 @@ use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::time::Wall;
 use parking_lot::Mutex;
 use quinn::congestion::CubicConfig;
 use quinn::{
@@ -17,7 +18,6 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::report::ConnectionKind;
 use super::trust::{ALPN_CONTROL, ALPN_DATA, ALPN_RELAY, TlsClock, TlsIdentity, TrustError};
-use crate::base::time::Wall;
 
 /// Maximum concurrent streams of each kind per peer. Each costs a task and at most one message.
 const STREAMS_MAX: u32 = 64;

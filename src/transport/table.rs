@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Backoff;
+use maelstrom_gossip::is_different_process;
 use tokio::sync::{Semaphore, watch};
 
 use super::close::DialError;
 use super::frame::{BUDGET_UNIT, MESSAGE_MAX};
 use super::hello::PeerInfo;
 use super::link::Link;
-use crate::base::id::NodeId;
-use crate::base::time::Backoff;
-use crate::gossip::is_different_process;
 
 /// Per-peer in-flight budget of `push`, in units of `BUDGET_UNIT`: two maximum-length messages.
 const IN_FLIGHT: usize = 2 * MESSAGE_MAX / BUDGET_UNIT;

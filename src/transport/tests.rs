@@ -1,18 +1,18 @@
 //! Tests the transport against authenticated but misbehaving peers, using raw QUIC connections.
 
+use maelstrom_base::id::ClusterId;
 use quinn::Connection;
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc::Receiver;
 
 use super::token::Secret;
 use super::*;
-use crate::base::id::ClusterId;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn node(id: u64) -> (Transport, Receiver<TransportEvent>) {
     let secret = Secret::from_bytes([5; 32]);
-    let clock = crate::base::clock::Clock::wall;
+    let clock = maelstrom_io::clock::Clock::wall;
     let trust = TlsIdentity::new(ClusterId(1), &secret, NodeId(id), clock()).expect("trust");
     let listen: SocketAddr = "127.0.0.1:0".parse().expect("an address");
     let hello = Hello {
@@ -57,7 +57,7 @@ async fn reason(connection: &Connection) -> String {
 }
 
 fn noise(round: usize, length: usize) -> Vec<u8> {
-    let mut hash = crate::base::hash::Hash64::default();
+    let mut hash = maelstrom_base::hash::Hash64::default();
     let byte = |at: usize| {
         hash.word((round * 10_000 + at) as u64);
         hash.finish().to_le_bytes()[0]
@@ -89,7 +89,7 @@ async fn unreadable_version_string_is_rejected_on_both_sides() {
 #[tokio::test]
 async fn random_or_truncated_hello_closes_the_connection() {
     let ((one, _one), (two, mut reports)) = (node(1), node(2));
-    let hello = crate::base::wire::encode(&one.0.hello()).expect("a hello");
+    let hello = maelstrom_base::wire::encode(&one.0.hello()).expect("a hello");
     for round in 0..30 {
         let bytes = match round % 3 {
             0 => noise(round, round * 7),

@@ -7,10 +7,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::ClusterId;
 use ring::rand::{SecureRandom as _, SystemRandom};
-
-use crate::base::hash::hash64;
-use crate::base::id::ClusterId;
 
 /// The prefix of a [`Token`]. The digit is the format version.
 const PREFIX: &str = "mael1-";
@@ -20,11 +19,11 @@ const DIGITS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 
 /// The maximum number of seed addresses in a token. Three are enough to find a cluster. The count
 /// must fit one byte.
-pub const SEEDS_MAX: usize = 32;
+pub(crate) const SEEDS_MAX: usize = 32;
 
 /// The maximum length of a seed in bytes: a DNS name has at most 253, a port with its colon at most
 /// 6. Must fit one byte.
-pub const SEED_MAX: usize = 255;
+pub(crate) const SEED_MAX: usize = 255;
 
 /// Length of the trailing checksum in bytes. A truncated or mistyped token passes with probability
 /// 2^-32.

@@ -13,6 +13,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::{ClusterId, NodeId};
+use maelstrom_base::time::Wall;
+use maelstrom_model::authority::{self as named, CaPublicKey};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -26,9 +29,6 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 
 use super::token::Secret;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::time::Wall;
-use crate::model::authority::{self as named, CaPublicKey};
 
 /// The server name in every node's certificate. It is the same everywhere: clusters are told apart
 /// by their certificate authority.
@@ -280,11 +280,7 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 }
 
 /// Derives a key from the secret of the cluster. Each use must have its own label.
-pub(crate) fn derive(
-    secret: &Secret,
-    label: &[u8],
-    context: &[u8],
-) -> Result<[u8; 32], TrustError> {
+pub fn derive(secret: &Secret, label: &[u8], context: &[u8]) -> Result<[u8; 32], TrustError> {
     let mut key = [0; 32];
     hkdf::Salt::new(hkdf::HKDF_SHA256, b"maelstrom 1")
         .extract(secret.as_bytes())

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use maelstrom_io::telemetry;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -13,7 +14,6 @@ use super::close::CloseCode;
 use super::hello::PeerConnection;
 use super::settings::DATA_IDLE;
 use super::socket::SocketReader;
-use crate::base::telemetry;
 
 /// Liveness check interval for a connection in use.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -11,13 +11,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Backoff;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use super::Inner;
 use super::close::{CloseCode, CloseReason};
-use crate::base::id::NodeId;
-use crate::base::time::Backoff;
 
 /// The timeout for connecting: a handshake on a LAN takes a millisecond, and a lost packet is sent
 /// again after 1 s.

@@ -212,7 +212,7 @@ impl Cluster for MaelstromCluster {
         let dir = before.map_or_else(|| self.dir.path().join(index.to_string()), Daemon::kill_9);
         let node = Daemon::launch(dir, "process", ports.into(), |command| {
             command.args(["--name", &format!("node-{index}-")]);
-            command.args(["--log", "info,maelstrom::registry=debug"]);
+            command.args(["--log", "info,maelstrom_registry=debug"]);
             if let Some(seed) = self.nodes.get(&0) {
                 command.args(["--join", &seed.peer.to_string(), "--token", &self.token]);
             }

@@ -334,7 +334,7 @@ impl Node {
     /// Adds the costs since the last call.
     fn collect(&mut self, cost: &mut Cost) -> anyhow::Result<()> {
         // Open a new connection, which makes callgrind write a dump before the response is sent.
-        until_ok(self.daemon.http, maelstrom::proxy::ingress::HEALTH)?;
+        until_ok(self.daemon.http, maelstrom_proxy::ingress::HEALTH)?;
         let (before, data) = (self.dumps, self.daemon.dir.display());
         while let Ok(dump) = fs::read_to_string(format!("{data}.out.{}", self.dumps + 1)) {
             self.dumps += 1;

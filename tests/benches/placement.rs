@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
-use maelstrom::base::id::{ComponentName, NodeId};
-use maelstrom::base::rng::Rng;
-use maelstrom::placement::{
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::rng::Rng;
+use maelstrom_placement::{
     Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Planner, PlannerInput, ScaleReason,
     Singleton, Targets,
 };

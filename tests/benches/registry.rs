@@ -10,11 +10,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use maelstrom::base::id::ComponentName;
-use maelstrom::base::time::Wall;
-use maelstrom::crdt::{Kind, Registry, Row, WritePrecondition};
-use maelstrom::model::Component;
-use maelstrom::registry::store::Store;
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Registry, Row, WritePrecondition};
+use maelstrom_model::Component;
+use maelstrom_registry::store::Store;
 
 #[path = "../support/bench.rs"]
 mod bench;

@@ -12,6 +12,7 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use maelstrom_testing::reference;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{self, Cluster};
@@ -22,7 +23,6 @@ use crate::support::daemon::{
 use crate::support::load::under_load;
 use crate::support::maelctl::code_and_text as maelctl;
 use crate::support::queue::{self, Kind, REGION, Server};
-use crate::support::reference;
 use crate::support::sample::testapp;
 
 /// Deploys the component `api`, which responds to `/release` with this status.

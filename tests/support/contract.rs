@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use maelstrom::base::id::{ClusterId, InstanceId, NodeId};
-use maelstrom::model::cfg::{InjectionMode, SettingValue};
-use maelstrom::model::component::{Component, Workload};
-use maelstrom::runtime::{
+use maelstrom_base::id::{ClusterId, InstanceId, NodeId};
+use maelstrom_model::cfg::{InjectionMode, SettingValue};
+use maelstrom_model::component::{Component, Workload};
+use maelstrom_runtime::{
     BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, LogStore, ProgressCallback,
     RunningInstance, Runtime, RuntimeEvent,
 };
@@ -704,7 +704,7 @@ impl<B: RuntimeFixture> RuntimeHarness<B> {
             .is_err()
     }
 
-    async fn stop(&self, id: &InstanceId) -> Result<(), maelstrom::runtime::RuntimeError> {
+    async fn stop(&self, id: &InstanceId) -> Result<(), maelstrom_runtime::RuntimeError> {
         self.runtime.stop(id, "SIGTERM", TEST_TIMEOUT).await
     }
 
@@ -767,19 +767,19 @@ impl Runtime for DeadRuntime {
         &'a self,
         _: &'a InstanceSpec,
         _: ProgressCallback,
-    ) -> BoxFuture<'a, Result<RunningInstance, maelstrom::runtime::RuntimeError>> {
+    ) -> BoxFuture<'a, Result<RunningInstance, maelstrom_runtime::RuntimeError>> {
         panic!("the daemon is down")
     }
     fn freeze<'a>(
         &'a self,
         _: &'a InstanceId,
-    ) -> BoxFuture<'a, Result<(), maelstrom::runtime::RuntimeError>> {
+    ) -> BoxFuture<'a, Result<(), maelstrom_runtime::RuntimeError>> {
         panic!("the daemon is down")
     }
     fn thaw<'a>(
         &'a self,
         _: &'a InstanceId,
-    ) -> BoxFuture<'a, Result<(), maelstrom::runtime::RuntimeError>> {
+    ) -> BoxFuture<'a, Result<(), maelstrom_runtime::RuntimeError>> {
         panic!("the daemon is down")
     }
     fn stop<'a>(
@@ -787,14 +787,14 @@ impl Runtime for DeadRuntime {
         _: &'a InstanceId,
         _: &'a str,
         _: Duration,
-    ) -> BoxFuture<'a, Result<(), maelstrom::runtime::RuntimeError>> {
+    ) -> BoxFuture<'a, Result<(), maelstrom_runtime::RuntimeError>> {
         panic!("the daemon is down")
     }
     fn adopt(
         &self,
     ) -> BoxFuture<
         '_,
-        Result<Vec<maelstrom::runtime::AdoptedInstance>, maelstrom::runtime::RuntimeError>,
+        Result<Vec<maelstrom_runtime::AdoptedInstance>, maelstrom_runtime::RuntimeError>,
     > {
         panic!("the daemon is down")
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use maelstrom::base::time::Wall;
+use maelstrom_base::time::Wall;
 use serde_json::{Value, json};
 
 use super::components::{merged, testapp_with};

@@ -17,7 +17,6 @@ pub mod maelctl;
 pub mod netns;
 pub mod parking;
 pub mod queue;
-pub mod reference;
 pub mod s3;
 pub mod successor;
 pub mod tokens;

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::Credentials;
 use aws_sdk_sqs::types::QueueAttributeName;
-use maelstrom::source::sqs::client::{Clients, Location};
+use maelstrom_source::sqs::client::{Clients, Location};
 
 use super::cluster::daemon::KillOnDrop;
 use super::cluster::sample::tools_dir;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use maelstrom::admin::api::{AlertSpec, AlertView, ErrorCode, VersionPrecondition};
-use maelstrom::admin::client::ClientError;
-use maelstrom::base::id::AlertName;
-use maelstrom::model::alert::{AlertFormat, ProblemKind};
+use maelstrom_admin::api::{AlertSpec, AlertView, ErrorCode, VersionPrecondition};
+use maelstrom_admin::client::ClientError;
+use maelstrom_base::id::AlertName;
+use maelstrom_model::alert::{AlertFormat, ProblemKind};
 use strum::VariantArray;
 
 use crate::cli::Confirmation;

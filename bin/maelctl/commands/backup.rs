@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::Subcommand;
-use maelstrom::admin::api::{OffsiteSpec, OffsiteTaskView, RecoveryFile};
-use maelstrom::admin::client::ClientError;
-use maelstrom::base::atomic_file;
+use maelstrom_admin::api::{OffsiteSpec, OffsiteTaskView, RecoveryFile};
+use maelstrom_admin::client::ClientError;
+use maelstrom_sys::atomic_file;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::volume::operation::watch;

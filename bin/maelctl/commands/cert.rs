@@ -1,7 +1,7 @@
 //! `maelctl cert`: the certificates for https. Never prints a private key.
 
 use clap::Subcommand;
-use maelstrom::admin::api::{CertificateSpec, CertificateView};
+use maelstrom_admin::api::{CertificateSpec, CertificateView};
 
 use crate::cli::Confirmation;
 use crate::context::Context;

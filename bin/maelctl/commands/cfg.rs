@@ -1,8 +1,8 @@
 //! `maelctl cfg`: subcommands for settings and secrets, and their shared `--component` flag.
 
 use clap::Subcommand;
-use maelstrom::base::id::ComponentName;
-use maelstrom::model::cfg::{CfgKey, CfgName};
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::cfg::{CfgKey, CfgName};
 
 use super::targets;
 use crate::context::Context;

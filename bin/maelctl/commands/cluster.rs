@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use maelstrom::admin::api::{RotationSpec, RotationView};
+use maelstrom_admin::api::{RotationSpec, RotationView};
 
 use crate::cli::{self, Confirmation};
 use crate::context::Context;

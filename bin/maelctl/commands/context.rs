@@ -1,7 +1,7 @@
 //! `maelctl context`: manages named cluster connections.
 
 use clap::Subcommand;
-use maelstrom::admin::client::{Client, Target};
+use maelstrom_admin::client::{Client, Target};
 use serde::Serialize;
 
 use crate::cli::{self, Confirmation};

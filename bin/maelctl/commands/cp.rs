@@ -2,8 +2,8 @@
 
 use std::io;
 
-use maelstrom::base::file_copy::{Destination, pack, root_name};
-use maelstrom::model::session::{Exec, FileCopy};
+use maelstrom_session::file_copy::{Destination, pack, root_name};
+use maelstrom_session::{Exec, FileCopy};
 use tokio::task::spawn_blocking;
 
 use super::exec::session;

@@ -5,11 +5,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use maelstrom::admin::ErrorCode;
-use maelstrom::admin::api::{ProjectPlan, ReleaseQuery};
-use maelstrom::admin::client::ClientError;
-use maelstrom::compose::{AllowRule, ComposeFiles, Consent, Diagnostics, Project, check_inputs};
-use maelstrom::model::seed::OnConflict;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use maelstrom_admin::ErrorCode;
+use maelstrom_admin::api::{ProjectPlan, ReleaseQuery};
+use maelstrom_admin::client::ClientError;
+use maelstrom_compose::{AllowRule, ComposeFiles, Consent, Diagnostics, Project, check_inputs};
+use maelstrom_model::seed::OnConflict;
+use strum::VariantNames as _;
 
 use super::release::{self, Detail};
 use crate::cli::{self, Confirmation};
@@ -114,7 +116,7 @@ pub(crate) struct DeployArgs {
     confirm: Confirmation,
     /// Keep or overwrite the cluster's version of mounted files that were changed both locally and by
     /// a container [default: list them and change nothing]
-    #[arg(long, value_enum, value_name = "ACTION")]
+    #[arg(long, value_name = "ACTION", value_parser = on_conflict_parser())]
     on_conflict: Option<OnConflict>,
     /// Start the release and exit without waiting for it to finish
     #[arg(short, long)]
@@ -123,6 +125,10 @@ pub(crate) struct DeployArgs {
     time: WaitOptions,
     #[command(flatten)]
     service: ServiceArgs,
+}
+
+fn on_conflict_parser() -> impl TypedValueParser<Value = OnConflict> {
+    PossibleValuesParser::new(OnConflict::VARIANTS).try_map(|action| action.parse())
 }
 
 pub(crate) async fn run(mut args: DeployArgs, context: &Context) -> Result<(), Failure> {

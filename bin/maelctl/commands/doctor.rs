@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use maelstrom::admin::api::{CheckResult, Verdict};
-use maelstrom::model::terminal::sanitized;
+use maelstrom_admin::api::{CheckResult, Verdict};
+use maelstrom_model::terminal::sanitized;
 
 use crate::context::Context;
 use crate::exit::Failure;

@@ -1,8 +1,8 @@
 //! `maelctl events`: prints the cluster event log.
 
-use maelstrom::admin::api::{EVENTS_MAX, EventQuery, EventView, List};
-use maelstrom::base::id::{ComponentName, NodeName};
-use maelstrom::model::terminal::sanitized;
+use maelstrom_admin::api::{EVENTS_MAX, EventQuery, EventView, List};
+use maelstrom_base::id::{ComponentName, NodeName};
+use maelstrom_model::terminal::sanitized;
 
 use crate::cli::Format;
 use crate::commands::targets;

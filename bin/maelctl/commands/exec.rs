@@ -4,8 +4,8 @@ use std::io::{self, IsTerminal as _, Read, Write};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use maelstrom::admin::client::Connection;
-use maelstrom::model::session::{
+use maelstrom_admin::client::Connection;
+use maelstrom_session::{
     CHUNK, Exec, Frame, HEARTBEAT, INPUT_WINDOW, SESSION_IDLE_TIMEOUT, START_TIMEOUT,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};

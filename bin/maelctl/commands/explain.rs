@@ -1,7 +1,7 @@
 //! `maelctl explain`: why a request failed, and why a component runs where it does.
 
-use maelstrom::admin::api::{LogQuery, NodePlacementView, error_line};
-use maelstrom::model::terminal::sanitized;
+use maelstrom_admin::api::{LogQuery, NodePlacementView, error_line};
+use maelstrom_model::terminal::sanitized;
 
 use super::targets;
 use crate::cli;

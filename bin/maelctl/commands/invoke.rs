@@ -4,9 +4,9 @@
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use maelstrom::admin::api::{INVOKE_BODY_MAX, InvokeRequest, InvokeTiming};
-use maelstrom::admin::client::InvokeResponse;
-use maelstrom::base::time::Wall;
+use maelstrom_admin::api::{INVOKE_BODY_MAX, InvokeRequest, InvokeTiming};
+use maelstrom_admin::client::InvokeResponse;
+use maelstrom_base::time::Wall;
 
 use crate::cli;
 use crate::commands::targets;
@@ -180,7 +180,7 @@ async fn structured(mut response: InvokeResponse, context: &Context) -> Result<(
         shown.insert(name.to_string(), values.join(", ").into());
     }
     let value = serde_json::json!({
-        "api_version": maelstrom::admin::api::API_VERSION,
+        "api_version": maelstrom_admin::api::API_VERSION,
         "status": response.status.as_u16(),
         "headers": shown,
         "body": String::from_utf8_lossy(&whole),

@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
-use maelstrom::admin::api::{LogLine, LogQuery, TAIL_MAX};
-use maelstrom::base::id::InstanceId;
-use maelstrom::model::terminal::sanitized;
+use maelstrom_admin::api::{LogLine, LogQuery, TAIL_MAX};
+use maelstrom_base::id::InstanceId;
+use maelstrom_model::terminal::sanitized;
 
 use crate::cli::{self, Format};
 use crate::context::Context;

@@ -1,7 +1,7 @@
 //! `maelctl node`: node subcommands.
 
 use clap::Subcommand;
-use maelstrom::model::node_mode::NodeMode;
+use maelstrom_model::node_mode::NodeMode;
 
 use crate::context::Context;
 use crate::exit::Failure;

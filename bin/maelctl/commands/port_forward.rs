@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
 
 use anyhow::Context as _;
-use maelstrom::admin::client::{Client, ClientError};
+use maelstrom_admin::client::{Client, ClientError};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Subcommand;
-use maelstrom::admin::api::{ProjectView, ReleaseQuery, ReleaseView};
+use maelstrom_admin::api::{ProjectView, ReleaseQuery, ReleaseView};
 
 use super::deploy::local_project;
 use super::release::{

@@ -1,7 +1,7 @@
 //! `maelctl ps`: lists instances.
 
-use maelstrom::base::id::ComponentName;
-use maelstrom::model::instance::InstanceState;
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::instance::InstanceState;
 
 use crate::context::Context;
 use crate::exit::Failure;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use maelstrom::admin::api::{
+use maelstrom_admin::api::{
     CertificateState, LogLine, LogQuery, PlannedChange, ProjectPlan, ProjectView, ReleaseState,
     restore_advice,
 };
-use maelstrom::admin::client::ClientError;
-use maelstrom::model::instance::InstanceState;
-use maelstrom::proxy::router::pattern::is_localhost;
+use maelstrom_admin::client::ClientError;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_router::pattern::is_localhost;
 
 use super::volume::operation;
 use crate::cli::Format;

@@ -1,7 +1,7 @@
 //! `maelctl restart`: replaces the instances of components with new ones of the same definition.
 
-use maelstrom::admin::api::{PutQuery, VersionPrecondition, rfc3339};
-use maelstrom::model::component::RESTART_LABEL;
+use maelstrom_admin::api::{PutQuery, VersionPrecondition, rfc3339};
+use maelstrom_model::component::RESTART_LABEL;
 use serde_json::json;
 
 use crate::cli;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, header};
-use maelstrom::admin::ErrorCode;
-use maelstrom::admin::api::{InvokeRequest, MULTIPLEXED_STREAM};
-use maelstrom::admin::client::ClientError;
+use maelstrom_admin::ErrorCode;
+use maelstrom_admin::api::{InvokeRequest, MULTIPLEXED_STREAM};
+use maelstrom_admin::client::ClientError;
 
 use crate::cli;
 use crate::commands::{invoke, targets};

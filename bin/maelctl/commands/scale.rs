@@ -1,6 +1,6 @@
 //! `maelctl scale`: sets the number of instances of a component.
 
-use maelstrom::admin::api::{PutQuery, VersionPrecondition};
+use maelstrom_admin::api::{PutQuery, VersionPrecondition};
 use serde_json::{Value, json};
 
 use crate::cli;

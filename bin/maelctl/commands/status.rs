@@ -1,6 +1,6 @@
 //! `maelctl status`: the cluster's health verdict, with an exit code for scripts.
 
-use maelstrom::admin::api::{HealthView, ProblemView, RotationView, Verdict};
+use maelstrom_admin::api::{HealthView, ProblemView, RotationView, Verdict};
 use serde::Serialize;
 
 use super::cluster::describe_rotation;

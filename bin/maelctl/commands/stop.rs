@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use maelstrom::admin::ErrorCode;
-use maelstrom::admin::api::{InstanceView, PutOutcome, PutResponse, ReleaseState};
-use maelstrom::admin::client::ClientError;
-use maelstrom::base::id::{InstanceId, NameError};
+use maelstrom_admin::ErrorCode;
+use maelstrom_admin::api::{InstanceView, PutOutcome, PutResponse, ReleaseState};
+use maelstrom_admin::client::ClientError;
+use maelstrom_base::id::{InstanceId, NameError};
 
 use crate::cli;
 use crate::commands::{comp, targets};

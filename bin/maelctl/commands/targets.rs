@@ -3,8 +3,8 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use maelstrom::admin::api::ComponentSpec;
-use maelstrom::admin::client::ClientError;
+use maelstrom_admin::api::ComponentSpec;
+use maelstrom_admin::client::ClientError;
 
 use super::deploy::local_project;
 use crate::context::Context;

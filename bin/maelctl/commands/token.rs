@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use maelstrom::admin::api::{ApiToken, Role, TokenSpec};
+use maelstrom_admin::api::{ApiToken, Role, TokenSpec};
 
 use crate::cli::{self, Confirmation};
 use crate::context::Context;

@@ -20,8 +20,8 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use maelstrom::admin::client::{Client, ClientError};
-use maelstrom::admin::{ApiError, ErrorCode};
+use maelstrom_admin::client::{Client, ClientError};
+use maelstrom_admin::{ApiError, ErrorCode};
 use parking_lot::Mutex;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
@@ -220,7 +220,7 @@ fn timing_safe_eq(given: &str, key: &str) -> bool {
 /// Whether the path, ignoring any query, is on the dashboard's allowlist.
 fn is_dashboard_path(target: &str) -> bool {
     let path = target.split('?').next().unwrap_or_default();
-    let is_name = |name| maelstrom::base::id::check_name(name).is_ok();
+    let is_name = |name| maelstrom_base::id::check_name(name).is_ok();
     match path.split('/').collect::<Vec<_>>()[..] {
         ["", ""]
         | [

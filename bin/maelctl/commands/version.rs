@@ -8,7 +8,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let response = context.client.version().await;
     let node = response.as_ref().ok();
     let value = serde_json::json!({
-        "api_version": maelstrom::admin::api::API_VERSION,
+        "api_version": maelstrom_admin::api::API_VERSION,
         "client": {"version": client_version},
         "node": node.map(|node| serde_json::json!({"version": node.version, "name": node.node, "id": node.node_id})),
     });

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Subcommand;
-use maelstrom::admin::api::{NodeOutage, SnapshotView, VolumeView};
-use maelstrom::model::snapshot::FREEZE_WARNING;
+use maelstrom_admin::api::{NodeOutage, SnapshotView, VolumeView};
+use maelstrom_model::snapshot::FREEZE_WARNING;
 
 use crate::cli::Confirmation;
 use crate::context::Context;

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display};
 
-use maelstrom::model::terminal::sanitized;
+use maelstrom_model::terminal::sanitized;
 use serde_json::Value;
 
 /// Fields with their labels, in the order in which they were added.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use maelstrom::admin::api::NodeView;
-use maelstrom::admin::client::Target;
-use maelstrom::admin::default_node_name;
+use maelstrom_admin::api::NodeView;
+use maelstrom_admin::client::Target;
+use maelstrom_admin::default_node_name;
 
 use super::config::{self, NodeConfig};
 use super::host::Host;

@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use maelstrom::admin::client::{Client, Target, ssh_command};
+use maelstrom_admin::client::{Client, Target, ssh_command};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 

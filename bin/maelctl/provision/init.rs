@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use maelstrom::admin::client::Target;
+use maelstrom_admin::client::Target;
 
 use super::config::{self, NodeConfig};
 use super::host::Host;

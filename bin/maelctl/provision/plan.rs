@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use maelstrom::admin::api::{NodeState, NodeView};
+use maelstrom_admin::api::{NodeState, NodeView};
 
 use super::config::NodeConfig;
 use super::host::Host;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use maelstrom::admin::api::{NodeView, Overview, Verdict};
+use maelstrom_admin::api::{NodeView, Overview, Verdict};
 
 use super::config::{self, NodeConfig};
 use super::host::Host;

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom::base::time::Wall;
+use maelstrom_base::time::Wall;
 
 use super::clock::Clock;
 use super::history::{CronFiring, History};

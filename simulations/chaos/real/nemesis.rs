@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use maelstrom::base::rng::Rng;
+use maelstrom_base::rng::Rng;
 
 use super::clock::{self, wait};
 use super::nodes::{API_TIMEOUT, Node, send};

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use maelstrom::base::rng::Rng;
+use maelstrom_base::rng::Rng;
 
 /// Range of the delay between episodes in milliseconds. Longer delays exceed the recovery deadline
 /// (`check.rs`).

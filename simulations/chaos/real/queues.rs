@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use aws_sdk_sqs::Client;
-use maelstrom::base::rng::Rng;
+use maelstrom_base::rng::Rng;
 
 use super::history::Message;
 use super::queue;

@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use maelstrom::base::rng::Rng;
+use maelstrom_base::rng::Rng;
 
 use super::clock::wait;
 use super::history::{ClientOutcome, Write};

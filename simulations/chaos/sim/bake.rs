@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use maelstrom::deploy::{Outcome, Revision, RolloutDecision};
-use maelstrom::observe::outliers;
+use maelstrom_deploy::{Outcome, Revision, RolloutDecision};
+use maelstrom_observe::outliers;
 
 use super::faults::component;
 use super::rollout::revisions;

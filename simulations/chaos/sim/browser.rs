@@ -8,13 +8,13 @@
 
 use std::time::Duration;
 
-use maelstrom::activation::ActivationInput;
-use maelstrom::activation::endpoints::GracePeriod;
-use maelstrom::base::id::{ComponentName, InstanceId};
-use maelstrom::base::time::Mono;
-use maelstrom::model::instance::InstanceState;
-use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::placement::dispatch::{DispatchScope, DispatchState};
+use maelstrom_activation::ActivationInput;
+use maelstrom_activation::endpoints::GracePeriod;
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::Mono;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_node::ComponentDefinitions as _;
+use maelstrom_placement::dispatch::{DispatchScope, DispatchState};
 
 use super::request::{CLIENT_TIMEOUT, Permit, Request, RequestKind, RequestOutcome};
 use super::simulation::{SimTask, Simulation};

@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use maelstrom::base::id::NodeId;
-use maelstrom::base::time::{Mono, Wall};
-use maelstrom::crdt::Kind as RowKind;
-use maelstrom::gossip::State;
-use maelstrom::model::node_mode::NodeMode;
-use maelstrom::model::source::Trigger;
-use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::source::cron::history::RunId;
-use maelstrom::source::cron::runs::SchedulePolicy;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::{Mono, Wall};
+use maelstrom_crdt::Kind as RowKind;
+use maelstrom_cron::history::RunId;
+use maelstrom_cron::runs::SchedulePolicy;
+use maelstrom_gossip::State;
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_model::source::Trigger;
+use maelstrom_node::ComponentDefinitions as _;
 
 use super::coverage::Coverage;
 use super::faults::{FUTURE_KIND, component};
@@ -136,7 +136,7 @@ impl Simulation {
     }
 
     /// Counts the starts of components that had no instance when all hosts were probed.
-    pub fn count_cold(&mut self, host: Host, name: &maelstrom::base::id::ComponentName) {
+    pub fn count_cold(&mut self, host: Host, name: &maelstrom_base::id::ComponentName) {
         let own = self.machines[host].id;
         let is_planned = self.first_in_plan(host, name) == Some(Some(own));
         if let Some(cold) = self.cold.get_mut(name) {
@@ -146,7 +146,7 @@ impl Simulation {
     }
 
     /// Records a host's placement choice for a cold component on the first request.
-    pub fn note_first(&mut self, host: Host, name: &maelstrom::base::id::ComponentName) {
+    pub fn note_first(&mut self, host: Host, name: &maelstrom_base::id::ComponentName) {
         if let Some(first) = self.first_in_plan(host, name)
             && let Some(cold) = self.cold.get_mut(name)
         {
@@ -158,12 +158,12 @@ impl Simulation {
     fn first_in_plan(
         &self,
         host: Host,
-        name: &maelstrom::base::id::ComponentName,
+        name: &maelstrom_base::id::ComponentName,
     ) -> Option<Option<NodeId>> {
         self.cold.get(name)?;
         let process = self.machines[host].process.as_ref()?;
         let (component, _) = process.components.component(name)?;
-        let needs = maelstrom::placement::scheduler::needs(&component);
+        let needs = maelstrom_placement::scheduler::needs(&component);
         Some(
             process
                 .node
@@ -567,7 +567,7 @@ impl Simulation {
             return false;
         };
         let total: u64 = self.machines.iter().map(|machine| machine.memory).sum();
-        let needs = |(component, _): &(std::sync::Arc<maelstrom::model::Component>, _)| {
+        let needs = |(component, _): &(std::sync::Arc<maelstrom_model::Component>, _)| {
             u64::from(component.min_instances) * component.memory_reserve
         };
         let needed: u64 = process.components.all().values().map(needs).sum();
@@ -721,7 +721,7 @@ impl Simulation {
             .flat_map(|machine| machine.instances.values());
         let running: BTreeSet<_> = running.map(|instance| instance.component.clone()).collect();
         // Select cold components for which one instance has enough permits for all probes.
-        let slots = |name: &maelstrom::base::id::ComponentName| {
+        let slots = |name: &maelstrom_base::id::ComponentName| {
             self.shape(name).map_or(0, |profile| profile.slots as usize)
         };
         let names: Vec<_> = self.machines[0]
@@ -736,7 +736,7 @@ impl Simulation {
             .map(|profile| u64::from(profile.min.max(1)) * profile.memory_mib * MIB)
             .sum();
         let has_headroom = self.machines.iter().all(|machine| machine.memory >= all);
-        let is_cold = |name: &maelstrom::base::id::ComponentName| {
+        let is_cold = |name: &maelstrom_base::id::ComponentName| {
             !running.contains(name) && slots(name) >= self.machines.len()
         };
         let cold = names
@@ -779,7 +779,7 @@ impl Simulation {
         for (id, end) in &self.oracle.probes {
             let name = &self.probed[id];
             let wanted = first.components.component(name);
-            let is_stopped = |(component, _): &(std::sync::Arc<maelstrom::model::Component>, _)| {
+            let is_stopped = |(component, _): &(std::sync::Arc<maelstrom_model::Component>, _)| {
                 component.overrides.is_stopped
             };
             if wanted.as_ref().is_some_and(is_stopped) {
@@ -836,7 +836,7 @@ impl Simulation {
                 return Err(("the disk has what the memory has", format!("host {host}")));
             }
             for (name, (component, _)) in first.components.all().iter() {
-                let needs = maelstrom::placement::scheduler::needs(component);
+                let needs = maelstrom_placement::scheduler::needs(component);
                 // Compare plans only between nodes with identical views: desired counts decrease
                 // over time and propagate with a delay.
                 let view_of = |process: &Process| {
@@ -876,7 +876,7 @@ impl Simulation {
     }
 
     /// Whether the component does not fit on any machine next to the running instances.
-    fn lacks_capacity(&self, name: &maelstrom::base::id::ComponentName) -> bool {
+    fn lacks_capacity(&self, name: &maelstrom_base::id::ComponentName) -> bool {
         let Some(process) = &self.machines[0].process else {
             return true;
         };

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use maelstrom::base::id::{ComponentName, NodeId};
-use maelstrom::base::time::Mono;
-use maelstrom::crdt::{Key, Kind, Row};
-use maelstrom::deploy::ChangeReason;
-use maelstrom::gossip::is_different_process;
-use maelstrom::model::Component;
-use maelstrom::model::component::Kind as ComponentKind;
-use maelstrom::model::node_mode::NodeMode;
-use maelstrom::model::overrides::OperatorOverrides;
-use maelstrom::node::binding::NodeDirectory;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_crdt::{Key, Kind, Row};
+use maelstrom_deploy::ChangeReason;
+use maelstrom_gossip::is_different_process;
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind as ComponentKind;
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_model::overrides::OperatorOverrides;
+use maelstrom_node::binding::NodeDirectory;
 use serde_json::{Value, json};
 
 use super::bake::BAKE_TIME;
@@ -648,12 +648,12 @@ impl Simulation {
             let instance = activation
                 .instances()
                 .find(|instance| instance.address.is_some() && instance.in_flight == 0)?;
-            (activation.component().kind == maelstrom::model::component::Kind::Service)
+            (activation.component().kind == maelstrom_model::component::Kind::Service)
                 .then_some(instance.id)
         });
         if let Some(id) = found {
             self.instance_gone(host, &id);
-            let input = maelstrom::activation::ActivationInput::Completed(id);
+            let input = maelstrom_activation::ActivationInput::Completed(id);
             self.later(host, self.net.now(), SimTask::Runtime(name, input));
         }
     }
@@ -801,7 +801,7 @@ impl Simulation {
                     .at_most_once
                     .insert(name.parse().expect("a name"));
             }
-            let history = maelstrom::source::cron::RunHistory::starting_at(now);
+            let history = maelstrom_cron::RunHistory::starting_at(now);
             let rows = vec![
                 (
                     Key::new(Kind::SOURCE, &name).expect("a name"),

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom::base::id::SourceName;
-use maelstrom::base::time::Mono;
-use maelstrom::model::component::Kind as ComponentKind;
-use maelstrom::source::cron::history::{Run, RunId};
-use maelstrom::source::sqs::consumer::Message;
+use maelstrom_base::id::SourceName;
+use maelstrom_base::time::Mono;
+use maelstrom_consumer::Message;
+use maelstrom_cron::history::{Run, RunId};
+use maelstrom_model::component::Kind as ComponentKind;
 
 use super::coverage::Coverage;
 use super::machine::Instance;

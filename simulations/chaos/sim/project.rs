@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use maelstrom::base::id::ComponentName;
-use maelstrom::crdt::{Key, Kind};
-use maelstrom::node::binding::relocate;
-use maelstrom::placement::controller::Scope;
+use maelstrom_base::id::ComponentName;
+use maelstrom_crdt::{Key, Kind};
+use maelstrom_node::binding::relocate;
+use maelstrom_placement::controller::Scope;
 use serde_json::json;
 
 use super::faults::row;

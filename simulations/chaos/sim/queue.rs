@@ -1,7 +1,7 @@
 //! Simulated SQS service and its pollers: visibility timeouts, unordered redelivery, FIFO groups,
 //! dead letters and lost responses.
 //!
-//! Uses the daemon's `maelstrom::source::sqs::consumer::poller`; deliveries become ordinary
+//! Uses the daemon's `maelstrom_consumer::poller`; deliveries become ordinary
 //! requests. Each source's prefix matches two queues and their dead-letter queue; one [`Queue`]
 //! stores the messages of both.
 
@@ -10,15 +10,15 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom::base::id::SourceName;
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::Mono;
-use maelstrom::model::source::{RejectionPolicy, Sqs};
-use maelstrom::source::sqs::consumer::poller::{self, Output, QueueListing};
-use maelstrom::source::sqs::consumer::{
+use maelstrom_base::id::SourceName;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Mono;
+use maelstrom_consumer::poller::{self, Output, QueueListing};
+use maelstrom_consumer::{
     BatchReport, Effect, EntryResult, Message, Outcome, QueueAttributes, ReceiveError, Redrive,
     ResolvedQueue,
 };
+use maelstrom_model::source::{RejectionPolicy, Sqs};
 
 use super::request::{RequestKind, RequestOutcome};
 use super::simulation::{SimTask, Simulation};

@@ -4,20 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use maelstrom::activation::ActivationInput;
-use maelstrom::activation::endpoints::Endpoint;
-use maelstrom::activation::queue::Waiter;
-use maelstrom::base::id::{ComponentName, InstanceId, NodeId, SourceName};
-use maelstrom::base::time::Mono;
-use maelstrom::model::component::Kind as ComponentKind;
-use maelstrom::model::failure::Failure;
-use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::observe::outliers::{Outcome, Sample};
-use maelstrom::placement::dispatch::{
+use maelstrom_activation::ActivationInput;
+use maelstrom_activation::endpoints::Endpoint;
+use maelstrom_activation::queue::Waiter;
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId, SourceName};
+use maelstrom_base::time::Mono;
+use maelstrom_cron::history::Run;
+use maelstrom_model::component::Kind as ComponentKind;
+use maelstrom_model::failure::Failure;
+use maelstrom_node::ComponentDefinitions as _;
+use maelstrom_observe::outliers::{Outcome, Sample};
+use maelstrom_placement::dispatch::{
     DispatchAction, DispatchScope, DispatchState, PeerRejection, is_retryable_elsewhere,
 };
-use maelstrom::placement::routes::OutstandingRequest;
-use maelstrom::source::cron::history::Run;
+use maelstrom_placement::routes::OutstandingRequest;
 
 use super::browser::BrowserRequestState;
 use super::schedule::RunningJob;

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use maelstrom::base::id::{ComponentName, NodeId};
-use maelstrom::base::time::Mono;
-use maelstrom::crdt::{Key, Kind, Register};
-use maelstrom::model::volume_move::VolumeMove;
-use maelstrom::model::volume_restore::{
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_crdt::{Key, Kind, Register};
+use maelstrom_model::volume_move::VolumeMove;
+use maelstrom_model::volume_restore::{
     BootGate, Epochs, RestoreQuorum, VolumeEpochs, read_proposal,
 };
 use serde_json::json;

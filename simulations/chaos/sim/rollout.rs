@@ -4,17 +4,17 @@
 
 use std::time::Duration;
 
-use maelstrom::activation::ActivationInput;
-use maelstrom::base::id::{ComponentName, InstanceId};
-use maelstrom::crdt::row::ROW_MAX;
-use maelstrom::crdt::{Key, Kind, Register, Row};
-use maelstrom::deploy::{
+use maelstrom_activation::ActivationInput;
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_crdt::row::ROW_MAX;
+use maelstrom_crdt::{Key, Kind, Register, Row};
+use maelstrom_deploy::{
     CHECK_INTERVAL, ChangeReason, Outcome, Revision, Revisions, RolloutDecision, START_WINDOW,
     decide,
 };
-use maelstrom::model::failure::Phase;
-use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::placement::controller::Scope;
+use maelstrom_model::failure::Phase;
+use maelstrom_node::ComponentDefinitions as _;
+use maelstrom_placement::controller::Scope;
 use serde_json::Value;
 
 use super::faults::{component, row};

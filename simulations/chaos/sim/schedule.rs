@@ -1,20 +1,20 @@
-//! Drives `maelstrom::source::cron::Worker` on the node that owns a schedule's partition.
+//! Drives `maelstrom_cron::Worker` on the node that owns a schedule's partition.
 
 use std::time::Duration;
 
-use maelstrom::base::id::{InstanceId, SourceName};
-use maelstrom::base::time::Mono;
-use maelstrom::crdt::{Key, Kind as RowKind, Row};
-use maelstrom::model::component::Kind as ComponentKind;
-use maelstrom::model::source::Trigger;
-use maelstrom::node::ComponentDefinitions as _;
-use maelstrom::source::cron::claim::may_grant;
-use maelstrom::source::cron::history::{
+use maelstrom_base::id::{InstanceId, SourceName};
+use maelstrom_base::time::Mono;
+use maelstrom_crdt::{Key, Kind as RowKind, Row};
+use maelstrom_cron::claim::may_grant;
+use maelstrom_cron::history::{
     FinishedAttempt, HISTORY_LIMIT, NodeIncarnation, OPEN_MAX, Outcome, Run, RunHistory, RunId,
     Status,
 };
-use maelstrom::source::cron::worker::{AsyncOperation, Input, Output, WorkerContext};
-use maelstrom::source::cron::{SchedulePolicy, Worker};
+use maelstrom_cron::worker::{AsyncOperation, Input, Output, WorkerContext};
+use maelstrom_cron::{SchedulePolicy, Worker};
+use maelstrom_model::component::Kind as ComponentKind;
+use maelstrom_model::source::Trigger;
+use maelstrom_node::ComponentDefinitions as _;
 
 use super::oracle::OWNERSHIP_OVERLAP_MAX;
 use super::request::{RequestKind, RequestOutcome};

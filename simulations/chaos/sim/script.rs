@@ -3,8 +3,8 @@
 //! A script is plain data that can be stored, replayed and shrunk. Randomness during execution
 //! never changes its steps.
 
-use maelstrom::base::rng::Rng;
-use maelstrom::model::component::Kind;
+use maelstrom_base::rng::Rng;
+use maelstrom_model::component::Kind;
 use serde::{Deserialize, Serialize};
 
 /// A complete, replayable scenario.

@@ -3,17 +3,17 @@
 
 use std::time::Duration;
 
-use maelstrom::activation::{ActivationInput, Effect, EffectError};
-use maelstrom::base::id::ComponentName;
-use maelstrom::base::time::{Mono, Now};
-use maelstrom::gossip::Event;
-use maelstrom::model::component::Kind as ComponentKind;
-use maelstrom::model::failure::Phase;
-use maelstrom::model::volume_restore::BootGate;
-use maelstrom::node::Output;
-use maelstrom::placement::assignments::Output as Assignment;
-use maelstrom::placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
-use maelstrom::source::cron::worker;
+use maelstrom_activation::{ActivationInput, Effect, EffectError};
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::{Mono, Now};
+use maelstrom_cron::worker;
+use maelstrom_gossip::Event;
+use maelstrom_model::component::Kind as ComponentKind;
+use maelstrom_model::failure::Phase;
+use maelstrom_model::volume_restore::BootGate;
+use maelstrom_node::Output;
+use maelstrom_placement::assignments::Output as Assignment;
+use maelstrom_placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
 
 use super::machine::Instance;
 use super::process::Process;
@@ -239,7 +239,7 @@ impl Simulation {
                     kind: component.kind,
                     version,
                     memory: component.memory_reserve,
-                    strict: component.singleton == maelstrom::model::component::Singleton::Strict,
+                    strict: component.singleton == maelstrom_model::component::Singleton::Strict,
                     is_frozen: false,
                     idle_thaws: 0,
                     handled: 0,

@@ -1,7 +1,7 @@
 //! Counts the messages between nodes and their payload bytes, without QUIC, UDP and IP overhead.
 
-use maelstrom::base::wire;
-use maelstrom::node::{NodeResponse, Request as NodeRequest};
+use maelstrom_base::wire;
+use maelstrom_node::{NodeResponse, Request as NodeRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

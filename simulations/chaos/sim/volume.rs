@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use maelstrom::base::id::ComponentName;
-use maelstrom::base::time::Mono;
-use maelstrom::crdt::{Key, Kind};
-use maelstrom::model::component::NodeBinding;
-use maelstrom::model::volume_move::{Stage, VolumeMove};
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Mono;
+use maelstrom_crdt::{Key, Kind};
+use maelstrom_model::component::NodeBinding;
+use maelstrom_model::volume_move::{Stage, VolumeMove};
 use serde_json::json;
 
 use super::faults::row;

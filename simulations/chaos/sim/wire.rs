@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use maelstrom::base::id::{NodeId, SourceName};
-use maelstrom::base::time::Mono;
-use maelstrom::gossip::relay_policy::{RelayRoute, TrafficClass};
-use maelstrom::gossip::{DisconnectReason, Peer};
-use maelstrom::node::{NodeResponse, Request as NodeRequest};
-use maelstrom::placement::dispatch::PeerRejection;
-use maelstrom::source::cron::RunHistory;
-use maelstrom::source::cron::history::RunId;
-use maelstrom::source::cron::worker::Input;
+use maelstrom_base::id::{NodeId, SourceName};
+use maelstrom_base::time::Mono;
+use maelstrom_cron::RunHistory;
+use maelstrom_cron::history::RunId;
+use maelstrom_cron::worker::Input;
+use maelstrom_gossip::relay_policy::{RelayRoute, TrafficClass};
+use maelstrom_gossip::{DisconnectReason, Peer};
+use maelstrom_node::{NodeResponse, Request as NodeRequest};
+use maelstrom_placement::dispatch::PeerRejection;
 
 use super::process::Process;
 use super::request::{Request, RequestOutcome};

@@ -1,7 +1,7 @@
 //! Drives a node's registry writer against a disk that may fill up, hang or lose power.
 
-use maelstrom::crdt::writer::{Commit, Output};
-use maelstrom::crdt::{Key, Row};
+use maelstrom_crdt::writer::{Commit, Output};
+use maelstrom_crdt::{Key, Row};
 
 use super::simulation::Simulation;
 use super::wire::Message;

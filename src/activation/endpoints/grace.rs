@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use maelstrom_base::time::Mono;
+
 use super::Endpoint;
-use crate::base::time::Mono;
 
 /// Time a connection stays open after its instance begins to stop, so clients can finish their
 /// work.

@@ -15,8 +15,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::base::time::Mono;
-use crate::observe::outliers::{Outcome, Sample};
+use maelstrom_base::time::Mono;
+use maelstrom_observe::outliers::{Outcome, Sample};
 
 /// Samples are grouped by the binary logarithm of their concurrency.
 const BUCKETS: usize = 14;
@@ -203,7 +203,7 @@ impl Limiter {
     }
 
     /// Begins slow start before the first response, for an instance that starts under load.
-    pub fn begin_slow_start(&mut self) {
+    pub(crate) fn begin_slow_start(&mut self) {
         self.slow_start = SlowStart::Active;
     }
 
@@ -279,7 +279,7 @@ impl Limiter {
 
     /// Raises the limit if all permits are held and nothing completes, since long polls would block
     /// the request that completes them. Call several times a second while there is traffic.
-    pub fn check_stall(&mut self, in_flight: u32, now: Mono) {
+    pub(crate) fn check_stall(&mut self, in_flight: u32, now: Mono) {
         if self.limit().is_none_or(|limit| in_flight < limit) {
             self.last_progress = now;
         } else if let Some(throttle) = &mut self.throttle {
@@ -306,7 +306,7 @@ impl Limiter {
     }
 
     /// The concurrency that the instance can sustain, if it was seen to queue requests.
-    pub fn capacity(&self) -> Option<u32> {
+    pub(crate) fn capacity(&self) -> Option<u32> {
         Some(self.throttle.as_ref()?.learned)
     }
 }

@@ -8,16 +8,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::Mono;
+use maelstrom_observe::metrics::paths::PathMeter;
+use maelstrom_observe::metrics::{Meter, MetricCounters};
+use maelstrom_observe::outcomes::OutcomeTracker;
+use maelstrom_observe::outliers::{Outlier, PassiveHealth, Sample};
 use parking_lot::Mutex;
 
 use super::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
-use crate::activation::endpoints::Limiter;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::time::Mono;
-use crate::observe::metrics::paths::PathMeter;
-use crate::observe::metrics::{Meter, MetricCounters};
-use crate::observe::outcomes::OutcomeTracker;
-use crate::observe::outliers::{Outlier, PassiveHealth, Sample};
+use crate::endpoints::Limiter;
 
 /// Timestamps of an instance's start phases, used to break down cold-start latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -59,8 +59,8 @@ const LIMIT_MAX: u32 = RETIRING - 1;
 ///
 /// # Examples
 /// ```
-/// use maelstrom::activation::endpoints::Endpoint;
-/// use maelstrom::base::{id::InstanceId, time::Mono};
+/// use maelstrom_activation::endpoints::Endpoint;
+/// use maelstrom_base::{id::InstanceId, time::Mono};
 ///
 /// let instance = InstanceId::new(&"web".parse()?, 1);
 /// let endpoint = Endpoint::new(instance, "127.0.0.1:8080".parse()?, 1, Mono(0));
@@ -80,7 +80,7 @@ pub struct Endpoint {
     /// Metrics of the instance's revision.
     pub meter: Arc<Meter>,
     pub health: PassiveHealth,
-    pub(crate) limiter: Mutex<Limiter>,
+    pub limiter: Mutex<Limiter>,
     /// The hard concurrency limit.
     limit: AtomicU32,
     /// The number of permits held, packed with the [`CLOSED`] and [`RETIRING`] flag bits.
@@ -139,12 +139,12 @@ impl Endpoint {
 
     /// Sets the meter that this endpoint records metrics to.
     #[must_use]
-    pub fn with_meter(self, meter: Arc<Meter>) -> Self {
+    pub(crate) fn with_meter(self, meter: Arc<Meter>) -> Self {
         Self { meter, ..self }
     }
 
     /// The endpoint of a job that was running before this daemon started.
-    pub fn of_running_job(instance: InstanceId, address: SocketAddr, now: Mono) -> Self {
+    pub(crate) fn of_running_job(instance: InstanceId, address: SocketAddr, now: Mono) -> Self {
         let mut endpoint = Self::new(instance, address, 1, now);
         endpoint.is_supervised = true;
         endpoint.try_acquire();
@@ -202,7 +202,7 @@ impl Endpoint {
     }
 
     /// Changes the limit; permits already held beyond it stay valid.
-    pub fn set_limit(&self, limit: u32) {
+    pub(crate) fn set_limit(&self, limit: u32) {
         self.limit
             .store(limit.clamp(1, LIMIT_MAX), Ordering::Relaxed);
     }
@@ -221,7 +221,7 @@ impl Endpoint {
 
     /// Marks the instance as terminated by an operator. Its in-flight event is not retried
     /// elsewhere.
-    pub fn end(&self) {
+    pub(crate) fn end(&self) {
         self.is_ended.store(true, Ordering::Release);
     }
 
@@ -302,7 +302,7 @@ impl Endpoint {
 
     /// Starts draining. The instance accepts no new connections, but keeps serving its sticky
     /// sessions while any connection is open, because those sessions depend on it.
-    pub fn drain(&self) {
+    pub(crate) fn drain(&self) {
         self.is_draining.store(true, Ordering::SeqCst);
         self.set_retiring(true);
     }
@@ -336,7 +336,7 @@ impl Endpoint {
     }
 
     /// Whether open connections must close immediately.
-    pub fn disconnects_now(&self) -> bool {
+    pub(crate) fn disconnects_now(&self) -> bool {
         self.disconnects_now.load(Ordering::Acquire)
     }
 
@@ -380,7 +380,7 @@ impl Endpoint {
     }
 
     /// Defers the start of the idle timer to `end`, for requests that hold no permit.
-    pub fn use_until(&self, end: Mono) {
+    pub(crate) fn use_until(&self, end: Mono) {
         self.last_release.fetch_max(end.0, Ordering::AcqRel);
     }
 
@@ -390,7 +390,7 @@ impl Endpoint {
     }
 
     /// The latest `end` given to [`Endpoint::hold_until`]; 0 if there was none.
-    pub fn held_until(&self) -> Mono {
+    pub(crate) fn held_until(&self) -> Mono {
         Mono(self.held_until.load(Ordering::Acquire))
     }
 
@@ -462,7 +462,7 @@ impl EndpointSet {
         self.live.store(Arc::new(live));
     }
 
-    pub fn set_has_peers(&self, has_peers: bool) {
+    pub(crate) fn set_has_peers(&self, has_peers: bool) {
         self.has_peers.store(has_peers, Ordering::Relaxed);
     }
 

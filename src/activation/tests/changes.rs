@@ -193,7 +193,7 @@ fn held_rollout_keeps_old_instances_and_starts_none() {
 #[test]
 fn new_definition_waits_for_updated_plan() {
     let (mut harness, _) = harness_with_instances(1, |_| {});
-    let of = |fingerprint: &str| crate::base::hash::hash64(fingerprint.as_bytes());
+    let of = |fingerprint: &str| maelstrom_base::hash::hash64(fingerprint.as_bytes());
     let target = NodeTarget {
         count: 1,
         placed_total: 1,
@@ -213,7 +213,7 @@ fn new_definition_waits_for_updated_plan() {
 #[test]
 fn exclusive_instance_never_starts_while_another_is_stopping() {
     let (mut harness, old) = Harness::warm(|c| c.update_order = UpdateOrder::StopFirst);
-    let of = |fingerprint: &str| crate::base::hash::hash64(fingerprint.as_bytes()).max(1);
+    let of = |fingerprint: &str| maelstrom_base::hash::hash64(fingerprint.as_bytes()).max(1);
     harness.handle_input(ActivationInput::SetTarget(NodeTarget {
         count: 1,
         placed_total: 1,
@@ -243,7 +243,7 @@ fn exclusive_instance_never_starts_while_another_is_stopping() {
 
 #[test]
 fn a_new_revision_is_compared_with_the_last_minute_of_the_old_one() {
-    use crate::observe::outliers::Outcome;
+    use maelstrom_observe::outliers::Outcome;
     let (mut harness, _) = Harness::warm(|c| c.freeze_after = None);
     let old = harness.activation.endpoints().meter("v1");
     (0..500).for_each(|_| old.record_outcome(Outcome::Failure));

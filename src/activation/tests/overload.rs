@@ -4,8 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::num::NonZeroU32;
 
+use maelstrom_observe::outliers::{Outcome, Sample};
+
 use super::*;
-use crate::observe::outliers::{Outcome, Sample};
 
 const STEP: Duration = Duration::from_millis(5);
 

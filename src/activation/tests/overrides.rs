@@ -1,7 +1,8 @@
 //! Tests that operator overrides take precedence over keep-alive heuristics.
 
+use maelstrom_model::overrides::OperatorOverrides;
+
 use super::*;
-use crate::model::overrides::OperatorOverrides;
 
 /// Builds a `Define` input with new operator overrides.
 fn define_with_overrides(harness: &Harness, overrides: OperatorOverrides) -> ActivationInput {

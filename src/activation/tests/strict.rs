@@ -19,7 +19,7 @@ fn strict() -> (Harness, InstanceId) {
 }
 
 fn strictly(component: &mut Component) {
-    component.singleton = crate::model::component::Singleton::Strict;
+    component.singleton = maelstrom_model::component::Singleton::Strict;
     component.max_instances = std::num::NonZeroU32::MIN;
     component.update_order = UpdateOrder::StopFirst;
 }

@@ -6,11 +6,11 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use maelstrom_model::authority::CaPublicKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::ApiError;
-use crate::model::authority::CaPublicKey;
 
 const TOKEN_PREFIX: &str = "maelapi1-";
 

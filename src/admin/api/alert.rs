@@ -2,10 +2,9 @@
 
 use std::fmt;
 
+use maelstrom_model::alert::{AlertFormat, ProblemKind};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use crate::model::alert::{AlertFormat, ProblemKind};
 
 /// The definition of an alert.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -1,5 +1,5 @@
 //! Named OpenAPI schemas for definitions, which the API carries as JSON values. The generator of
-//! `docs/openapi.json` fills them in from [`crate::model::schema`].
+//! `docs/openapi.json` fills them in from [`maelstrom_model::schema`].
 
 use utoipa::ToSchema;
 

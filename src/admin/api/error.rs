@@ -1,9 +1,8 @@
 //! Error responses of the admin API.
 
+use maelstrom_model::{FieldError, ValidationErrors};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use crate::model::{FieldError, ValidationErrors};
 
 /// A machine-readable error code. Scripts should match on this instead of the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
@@ -114,7 +113,7 @@ impl ApiError {
 
     /// Creates a not-found error for a resource of `kind`, suggesting the closest name in `known`.
     pub fn not_found<'a>(kind: &str, name: &str, known: impl IntoIterator<Item = &'a str>) -> Self {
-        let suggestion = crate::model::suggest::nearest(name, known).map(str::to_owned);
+        let suggestion = maelstrom_model::suggest::nearest(name, known).map(str::to_owned);
         let hint = suggestion
             .as_ref()
             .map(|near| format!("did you mean {near}?"));

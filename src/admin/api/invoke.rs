@@ -9,22 +9,22 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::admin::api::ApiError;
+use crate::api::ApiError;
 
 /// Wrapper header that carries one header of the invocation's request or response, as
 /// `name: value`.
 const WRAPPER_HEADER: HeaderName = HeaderName::from_static("maelstrom-header");
 /// Carries the component's response status.
-pub(crate) const STATUS_HEADER: HeaderName = HeaderName::from_static("maelstrom-status");
+pub const STATUS_HEADER: HeaderName = HeaderName::from_static("maelstrom-status");
 /// Carries the response's [`InvokeTiming`] as JSON.
-pub(crate) const TIMING_HEADER: HeaderName = HeaderName::from_static("maelstrom-timing");
+pub const TIMING_HEADER: HeaderName = HeaderName::from_static("maelstrom-timing");
 
 /// Carries a job's command arguments as an ASCII-only JSON array of strings.
-pub(crate) const ARGUMENTS_HEADER: HeaderName = HeaderName::from_static("maelstrom-arguments");
+pub const ARGUMENTS_HEADER: HeaderName = HeaderName::from_static("maelstrom-arguments");
 
 /// Header that carries the client-chosen ID of an invocation: `[a-z0-9][a-z0-9_-]*`, at most 60
 /// bytes.
-pub(crate) const CALL_ID_HEADER: HeaderName = HeaderName::from_static("maelstrom-call");
+pub const CALL_ID_HEADER: HeaderName = HeaderName::from_static("maelstrom-call");
 
 /// Media type of Docker's multiplexed stream, in which a job can send both stdout and stderr. Each
 /// frame has a stream id (1 or 2; 3 for the final exit code), three zero bytes, a big-endian 32-bit
@@ -100,7 +100,7 @@ pub struct InvokeTiming {
 }
 
 /// Wraps each header in a [`WRAPPER_HEADER`].
-pub(crate) fn pack(headers: &HeaderMap, into: &mut HeaderMap) {
+pub fn pack(headers: &HeaderMap, into: &mut HeaderMap) {
     for (name, value) in headers {
         let line = [name.as_str().as_bytes(), b": ", value.as_bytes()].concat();
         if let Ok(line) = HeaderValue::from_bytes(&line) {
@@ -113,7 +113,7 @@ pub(crate) fn pack(headers: &HeaderMap, into: &mut HeaderMap) {
 ///
 /// # Errors
 /// A value is not of the form `name: value`.
-pub(crate) fn unpack(from: &HeaderMap) -> Result<HeaderMap, ApiError> {
+pub fn unpack(from: &HeaderMap) -> Result<HeaderMap, ApiError> {
     let mut headers = HeaderMap::new();
     for line in from.get_all(WRAPPER_HEADER) {
         let line = line.as_bytes();

@@ -4,16 +4,16 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_cron::history::RunState;
+use maelstrom_model::alert::ProblemKind;
+use maelstrom_model::component::Kind;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_model::node_mode::NodeMode;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::admin::api::NodeState;
-use crate::base::id::ComponentName;
-use crate::model::alert::ProblemKind;
-use crate::model::component::Kind;
-use crate::model::instance::InstanceState;
-use crate::model::node_mode::NodeMode;
-use crate::source::cron::history::RunState;
+use crate::api::NodeState;
 
 /// A snapshot of the cluster. All collections are maps, so updates are small JSON merge patches
 /// (RFC 7396).

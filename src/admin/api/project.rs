@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_model::seed::OnConflict;
+use maelstrom_model::snapshot::PolicyUpdate;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
 
 use super::query::flag;
-use crate::admin::api::{ComponentDefinition, OperationView, SourceDefinition};
-use crate::model::seed::OnConflict;
-use crate::model::snapshot::PolicyUpdate;
+use crate::api::{ComponentDefinition, OperationView, SourceDefinition};
 
 /// The complete desired state of a project.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]

@@ -3,11 +3,10 @@
 //! Shared by the client, the server and the OpenAPI document. Each type needs
 //! `#[serde(default, deny_unknown_fields)]`, which the server's `Query` extractor relies on.
 
+use maelstrom_base::id::{ComponentName, InstanceId, NodeName};
+use maelstrom_base::time::Wall;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::IntoParams;
-
-use crate::base::id::{ComponentName, InstanceId, NodeName};
-use crate::base::time::Wall;
 
 /// Maximum `tail` of a log query. Clients paginate with `until`.
 pub const TAIL_MAX: u32 = 100_000;

@@ -1,9 +1,8 @@
 //! The runs of schedules in the admin API.
 
+use maelstrom_cron::history::{RunState, RunTrigger};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use crate::source::cron::history::{RunState, RunTrigger};
 
 /// A run of a schedule, or one attempt at it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

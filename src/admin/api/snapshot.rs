@@ -1,10 +1,9 @@
 //! API types for volume snapshots, their settings, and long-running volume operations.
 
+use maelstrom_base::time::millis;
+use maelstrom_model::snapshot::{SnapshotPolicy, Trigger};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
-
-use crate::base::time::millis;
-use crate::model::snapshot::{SnapshotPolicy, Trigger};
 
 /// A point-in-time copy of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

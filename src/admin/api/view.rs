@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_model::failure::Phase;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_model::node_mode::NodeMode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -10,10 +13,7 @@ use super::overview::ByteUsage;
 use super::schedule::RunView;
 use super::snapshot::{NodeOutage, ProtectionView};
 use super::volume_move::ProposedMove;
-use crate::admin::api::{ComponentDefinition, NodeState, SourceDefinition};
-use crate::model::failure::Phase;
-use crate::model::instance::InstanceState;
-use crate::model::node_mode::NodeMode;
+use crate::api::{ComponentDefinition, NodeState, SourceDefinition};
 
 /// The version of these types; it changes only if a field is removed or changes its meaning.
 pub const API_VERSION: &str = "v1";

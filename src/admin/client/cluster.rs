@@ -4,7 +4,7 @@
 use http::Method;
 
 use super::{Client, ClientError};
-use crate::admin::api::{
+use crate::api::{
     AlertSpec, AlertTestResult, AlertView, CertificateSpec, CertificateView, List, NodeChange,
     NodeView, PutResponse, RotationSpec, RotationView, TokenSpec, TokenView, VersionPrecondition,
 };

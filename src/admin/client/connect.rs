@@ -3,6 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use maelstrom_model::authority::{self, CaPublicKey};
+
 use super::http_client::RequestBody;
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -12,9 +14,8 @@ use rustls::pki_types::{ServerName, TrustAnchor};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::admin::api::ApiToken;
-use crate::admin::client::{ClientError, Target, port_owner, ssh};
-use crate::model::authority::{self, CaPublicKey};
+use crate::api::ApiToken;
+use crate::client::{ClientError, Target, port_owner, ssh};
 
 /// Connect timeout. Ample for a worst-case round trip of a third of a second. Waiting out three SYN
 /// retransmissions (7 s) would be too slow for a CLI.

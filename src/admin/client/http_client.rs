@@ -12,17 +12,17 @@ use http::header::HeaderValue;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Incoming};
+use maelstrom_base::id::CallId;
+use maelstrom_sys::error::with_causes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::connect::Stream;
 use super::{BodyStream, ClientError, Connection, LineStream, Target, connect, ssh};
-use crate::admin::api::{
+use crate::api::{
     ApiError, ApiToken, CALL_ID_HEADER, ErrorCode, UNREPLICATED_HEADER, VersionPrecondition,
 };
-use crate::base::error::with_causes;
-use crate::base::id::CallId;
 
 /// Timeout for a complete response: the server's timeout plus a network margin.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);

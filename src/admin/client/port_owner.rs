@@ -4,7 +4,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use crate::base::tcp_table;
+use maelstrom_sys::tcp_table;
 
 /// Rejects a loopback address whose listener belongs to neither root nor the current user. Skipped
 /// on systems without `/proc/net/tcp`.

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use http::Method;
+use maelstrom_model::blob::Digest;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
 use super::http_client::CHANGE_TIMEOUT;
 use super::upload::UploadBody;
 use super::{Client, ClientError};
-use crate::admin::api::{
+use crate::api::{
     BlobList, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery, ReleaseView,
     VersionPrecondition,
 };
-use crate::model::blob::Digest;
 
 /// Timeout for an upload that makes no progress. Also covers the node's disk write after the last
 /// byte.

@@ -1,14 +1,14 @@
 //! Client methods for volume snapshots, restores and the off-site backup.
 
 use http::Method;
+use maelstrom_model::snapshot::PolicyUpdate;
 
 use super::http_client::CHANGE_TIMEOUT;
 use super::{Client, ClientError};
-use crate::admin::api::{
+use crate::api::{
     List, OffsiteSpec, OffsiteView, OperationView, RestorePlan, RestoreQuery, RestoreSelector,
     RestoreStep, SnapshotPolicyView, SnapshotQuery, SnapshotView,
 };
-use crate::model::snapshot::PolicyUpdate;
 
 /// Snapshot, restore and off-site backup endpoints. Each method returns a [`ClientError`] on failure.
 impl Client {

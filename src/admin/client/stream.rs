@@ -5,11 +5,11 @@ use std::marker::PhantomData;
 use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+use maelstrom_sys::error::with_causes;
 use serde::de::DeserializeOwned;
 
-use crate::admin::api::{EventView, LogLine};
-use crate::admin::client::{ClientError, Target};
-use crate::base::error::with_causes;
+use crate::api::{EventView, LogLine};
+use crate::client::{ClientError, Target};
 
 /// A streaming response body. Dropping it closes the connection.
 #[derive(Debug)]

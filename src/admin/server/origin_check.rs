@@ -6,7 +6,7 @@
 use http::Method;
 use http::header::{HOST, HeaderMap, ORIGIN};
 
-use crate::admin::api::{ApiError, ErrorCode};
+use crate::api::{ApiError, ErrorCode};
 
 /// Rejects cross-site browser requests.
 ///

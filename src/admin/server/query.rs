@@ -6,7 +6,7 @@ use axum::extract::FromRequestParts;
 use http::request::Parts;
 use serde::de::DeserializeOwned;
 
-use crate::admin::api::ApiError;
+use crate::api::ApiError;
 
 /// Extracts the query string as a `T`, which must have `#[serde(default, deny_unknown_fields)]`.
 /// `()` accepts no parameters.
@@ -37,7 +37,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::api::{EventQuery, LogQuery};
+    use crate::api::{EventQuery, LogQuery};
 
     async fn read<T: DeserializeOwned>(query: &str) -> Result<T, ApiError> {
         let request = http::Request::get(format!("/?{query}")).body(());

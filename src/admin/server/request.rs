@@ -14,7 +14,7 @@ use serde_json::Value;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::{IntoParams, PartialSchema as _};
 
-use crate::admin::api::{ApiError, BODY_MAX, ErrorCode, VersionPrecondition};
+use crate::api::{ApiError, BODY_MAX, ErrorCode, VersionPrecondition};
 
 /// Extractor that parses the `{name}` path parameter.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use http::header::{CONTENT_TYPE, ETAG, HeaderName};
 use http::{HeaderValue, StatusCode};
 use serde::Serialize;
 
-use crate::admin::api::{ApiError, ErrorCode, PutOutcome, PutResponse};
+use crate::api::{ApiError, ErrorCode, PutOutcome, PutResponse};
 
 /// A single-line JSON response.
 #[derive(Debug)]

@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::MAX_STREAMS;
-use crate::admin::api::{ApiError, ErrorCode};
+use crate::api::{ApiError, ErrorCode};
 
 /// Limit on one API token's concurrent long-running requests.
 const MAX_STREAMS_PER_TOKEN: usize = MAX_STREAMS / 3;

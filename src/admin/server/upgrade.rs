@@ -8,11 +8,11 @@ use http::request::Parts;
 use http::{HeaderValue, StatusCode};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
+use maelstrom_io::telemetry;
 use tokio::sync::oneshot;
 
 use super::StreamPermit;
-use crate::admin::api::{ApiError, ErrorCode};
-use crate::base::telemetry;
+use crate::api::{ApiError, ErrorCode};
 
 /// Extractor for an upgrade request. Holds a [`StreamPermit`].
 #[derive(Debug)]

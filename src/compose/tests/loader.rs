@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{doc, good, read};
-use crate::compose::{ComposeFiles, Diagnostics, Options, loader, read_env_file};
+use crate::{ComposeFiles, Diagnostics, Options, loader, read_env_file};
 
 #[test]
 fn included_projects_have_their_own_directory_and_variables() {

@@ -4,15 +4,15 @@
 //! stored encoding, so kinds from newer releases pass through.
 
 use bytes::Bytes;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Wall;
+use maelstrom_base::wire::{self, WireError};
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::base::wire::{self, WireError};
-use crate::crdt::clock::Hlc;
-use crate::crdt::context::{VersionVector, WRITERS_MAX};
-use crate::crdt::row::{KEY_MAX, Key, REGISTER_MAX};
-use crate::crdt::tree::FAN_OUT;
+use crate::clock::Hlc;
+use crate::context::{VersionVector, WRITERS_MAX};
+use crate::row::{KEY_MAX, Key, REGISTER_MAX};
+use crate::tree::FAN_OUT;
 
 /// Maximum keys per row request. 16,384 (hash, digest) pairs take 256 KiB, and comparing 100,000
 /// mostly shared rows takes seven requests.
@@ -23,14 +23,14 @@ pub(super) const RANGES_MAX: usize = FAN_OUT * FAN_OUT;
 
 /// Maximum frame size in bytes: [`super::Options::chunk`] (1 MiB) of rows, one maximum-size
 /// register by which the last row may overshoot, and 256 KiB for other fields.
-pub const FRAME_MAX: usize = (1 << 20) + REGISTER_MAX + KEY_MAX + (256 << 10);
+pub(crate) const FRAME_MAX: usize = (1 << 20) + REGISTER_MAX + KEY_MAX + (256 << 10);
 
 /// Bytes preallocated for a frame's fields other than rows.
 const FRAME_OVERHEAD: usize = 64;
 
 /// A frame decoding error. The sender is faulty or runs a newer release.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FrameError {
+pub(crate) enum FrameError {
     #[error(transparent)]
     Wire(#[from] WireError),
     /// The frame was decoded, but its contents are inconsistent.
@@ -255,8 +255,9 @@ impl SyncState {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_testing::fixtures::assert_compatible;
+
     use super::*;
-    use crate::base::fixtures::assert_compatible;
 
     #[test]
     fn released_frames_are_compatible() {

@@ -1,10 +1,11 @@
 //! Tombstone garbage collection. A tombstone can be dropped once the version vector covers every
 //! write in its clock, because stale copies of the row are then rejected without it.
 
-use crate::base::mutants::{self, Mutant};
-use crate::crdt::replica::{Replica, TombstoneGc};
-use crate::crdt::row::{Key, Kind, Register};
-use crate::crdt::tree::TreeKey;
+use maelstrom_base::mutants::{self, Mutant};
+
+use crate::replica::{Replica, TombstoneGc};
+use crate::row::{Key, Kind, Register};
+use crate::tree::TreeKey;
 
 /// Maximum tombstones collected per round, to keep the commit short.
 const BATCH_MAX: usize = 10_000;

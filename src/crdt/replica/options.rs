@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::base::rng::Rng;
+use maelstrom_base::rng::Rng;
 
 /// Tombstone garbage collection policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

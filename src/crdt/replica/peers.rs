@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::base::time::{Mono, Wall};
-use crate::crdt::replica::Replica;
-use crate::crdt::replica::frame::Frame;
-use crate::crdt::replica::pull::PullSession;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::{Mono, Wall};
+
+use crate::replica::Replica;
+use crate::replica::frame::Frame;
+use crate::replica::pull::PullSession;
 
 /// Maximum number of tracked peers; well above the largest simulated cluster.
 const PEERS_MAX: usize = 16 * 1024;
@@ -71,7 +72,7 @@ impl Replica {
     }
 
     /// The peers with which this node has fully caught up at least once since startup.
-    pub(in crate::crdt) fn heard(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn heard(&self) -> impl Iterator<Item = NodeId> {
         let peers = self.peers.iter();
         peers.filter_map(|(node, peer)| peer.is_heard.then_some(*node))
     }

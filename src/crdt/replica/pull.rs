@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Mono;
 
-use crate::base::id::NodeId;
-use crate::base::time::Mono;
-use crate::crdt::context::VersionVector;
-use crate::crdt::registry::Registry;
-use crate::crdt::replica::frame::{Frame, ITEMS_MAX, RANGES_MAX, pack, unpack};
-use crate::crdt::row::{Dot, Key, Register};
-use crate::crdt::tree::{FAN_OUT, bucket_range};
+use crate::context::VersionVector;
+use crate::registry::Registry;
+use crate::replica::frame::{Frame, ITEMS_MAX, RANGES_MAX, pack, unpack};
+use crate::row::{Dot, Key, Register};
+use crate::tree::{FAN_OUT, bucket_range};
 
 /// Target number of remote rows per request: about 1 MB at a typical 300 bytes per row.
 const ROWS_PER_WANT: u128 = 3500;

@@ -7,9 +7,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::base::id::NodeId;
-use crate::base::time::Mono;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Mono;
 
 /// Size of the push deduplication cache. Covers 0.25 s at 1,000 changes per second; a later
 /// duplicate is forwarded again, harmlessly.

@@ -1,18 +1,18 @@
 //! Validates and handles incoming frames.
 
 use bytes::Bytes;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::mutants::{self, Mutant};
+use maelstrom_base::time::Now;
 
-use crate::base::id::NodeId;
-use crate::base::mutants::{self, Mutant};
-use crate::base::time::Now;
-use crate::crdt::clock::Hlc;
-use crate::crdt::registry::MergeOutcome;
-use crate::crdt::replica::frame::{
+use crate::clock::Hlc;
+use crate::registry::MergeOutcome;
+use crate::replica::frame::{
     Frame, FrameError, RowIter, add_row, pairs, unpack, version_vector_from_wire,
 };
-use crate::crdt::replica::{Replica, responder};
-use crate::crdt::row::{Key, Register};
-use crate::crdt::tree::TreeKey;
+use crate::replica::{Replica, responder};
+use crate::row::{Key, Register};
+use crate::tree::TreeKey;
 
 /// Hop limit of a push. Enough for any cluster, even with a fan-out of two.
 const DEPTH_MAX: u8 = 32;
@@ -23,7 +23,12 @@ impl Replica {
     /// # Errors
     /// If the frame is invalid, which is also counted. Rows before the invalid part may have been
     /// merged. A row that cannot be decoded is counted and skipped, without an error.
-    pub fn handle_frame(&mut self, from: NodeId, frame: &[u8], now: Now) -> Result<(), FrameError> {
+    pub(crate) fn handle_frame(
+        &mut self,
+        from: NodeId,
+        frame: &[u8],
+        now: Now,
+    ) -> Result<(), FrameError> {
         self.now = now;
         let done = Frame::decode(frame).and_then(|frame| self.receive(from, frame));
         if let Err(error) = &done {
@@ -323,7 +328,7 @@ impl Replica {
     }
 }
 
-impl crate::crdt::registry::Registry {
+impl crate::registry::Registry {
     /// Advances this node's version vector entry. All its writes up to `at` must be present and
     /// durable.
     pub(super) fn raise_own(&mut self, at: Hlc) {

@@ -1,9 +1,9 @@
 //! Responder side of anti-entropy. Stateless: each request is served from the current registry, so
 //! a stalled or flooding peer consumes no memory.
 
-use crate::crdt::registry::Registry;
-use crate::crdt::replica::frame::{Frame, add_row, pack, version_vector_to_wire};
-use crate::crdt::tree::FAN_OUT;
+use crate::registry::Registry;
+use crate::replica::frame::{Frame, add_row, pack, version_vector_to_wire};
+use crate::tree::FAN_OUT;
 
 /// Compares the requester's hash tree group sums with the local ones.
 pub(super) fn digests(registry: &Registry, session: u64, groups: &[u64], process: u64) -> Frame {

@@ -1,12 +1,13 @@
 //! Replication protocol tests: traffic, ordering, invalid input and fan-out.
 
+use maelstrom_base::rng::Rng;
 use proptest::prelude::*;
 
+use super::frame::FRAME_MAX;
 use super::*;
-use crate::base::rng::Rng;
-use crate::crdt::Register;
-use crate::crdt::registry::WritePrecondition;
-use crate::crdt::row::{Dot, Kind, Row};
+use crate::Register;
+use crate::registry::WritePrecondition;
+use crate::row::{Dot, Kind, Row};
 
 const WALL: u64 = 1_000_000_000;
 

@@ -5,16 +5,16 @@
 use std::sync::Arc;
 
 use crdts::VClock;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::wire::{self, WireError};
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
-use crate::base::wire::{self, WireError};
-use crate::crdt::clock::Hlc;
-use crate::crdt::row::{Dot, ROW_MAX, Register, Row, SIBLINGS_MAX, Sibling};
+use crate::clock::Hlc;
+use crate::row::{Dot, ROW_MAX, Register, Row, SIBLINGS_MAX, Sibling};
 
 /// Maximum encoded register size in bytes: eight maximum-size rows plus 512 KiB for clocks (about
 /// 29,000 entries).
-pub const REGISTER_MAX: usize = SIBLINGS_MAX * ROW_MAX + (512 << 10);
+pub(crate) const REGISTER_MAX: usize = SIBLINGS_MAX * ROW_MAX + (512 << 10);
 
 /// A register codec error. Invalid bytes mean that the node that produced them is faulty or runs a
 /// newer release.
@@ -64,7 +64,7 @@ impl Register {
     /// # Errors
     /// If the result would be longer than [`REGISTER_MAX`], which takes thousands of writers of one
     /// key.
-    pub fn encode(&self) -> Result<Vec<u8>, RowError> {
+    pub(crate) fn encode(&self) -> Result<Vec<u8>, RowError> {
         let siblings: Vec<WireSibling> = self.0.iter().map(to_wire).collect();
         let bytes = wire::encode_sized(&siblings, self.weight())?;
         if bytes.len() > REGISTER_MAX {

@@ -1,9 +1,10 @@
 //! Tests the ordering of commits, frames and acknowledgements under injected disk failures.
 
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Wall;
+
 use super::*;
-use crate::base::rng::Rng;
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Options, Registry, Row, WritePrecondition};
+use crate::{Kind, Options, Registry, Row, WritePrecondition};
 
 const ME: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);

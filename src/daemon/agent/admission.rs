@@ -1,6 +1,6 @@
 //! Slow path of admission: requests a permit from the node task and waits for the reply.
 //!
-//! On the fast path, [`crate::proxy::admission::Permit::acquire`] takes a free permit without a
+//! On the fast path, [`maelstrom_proxy::admission::Permit::acquire`] takes a free permit without a
 //! message.
 
 use std::future::Future;
@@ -10,25 +10,25 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::HeaderValue;
+use maelstrom_activation::ActivationInput;
+use maelstrom_activation::endpoints::Endpoint;
+use maelstrom_activation::queue::Waiter;
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::Component;
+use maelstrom_model::failure::Failure;
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_node::ClusterView;
+use maelstrom_placement::scheduler;
+use maelstrom_proxy::admission::{
+    Admission, Destination, OutstandingRequest, PermitRequest, WaitResult,
+};
+use maelstrom_proxy::components::ComponentLookup as _;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 
 use super::task::{INBOX_CAPACITY, Message};
-use crate::activation::ActivationInput;
-use crate::activation::endpoints::Endpoint;
-use crate::activation::queue::Waiter;
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::base::time::Mono;
-use crate::daemon::context::Context;
-use crate::model::Component;
-use crate::model::failure::Failure;
-use crate::model::node_mode::NodeMode;
-use crate::node::ClusterView;
-use crate::placement::scheduler;
-use crate::proxy::admission::{
-    Admission, Destination, OutstandingRequest, PermitRequest, WaitResult,
-};
-use crate::proxy::components::ComponentLookup as _;
+use crate::context::Context;
 
 /// Maximum number of events that wait for restarting nodes and volume handovers.
 const RESTART_WAITERS_MAX: usize = 4096;

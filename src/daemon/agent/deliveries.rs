@@ -7,18 +7,18 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt as _};
 use http::{HeaderMap, StatusCode};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::Mono;
+use maelstrom_model::component::Kind;
+use maelstrom_proxy::Timing;
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_runtime::delivery::{self, JobState, TerminationSignal};
+use maelstrom_source::delivery::{DeliveryLookup, DeliveryStatus, SEARCH_TIMEOUT};
+use maelstrom_source::event_sender::EventResponse;
 use serde::{Deserialize, Serialize};
 
 use super::rpc::FindJob;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::time::Mono;
-use crate::daemon::context::Context;
-use crate::model::component::Kind;
-use crate::proxy::Timing;
-use crate::proxy::components::ComponentLookup as _;
-use crate::runtime::delivery::{self, JobState, TerminationSignal};
-use crate::source::delivery::{DeliveryLookup, DeliveryStatus, SEARCH_TIMEOUT};
-use crate::source::event_sender::EventResponse;
+use crate::context::Context;
 
 /// Maximum concurrent queries to local jobs. Each uses a connection and completes within a
 /// millisecond.

@@ -15,20 +15,20 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
+use maelstrom_base::id::{ClusterId, ComponentName, InstanceId, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_io::clock::Clock;
+use maelstrom_placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
+use maelstrom_runtime::docker::DockerRuntime;
+use maelstrom_runtime::logs::LogStore;
+use maelstrom_runtime::process::{self, ProcessRuntime};
+use maelstrom_runtime::{InstanceOwner, Runtime as _, RuntimeEvent};
 use parking_lot::Mutex;
 
-use crate::base::clock::Clock;
-use crate::base::id::{ClusterId, ComponentName, InstanceId, NodeId};
-use crate::base::time::Mono;
-use crate::daemon::error::DaemonError;
-use crate::placement::lease::{LEASE_DURATION, RENEW_DEADLINE};
-use crate::runtime::docker::DockerRuntime;
-use crate::runtime::logs::LogStore;
-use crate::runtime::process::{self, ProcessRuntime};
-use crate::runtime::{InstanceOwner, Runtime as _, RuntimeEvent};
+use crate::error::DaemonError;
 
 /// The `maelstromd` subcommand that runs a fencing watchdog.
-pub const COMMAND: &str = "guard";
+pub(crate) const COMMAND: &str = "guard";
 
 /// The watchdog's positional arguments, in order. The instance ID follows them.
 #[derive(Debug, Clone, clap::Args)]

@@ -8,15 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_runtime::listening;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Agent;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::model::Component;
-use crate::model::component::Kind;
-use crate::model::event_kind::EventKind;
-use crate::runtime::listening;
 
 /// Maximum number of exposed components reported, to keep the node status small.
 const MAX_REPORTED: usize = 100;

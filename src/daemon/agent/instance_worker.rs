@@ -11,6 +11,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use maelstrom_activation::{ActivationInput, EffectError};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_base::time::Backoff;
+use maelstrom_io::clock::Clock;
+use maelstrom_io::disk::on_disk;
+use maelstrom_io::telemetry;
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, Singleton};
+use maelstrom_model::failure::Phase;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_model::volume_move::{VolumeAccess, VolumeMove};
+use maelstrom_registry::rows::image_volumes;
+use maelstrom_runtime::{Progress, ProgressCallback, Runtime, RuntimeError, probe};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -18,20 +31,7 @@ use tokio_util::sync::CancellationToken;
 use super::Agent;
 use super::task::Message;
 use super::warm_up::PREWARM_TIMEOUT;
-use crate::activation::{ActivationInput, EffectError};
-use crate::base::clock::Clock;
-use crate::base::disk::on_disk;
-use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::base::telemetry;
-use crate::base::time::Backoff;
-use crate::daemon::cluster::rpc::RpcError;
-use crate::model::Component;
-use crate::model::component::{Kind, Singleton};
-use crate::model::failure::Phase;
-use crate::model::instance::InstanceState;
-use crate::model::volume_move::{VolumeAccess, VolumeMove};
-use crate::registry::rows::image_volumes;
-use crate::runtime::{Progress, ProgressCallback, Runtime, RuntimeError, probe};
+use crate::cluster::rpc::RpcError;
 
 /// Command queue capacity per worker. Except for a stop, the node task sends a command only after
 /// the previous one completed, so two would suffice.

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use maelstrom_admin::api::NodeChange;
 use tokio::sync::watch;
 
 use super::Agent;
-use crate::admin::api::NodeChange;
-use crate::daemon::context::controller::{BoxError, LocalController};
+use crate::context::controller::{BoxError, LocalController};
 
 pub(crate) struct LabelController {
     agent: Arc<Agent>,

@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
+use maelstrom_admin::api::NodeMemory;
 use procfs::{Current as _, FromRead as _, Meminfo, ProcessCGroups};
-
-use crate::admin::api::NodeMemory;
 
 /// Reads the memory statistics, or `None` if unavailable. `reserved` is the bytes reserved by
 /// instances.

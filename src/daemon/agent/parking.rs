@@ -7,23 +7,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_activation::ActivationInput;
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::Mono;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::component::Kind;
+use maelstrom_placement::forwarding::Destination;
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_runtime::InstanceSpec;
+use maelstrom_runtime::docker::ParkedContainers;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::task::Message;
 use super::{Agent, memory};
-use crate::activation::ActivationInput;
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::time::Mono;
-use crate::daemon::config::Config;
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, LocalController};
-use crate::model::component::Kind;
-use crate::placement::forwarding::Destination;
-use crate::proxy::components::ComponentLookup as _;
-use crate::runtime::InstanceSpec;
-use crate::runtime::docker::ParkedContainers;
+use crate::config::Config;
+use crate::context::Context;
+use crate::context::controller::{BoxError, LocalController};
 
 /// Memory budgeted per parked container: its shim, its supervisor and its kernel objects.
 const CONTAINER_MEMORY: u64 = 8 << 20;

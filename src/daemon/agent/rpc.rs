@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_activation::ActivationInput;
+use maelstrom_admin::api::{InstanceView, rfc3339};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::millis;
+use maelstrom_node::ClusterView;
+use maelstrom_node::status::ComponentCounters;
+use maelstrom_runtime::delivery::TerminationSignal;
 use serde::{Deserialize, Serialize};
 
 use super::Agent;
 use super::deliveries::{JobLocation, JobSearch};
 use super::task::Message;
-use crate::activation::{self, ActivationInput};
-use crate::admin::api::{InstanceView, rfc3339};
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::time::millis;
-use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
-use crate::node::ClusterView;
-use crate::node::status::ComponentCounters;
-use crate::runtime::delivery::TerminationSignal;
+use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
 
 /// Lists the node's instances of one component, or of all.
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,23 +39,25 @@ impl Rpc for ListInstances {
                 .map(move |instance| (component, instance))
         });
         let view =
-            |(component, instance): (&ComponentName, &activation::InstanceView)| InstanceView {
-                id: instance.id.to_string(),
-                component: component.to_string(),
-                version: instance.fingerprint.clone(),
-                state: instance.state,
-                unhealthy: instance.unhealthy,
-                node: node.clone(),
-                address: instance.address.map(|address| address.to_string()),
-                handle: (!instance.handle.is_empty()).then(|| instance.handle.clone()),
-                runtime: context.runtime.name().to_owned(),
-                started_at: rfc3339(instance.started_at),
-                in_flight: instance.in_flight,
-                connections: instance.connections,
-                memory: Some(instance.memory).filter(|bytes| *bytes > 0),
-                served: instance.served,
-                last_used_ms_ago: (instance.served > 0)
-                    .then(|| millis(now.since(instance.last_used))),
+            |(component, instance): (&ComponentName, &maelstrom_activation::InstanceView)| {
+                InstanceView {
+                    id: instance.id.to_string(),
+                    component: component.to_string(),
+                    version: instance.fingerprint.clone(),
+                    state: instance.state,
+                    unhealthy: instance.unhealthy,
+                    node: node.clone(),
+                    address: instance.address.map(|address| address.to_string()),
+                    handle: (!instance.handle.is_empty()).then(|| instance.handle.clone()),
+                    runtime: context.runtime.name().to_owned(),
+                    started_at: rfc3339(instance.started_at),
+                    in_flight: instance.in_flight,
+                    connections: instance.connections,
+                    memory: Some(instance.memory).filter(|bytes| *bytes > 0),
+                    served: instance.served,
+                    last_used_ms_ago: (instance.served > 0)
+                        .then(|| millis(now.since(instance.last_used))),
+                }
             };
         Ok(instances.map(view).collect())
     }

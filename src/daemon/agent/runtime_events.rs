@@ -4,29 +4,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_activation::ActivationInput;
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::Mono;
+use maelstrom_deploy::Outcome;
+use maelstrom_io::clock::Clock;
+use maelstrom_io::telemetry;
+use maelstrom_model::component::RestartPolicy;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::{components, observations, revisions};
+use maelstrom_registry::writer::RegistryWriter;
+use maelstrom_runtime::docker::DockerRuntime;
+use maelstrom_runtime::logs::{LogStore, Retention};
+use maelstrom_runtime::process::ProcessRuntime;
+use maelstrom_runtime::{AdoptedInstance, InstanceExit, InstanceOwner, Runtime, RuntimeEvent};
 use tokio::sync::mpsc;
 
 use super::task::Message;
 use super::{Agent, sessions};
-use crate::activation::ActivationInput;
-use crate::base::clock::Clock;
-use crate::base::id::InstanceId;
-use crate::base::telemetry;
-use crate::base::time::Mono;
-use crate::daemon::config::{Config, RuntimeChoice};
-use crate::daemon::context::Context;
-use crate::daemon::error::DaemonError;
-use crate::deploy::Outcome;
-use crate::model::component::RestartPolicy;
-use crate::model::event_kind::EventKind;
-use crate::proxy::components::ComponentLookup as _;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::{components, observations, revisions};
-use crate::registry::writer::RegistryWriter;
-use crate::runtime::docker::DockerRuntime;
-use crate::runtime::logs::{LogStore, Retention};
-use crate::runtime::process::ProcessRuntime;
-use crate::runtime::{AdoptedInstance, InstanceExit, InstanceOwner, Runtime, RuntimeEvent};
+use crate::config::{Config, RuntimeChoice};
+use crate::context::Context;
+use crate::error::DaemonError;
 
 /// Retry delay for listing instances after the runtime recovers.
 const ADOPT_RETRY: Duration = Duration::from_secs(2);

@@ -5,15 +5,15 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_model::Component;
+use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_model::failure::Phase;
+use maelstrom_model::volume_move::VolumeAccess;
+use maelstrom_runtime::docker::{CopyError, VolumeCopier};
+use maelstrom_runtime::{BlobFetcher as _, ProgressCallback, RuntimeError};
 use tokio::sync::OwnedMutexGuard;
 
 use super::Agent;
-use crate::model::Component;
-use crate::model::blob::{Artifact, Digest};
-use crate::model::failure::Phase;
-use crate::model::volume_move::VolumeAccess;
-use crate::runtime::docker::{CopyError, VolumeCopier};
-use crate::runtime::{BlobFetcher as _, ProgressCallback, RuntimeError};
 
 /// Timeout for acquiring the move lock, whose holder may just be cleaning up.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);

@@ -7,6 +7,25 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_activation::InstanceView;
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_io::telemetry;
+use maelstrom_model::component::Kind;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::failure::Failure;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_model::volume_move::VolumeAccess;
+use maelstrom_model::volume_restore::BootGate;
+use maelstrom_proxy::admission::{AdmissionOutcome, Permit, PermitRequest};
+use maelstrom_proxy::components::{ComponentLookup as _, LiveComponent};
+use maelstrom_registry::catalog::SettingError;
+use maelstrom_runtime::exec::Pipes;
+use maelstrom_runtime::{
+    AdoptedInstance, ExecError, InstanceSpec, ProgressCallback, Runtime, RuntimeError,
+};
+use maelstrom_session::{
+    CHUNK, Exec, FRAME_HEADER_LEN, FileCopy, Frame, SESSION_IDLE_TIMEOUT, START_TIMEOUT,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -14,26 +33,7 @@ use tokio_util::task::TaskTracker;
 
 use super::Agent;
 use super::volume_guard::MountError;
-use crate::activation::InstanceView;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::telemetry;
-use crate::daemon::cluster::rpc::stream::ExecRequest;
-use crate::model::component::Kind;
-use crate::model::event_kind::EventKind;
-use crate::model::failure::Failure;
-use crate::model::instance::InstanceState;
-use crate::model::session::{
-    CHUNK, Exec, FRAME_HEADER_LEN, FileCopy, Frame, SESSION_IDLE_TIMEOUT, START_TIMEOUT,
-};
-use crate::model::volume_move::VolumeAccess;
-use crate::model::volume_restore::BootGate;
-use crate::proxy::admission::{AdmissionOutcome, Permit, PermitRequest};
-use crate::proxy::components::{ComponentLookup as _, LiveComponent};
-use crate::registry::catalog::SettingError;
-use crate::runtime::exec::Pipes;
-use crate::runtime::{
-    AdoptedInstance, ExecError, InstanceSpec, ProgressCallback, Runtime, RuntimeError,
-};
+use crate::cluster::rpc::stream::ExecRequest;
 
 /// Poll interval for the instance's state. Bounds how long a session delays a rollout.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

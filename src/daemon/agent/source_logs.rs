@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_admin::api::error_line;
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_io::clock::Clock;
+use maelstrom_io::connections::ClientKey;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::units::{format_duration, parse_duration};
+use maelstrom_proxy::ingress::log_sink::LogSink;
+use maelstrom_runtime::logs::{LogKind, LogStore};
 use parking_lot::Mutex;
 
-use crate::admin::api::error_line;
-use crate::base::clock::Clock;
-use crate::base::connections::ClientKey;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::time::{Mono, Now, Wall};
-use crate::daemon::context::Context;
-use crate::model::event_kind::EventKind;
-use crate::model::units::{format_duration, parse_duration};
-use crate::proxy::ingress::log_sink::LogSink;
-use crate::runtime::logs::{LogKind, LogStore};
+use crate::context::Context;
 
 /// The log sink used by event sources.
 #[derive(Debug)]

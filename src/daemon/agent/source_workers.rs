@@ -8,18 +8,18 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::SourceName;
+use maelstrom_io::telemetry;
+use maelstrom_model::Source;
+use maelstrom_observe::events::Subject;
+use maelstrom_placement::assignments::HANDOVER_TIMEOUT;
+use maelstrom_source::worker::{EventLogReporter, Partition, SourceWorker};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::base::id::SourceName;
-use crate::base::telemetry;
-use crate::daemon::context::Context;
-use crate::model::Source;
-use crate::observe::events::Subject;
-use crate::placement::assignments::HANDOVER_TIMEOUT;
-use crate::source::worker::{EventLogReporter, Partition, SourceWorker};
+use crate::context::Context;
 
 /// Capacity of the report channel. Each worker has at most two reports in flight.
 const REPORT_CHANNEL_CAPACITY: usize = 256;

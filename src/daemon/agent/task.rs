@@ -13,6 +13,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use maelstrom_activation::queue::Waiter;
+use maelstrom_activation::{
+    Activation, ActivationInput, InstanceView, StartFailureDetails, WaiterId,
+};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_crdt::PeerChange;
+use maelstrom_io::telemetry;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_model::volume_restore::BootGate;
+use maelstrom_node::instances::ResourceTotals;
+use maelstrom_node::status::NodeInfo;
+use maelstrom_node::{KnownNodes, Node, NodeResponse};
+use maelstrom_observe::events::Subject;
+use maelstrom_pki::keyring::LockoutDetector;
+use maelstrom_placement::Explanation;
+use maelstrom_proxy::admission::WaitResult;
+use maelstrom_registry::rows::nodes::NodeModes;
+use maelstrom_transport::{PeerInfo, TransportEvent};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Interval, MissedTickBehavior};
@@ -22,26 +42,8 @@ use self::metadata::PeerMetadata;
 use super::Agent;
 use super::instance_worker::InstanceWorker;
 use super::source_workers::SourceWorkers;
-use crate::activation::queue::Waiter;
-use crate::activation::{Activation, ActivationInput, InstanceView, StartFailureDetails, WaiterId};
-use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::base::telemetry;
-use crate::base::time::Mono;
-use crate::crdt::PeerChange;
-use crate::daemon::cluster::{Discovery, JoinContext};
-use crate::daemon::context::Context;
-use crate::model::event_kind::EventKind;
-use crate::model::node_mode::NodeMode;
-use crate::model::volume_restore::BootGate;
-use crate::node::instances::ResourceTotals;
-use crate::node::status::NodeInfo;
-use crate::node::{KnownNodes, Node, NodeResponse};
-use crate::observe::events::Subject;
-use crate::pki::keyring::LockoutDetector;
-use crate::placement::Explanation;
-use crate::proxy::admission::WaitResult;
-use crate::registry::rows::nodes::NodeModes;
-use crate::transport::{PeerInfo, TransportEvent};
+use crate::cluster::{Discovery, JoinContext};
+use crate::context::Context;
 
 /// Capacity of the node task's inbox. At a few microseconds per message this is tens of
 /// milliseconds of work, and four times a component's default queue.

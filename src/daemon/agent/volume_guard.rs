@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::ComponentName;
-use crate::daemon::context::Context;
-use crate::model::Component;
-use crate::model::failure::Phase;
-use crate::model::volume_restore::BootGate;
-use crate::registry::rows::volume_claims;
-use crate::runtime::{RuntimeError, VolumeState};
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::Component;
+use maelstrom_model::failure::Phase;
+use maelstrom_model::volume_restore::BootGate;
+use maelstrom_registry::rows::volume_claims;
+use maelstrom_runtime::{RuntimeError, VolumeState};
+
+use crate::context::Context;
 
 /// Poll interval for the boot gate.
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(50);

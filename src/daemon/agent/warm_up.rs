@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_proxy::admission::Destination;
 use serde::{Deserialize, Serialize};
 
 use super::Agent;
-use crate::base::id::ComponentName;
-use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
-use crate::proxy::admission::Destination;
+use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
 
 /// Readiness timeout for an instance that is started for a release or for a dependent service.
 pub(crate) const PREWARM_TIMEOUT: Duration = Duration::from_secs(60);

@@ -18,18 +18,18 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
+use maelstrom_admin::api::{ApiError, ApiToken, ErrorCode, Role};
+use maelstrom_admin::server::{ConnectionInfo, Origin, StreamOwner};
+use maelstrom_io::clock::Clock;
+use maelstrom_io::{tcp_peer, telemetry};
+use maelstrom_registry::access::covers;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::Definitions;
+use maelstrom_registry::rows::tokens::TokenGrant;
 use ring::digest::{SHA256, digest};
 
 use super::{ApiContext, Endpoint};
-use crate::admin::api::{ApiError, ApiToken, ErrorCode, Role};
-use crate::admin::server::{ConnectionInfo, Origin, StreamOwner};
-use crate::base::clock::Clock;
-use crate::base::{tcp_peer, telemetry};
-use crate::daemon::context::event_log::AUTHOR;
-use crate::registry::access::covers;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::Definitions;
-use crate::registry::rows::tokens::TokenGrant;
+use crate::context::event_log::AUTHOR;
 use endpoints::authorize;
 
 pub(super) use tls::server_config;

@@ -3,26 +3,26 @@
 use std::time::Duration;
 
 use axum::extract::State;
-
-use super::{ApiContext, ApiResult, ApiState, change};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     AlertSpec, AlertTestResult, AlertView, ApiError, ErrorCode, List, PutResponse,
     VersionPrecondition, rfc3339,
 };
-use crate::admin::server::{Json, JsonBody, Name, Query};
-use crate::base::clock::Clock;
-use crate::base::id::AlertName;
-use crate::base::time::millis;
-use crate::crdt::Row;
-use crate::daemon::monitor::alerts::receiver::Receiver;
-use crate::daemon::monitor::alerts::{AlertDefinition, leader};
-use crate::model::alert::{Alert, AlertFormat};
-use crate::model::units::format_duration;
-use crate::observe::alerts::AlertMessage;
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::EditOutcome;
-use crate::registry::rows::alerts::{self, AlertRows};
-use crate::registry::rows::{Entry, Rows as _};
+use maelstrom_admin::server::{Json, JsonBody, Name, Query};
+use maelstrom_base::id::AlertName;
+use maelstrom_base::time::millis;
+use maelstrom_crdt::Row;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::alert::{Alert, AlertFormat};
+use maelstrom_model::units::format_duration;
+use maelstrom_observe::alerts::AlertMessage;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::edit::EditOutcome;
+use maelstrom_registry::rows::alerts::{self, AlertRows};
+use maelstrom_registry::rows::{Entry, Rows as _};
+
+use super::{ApiContext, ApiResult, ApiState, change};
+use crate::monitor::alerts::receiver::Receiver;
+use crate::monitor::alerts::{AlertDefinition, leader};
 
 /// Lists alerts, omitting their confidential receiver URLs.
 #[utoipa::path(get, path = "/v1/alerts", responses((status = 200, body = List<AlertView>)))]

@@ -4,13 +4,13 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_admin::server::Query;
+use maelstrom_io::disk::on_disk;
 use tokio_util::io::ReaderStream;
 
 use super::{ApiState, stopping};
-use crate::admin::api::{ApiError, ErrorCode};
-use crate::admin::server::Query;
-use crate::base::disk::on_disk;
-use crate::daemon::volumes::backup;
+use crate::volumes::backup;
 
 /// Downloads a backup of the cluster state, including secrets, for `maelstromd restore`.
 #[utoipa::path(

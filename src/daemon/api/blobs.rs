@@ -5,15 +5,15 @@ use axum::extract::State;
 use futures_util::TryStreamExt as _;
 use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
+use maelstrom_admin::api::{ApiError, BlobList, ErrorCode};
+use maelstrom_admin::server::{Json, JsonBody, Name, Query, StreamPermit};
+use maelstrom_model::blob::Digest;
 use tokio::io::AsyncReadExt as _;
 use tokio_util::io::StreamReader;
 
 use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::{ApiError, BlobList, ErrorCode};
-use crate::admin::server::{Json, JsonBody, Name, Query, StreamPermit};
-use crate::daemon::blobs::TransferError;
-use crate::daemon::deadline::STALL_TIMEOUT;
-use crate::model::blob::Digest;
+use crate::blobs::TransferError;
+use crate::deadline::STALL_TIMEOUT;
 
 /// Takes a list of blobs (image or file data), and returns the blobs that must be uploaded because
 /// no running node has them. The request fails if this node lacks the disk space for the upload.

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use http::HeaderMap;
+use maelstrom_admin::api::{ApiError, CALL_ID_HEADER, CallView, ErrorCode};
+use maelstrom_admin::server::{Json, Name, Query};
+use maelstrom_base::id::{CallId, ComponentName};
+use maelstrom_deploy::release::{ReleaseFailure, Stage};
+use maelstrom_registry::rows::Definitions;
+use maelstrom_registry::rows::projects::ObservedRelease;
+use maelstrom_registry::rows::releases::SnapshotKind;
+use maelstrom_runtime::delivery::{JobState, TerminationSignal};
 
 use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::{ApiError, CALL_ID_HEADER, CallView, ErrorCode};
-use crate::admin::server::{Json, Name, Query};
-use crate::base::id::{CallId, ComponentName};
-use crate::daemon::agent::rpc::FindJob;
-use crate::deploy::release::{ReleaseFailure, Stage};
-use crate::registry::rows::Definitions;
-use crate::registry::rows::projects::ObservedRelease;
-use crate::registry::rows::releases::SnapshotKind;
-use crate::runtime::delivery::{JobState, TerminationSignal};
+use crate::agent::rpc::FindJob;
 
 /// Parses the client-supplied call id, if any.
 pub(super) fn chosen_id(headers: &HeaderMap) -> Result<Option<CallId>, ApiError> {

@@ -1,18 +1,18 @@
 //! Handlers for certificates. Private keys never appear in responses, errors or logs.
 
 use axum::extract::State;
+use maelstrom_admin::api::{ApiError, CertificateSpec, CertificateView, List, PutResponse};
+use maelstrom_admin::server::{Json, JsonBody, Name, Query};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::address::parse_host;
+use maelstrom_registry::rows::certificates;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use super::access::Caller;
 use super::{ApiResult, ApiState, change};
-use crate::admin::api::{ApiError, CertificateSpec, CertificateView, List, PutResponse};
-use crate::admin::server::{Json, JsonBody, Name, Query};
-use crate::base::clock::Clock;
-use crate::daemon::pki::acme;
-use crate::daemon::pki::status::certificate_views;
-use crate::model::address::parse_host;
-use crate::registry::rows::certificates;
+use crate::pki::acme;
+use crate::pki::status::certificate_views;
 
 /// Lists certificates, including hostnames that are still waiting for a certificate.
 #[utoipa::path(get, path = "/v1/certificates", responses((status = 200, body = List<CertificateView>)))]

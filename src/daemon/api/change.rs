@@ -7,15 +7,14 @@ use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use http::HeaderValue;
-
-use super::ApiContext;
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, PutOutcome, PutResponse, UNREPLICATED_HEADER, VersionPrecondition,
 };
-use crate::crdt;
-use crate::gossip::State as MemberState;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::registry::rows::Entry;
+use maelstrom_gossip::State as MemberState;
+use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
+use maelstrom_registry::rows::Entry;
+
+use super::ApiContext;
 
 /// Time for which a change waits for this node to join. Nodes that start together list each other
 /// moments before they have formed their cluster.
@@ -95,13 +94,14 @@ impl ApiContext {
 /// Converts an API precondition to a registry precondition.
 pub(super) fn expected(
     precondition: VersionPrecondition,
-) -> Result<crdt::WritePrecondition, ApiError> {
+) -> Result<maelstrom_crdt::WritePrecondition, ApiError> {
     Ok(match precondition {
-        VersionPrecondition::Any => crdt::WritePrecondition::Any,
-        VersionPrecondition::Absent => crdt::WritePrecondition::Absent,
+        VersionPrecondition::Any => maelstrom_crdt::WritePrecondition::Any,
+        VersionPrecondition::Absent => maelstrom_crdt::WritePrecondition::Absent,
         VersionPrecondition::Version(text) => {
-            let invalid = |error: crdt::row::VersionError| ApiError::invalid(error.to_string());
-            crdt::WritePrecondition::Version(text.parse().map_err(invalid)?)
+            let invalid =
+                |error: maelstrom_crdt::row::VersionError| ApiError::invalid(error.to_string());
+            maelstrom_crdt::WritePrecondition::Version(text.parse().map_err(invalid)?)
         }
     })
 }

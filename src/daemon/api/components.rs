@@ -8,31 +8,31 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::IntoResponse;
 use http::HeaderMap;
-use serde_json::{Value, json};
-
-use super::{ApiContext, ApiResult, ApiState, calls, change};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, ComponentDefinition, ComponentView, ConflictView, DeleteResponse, List,
     NodeBindingView, PutQuery, PutResponse, StartFailureView, VersionPrecondition, rfc3339,
 };
-use crate::admin::server::{Json, JsonBody, Name, Query, etag};
-use crate::base::id::ComponentName;
-use crate::base::time::Wall;
-use crate::crdt::Sibling;
-use crate::daemon::agent::task::ComponentStatus;
-use crate::daemon::releases::locks::check_not_releasing;
-use crate::daemon::releases::planner::{ComponentRelease, ReleasePlanner};
-use crate::daemon::releases::volume_checks::place_host_paths;
-use crate::deploy::ChangeReason;
-use crate::model::Component;
-use crate::model::alert::ProblemKind;
-use crate::model::component::{NodeBinding, RESTART_LABEL};
-use crate::model::failure::Phase;
-use crate::node::status::StatusView;
-use crate::registry::image_digest::pin;
-use crate::registry::rollout_view;
-use crate::registry::rows::{Definitions, Entry, components, overrides};
-use crate::registry::workers;
+use maelstrom_admin::server::{Json, JsonBody, Name, Query, etag};
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::Sibling;
+use maelstrom_deploy::ChangeReason;
+use maelstrom_model::Component;
+use maelstrom_model::alert::ProblemKind;
+use maelstrom_model::component::{NodeBinding, RESTART_LABEL};
+use maelstrom_model::failure::Phase;
+use maelstrom_node::status::StatusView;
+use maelstrom_registry::image_digest::pin;
+use maelstrom_registry::rollout_view;
+use maelstrom_registry::rows::{Definitions, Entry, components, overrides};
+use maelstrom_registry::workers;
+use serde_json::{Value, json};
+
+use super::{ApiContext, ApiResult, ApiState, calls, change};
+use crate::agent::task::ComponentStatus;
+use crate::releases::locks::check_not_releasing;
+use crate::releases::planner::{ComponentRelease, ReleasePlanner};
+use crate::releases::volume_checks::place_host_paths;
 
 /// Lists components.
 #[utoipa::path(get, path = "/v1/components", responses((status = 200, body = List<ComponentView>)))]

@@ -6,23 +6,23 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
+use maelstrom_admin::api::{ApiError, EVENTS_MAX, EventQuery, EventView, LogLine, rfc3339};
+use maelstrom_admin::server::{Query, StreamPermit};
+use maelstrom_base::id::{ComponentName, NodeId, NodeName};
+use maelstrom_base::time::Wall;
+use maelstrom_io::clock::Clock;
+use maelstrom_observe::events::{EventRecord, Filter};
+use maelstrom_runtime::logs::LogFilter;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 
 use super::logs::check_range;
 use super::nodes::ambiguous;
 use super::{ApiContext, ApiState, STREAM_QUEUE_CAPACITY};
-use crate::admin::api::{ApiError, EVENTS_MAX, EventQuery, EventView, LogLine, rfc3339};
-use crate::admin::server::{Query, StreamPermit};
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, NodeId, NodeName};
-use crate::base::time::Wall;
-use crate::daemon::cluster::rpc::stream::LogRequest;
-use crate::daemon::context::{Context, event_archive};
-use crate::daemon::monitor::cluster_logs::gather;
-use crate::daemon::monitor::logs;
-use crate::observe::events::{EventRecord, Filter};
-use crate::runtime::logs::LogFilter;
+use crate::cluster::rpc::stream::LogRequest;
+use crate::context::{Context, event_archive};
+use crate::monitor::cluster_logs::gather;
+use crate::monitor::logs;
 
 /// Number of recent events in a component's view; chosen to fit on a screen.
 const COMPONENT_VIEW_EVENTS: usize = 8;
@@ -78,7 +78,7 @@ pub(super) async fn get_events(
     let last = &all[all.len().saturating_sub(tail)..];
     views.extend(last.iter().map(|record| view(record, &shared)));
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    crate::base::telemetry::spawn("events", async move {
+    maelstrom_io::telemetry::spawn("events", async move {
         for view in views {
             if sender.send(view).await.is_err() {
                 return;

@@ -4,26 +4,26 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
+use maelstrom_admin::api::{ApiError, EXEC_PROTOCOL, ErrorCode};
+use maelstrom_admin::server::{JsonBody, Name, PendingUpgrade, Query, Upgrade};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_node::ClusterView;
+use maelstrom_placement::scheduler;
+use maelstrom_proxy::PeerStream;
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_runtime::exec::Pipes;
+use maelstrom_session::{Exec, SESSION_IDLE_TIMEOUT, START_TIMEOUT};
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;
 
 use super::{ApiContext, ApiState};
-use crate::admin::api::{ApiError, EXEC_PROTOCOL, ErrorCode};
-use crate::admin::server::{JsonBody, Name, PendingUpgrade, Query, Upgrade};
-use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::daemon::agent::sessions::{reject, relay};
-use crate::daemon::cluster::Cluster;
-use crate::daemon::cluster::rpc::stream::{ExecRequest, StreamRequest};
-use crate::model::Component;
-use crate::model::component::Kind;
-use crate::model::instance::InstanceState;
-use crate::model::session::{Exec, SESSION_IDLE_TIMEOUT, START_TIMEOUT};
-use crate::node::ClusterView;
-use crate::placement::scheduler;
-use crate::proxy::PeerStream;
-use crate::proxy::components::ComponentLookup as _;
-use crate::registry::catalog::Catalog;
-use crate::runtime::exec::Pipes;
+use crate::agent::sessions::{reject, relay};
+use crate::cluster::Cluster;
+use crate::cluster::rpc::stream::{ExecRequest, StreamRequest};
 
 /// Maximum JSON size of an exec request. It is passed to the supervisor as one argument, which
 /// Linux limits to 128 KiB.
@@ -31,7 +31,7 @@ const EXEC_REQUEST_MAX: usize = 100_000;
 
 /// Runs a command in an instance, selected by component name or instance ID. The request requires
 /// the headers `Connection: upgrade` and `Upgrade: maelstrom-exec`. The upgraded connection uses
-/// the framing defined in `src/model/session.rs`.
+/// the framing defined in `src/session/lib.rs`.
 #[utoipa::path(post, path = "/v1/exec/{name}", request_body = Exec, responses((status = 101)))]
 pub(super) async fn exec(
     State(context): ApiState,

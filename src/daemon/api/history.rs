@@ -6,21 +6,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::State;
-
-use super::{ApiResult, ApiState};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, HistoryPoint, HistoryQuery, MetricsHistory, PathMetrics, TopPaths,
 };
-use crate::admin::server::{Json, Name, Query};
-use crate::base::clock::Clock;
-use crate::base::id::ComponentName;
-use crate::base::time::{Wall, millis};
-use crate::daemon::monitor::files::MINUTE_RESOLUTION_HOURS;
-use crate::daemon::monitor::overview::{rates, short};
-use crate::daemon::monitor::rpc::{GetHistory, GetPaths};
-use crate::observe::metrics::MetricCounters;
-use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS, MetricsRange};
-use crate::observe::metrics::paths::{PathCounters, PathSummary, WINDOW};
+use maelstrom_admin::server::{Json, Name, Query};
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::{Wall, millis};
+use maelstrom_io::clock::Clock;
+use maelstrom_observe::metrics::MetricCounters;
+use maelstrom_observe::metrics::blocks::{HOUR_MS, MINUTE_MS, MetricsRange};
+use maelstrom_observe::metrics::paths::{PathCounters, PathSummary, WINDOW};
+
+use super::{ApiResult, ApiState};
+use crate::monitor::files::MINUTE_RESOLUTION_HOURS;
+use crate::monitor::overview::{rates, short};
+use crate::monitor::rpc::{GetHistory, GetPaths};
 
 /// Maximum steps per response; covers two days at minute resolution.
 const STEPS_MAX: u64 = 3000;

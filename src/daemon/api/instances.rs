@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 
 use axum::extract::State;
-
-use super::{ApiContext, ApiResult, ApiState, stopping};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, ComponentQuery, ErrorCode, InstanceView, List, NodePlacementView, PlacementPlanView,
 };
-use crate::admin::server::{Json, Name, Query};
-use crate::base::id::{ComponentName, InstanceId, NodeId, NodeName};
-use crate::daemon::agent::rpc::{GetCounters, ListInstances, StopInstance};
-use crate::daemon::agent::task::{Message, PlacementPlan};
-use crate::daemon::cluster::rpc::client::PartialResult;
-use crate::node::status::ComponentCounters;
-use crate::placement::NodeVerdict;
+use maelstrom_admin::server::{Json, Name, Query};
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId, NodeName};
+use maelstrom_node::status::ComponentCounters;
+use maelstrom_placement::NodeVerdict;
+
+use super::{ApiContext, ApiResult, ApiState, stopping};
+use crate::agent::rpc::{GetCounters, ListInstances, StopInstance};
+use crate::agent::task::{Message, PlacementPlan};
+use crate::cluster::rpc::client::PartialResult;
 
 /// Lists instances, optionally filtered by component.
 #[utoipa::path(

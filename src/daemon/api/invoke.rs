@@ -6,24 +6,26 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-
-use super::{ApiState, calls, queues, stopping};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     self, ARGUMENTS_HEADER, ApiError, EnqueueResponse, ErrorCode, INVOKE_BODY_MAX,
     INVOKE_TIMEOUT_MAX, InvokeQuery, InvokeTiming, PortQuery, STATUS_HEADER, TCP_PROTOCOL,
     TIMING_HEADER,
 };
-use crate::admin::server::{Json, LimitedBody, Name, PendingUpgrade, Query, StreamPermit, Upgrade};
-use crate::base::id::ComponentName;
-use crate::base::time::Mono;
-use crate::daemon::sources::event_queue::QUEUE_SUFFIX;
-use crate::model::component::Kind;
-use crate::model::failure::Failure;
-use crate::proxy::EVENT;
-use crate::proxy::components::ComponentLookup as _;
-use crate::proxy::deferred::DeferredRequest;
-use crate::registry::catalog::Catalog;
-use crate::source::event_sender::Event;
+use maelstrom_admin::server::{
+    Json, LimitedBody, Name, PendingUpgrade, Query, StreamPermit, Upgrade,
+};
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Mono;
+use maelstrom_model::component::Kind;
+use maelstrom_model::failure::Failure;
+use maelstrom_proxy::EVENT;
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_proxy::deferred::DeferredRequest;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_source::event_sender::Event;
+
+use super::{ApiState, calls, queues, stopping};
+use crate::sources::event_queue::QUEUE_SUFFIX;
 
 const MAX_TIMEOUT: Duration = Duration::from_millis(INVOKE_TIMEOUT_MAX as u64);
 
@@ -181,7 +183,7 @@ fn check_function_event(
 
 /// Breaks the wait for an instance down into startup phases.
 fn timing_of<B>(catalog: &Catalog, started_at: Mono, response: &http::Response<B>) -> InvokeTiming {
-    let Some(timing) = response.extensions().get::<crate::proxy::Timing>() else {
+    let Some(timing) = response.extensions().get::<maelstrom_proxy::Timing>() else {
         return InvokeTiming::default();
     };
     let ms = |time: Duration| time.as_secs_f64() * 1e3;

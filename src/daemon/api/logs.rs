@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
+use maelstrom_admin::api::{ApiError, ErrorCode, LogLine, LogQuery, TAIL_MAX};
+use maelstrom_admin::server::{Name, Query, StreamPermit};
+use maelstrom_base::id::{ComponentName, InstanceId, SourceName};
+use maelstrom_base::time::Wall;
+use maelstrom_model::component::Kind;
+use maelstrom_runtime::logs::{LogFilter, LogKind, LogTimeRange, Search, Stream};
 use tokio::sync::mpsc;
 
 use super::schedules::run_views;
 use super::{ApiContext, ApiState, STREAM_QUEUE_CAPACITY};
-use crate::admin::api::{ApiError, ErrorCode, LogLine, LogQuery, TAIL_MAX};
-use crate::admin::server::{Name, Query, StreamPermit};
-use crate::base::id::{ComponentName, InstanceId, SourceName};
-use crate::base::time::Wall;
-use crate::daemon::agent::source_logs::{duration_of_run, end_of_run};
-use crate::daemon::monitor::cluster_logs::gather;
-use crate::daemon::monitor::logs;
-use crate::model::component::Kind;
-use crate::runtime::logs::{LogFilter, LogKind, LogTimeRange, Search, Stream};
+use crate::agent::source_logs::{duration_of_run, end_of_run};
+use crate::monitor::cluster_logs::gather;
+use crate::monitor::logs;
 
 /// Default number of lines; fits a large terminal.
 const DEFAULT_TAIL: u32 = 100;
@@ -98,7 +98,7 @@ async fn send(
     }
     found.notes.extend(retired_nodes(context, query.since));
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    crate::base::telemetry::spawn("logs", found.send(sender));
+    maelstrom_io::telemetry::spawn("logs", found.send(sender));
     Ok(permit.lines(receiver))
 }
 

@@ -1,21 +1,21 @@
 //! Handlers for node status, modes and labels.
 
 use axum::extract::State;
+use maelstrom_admin::api::{ApiError, ErrorCode, List, ModeQuery, NodeChange, NodeView};
+use maelstrom_admin::server::{Json, JsonBody, Name, Query};
+use maelstrom_base::id::{NodeId, NodeName};
+use maelstrom_base::time::millis;
+use maelstrom_crdt::replica::ReplicationLag;
+use maelstrom_gossip::{Member, State as MemberState};
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::{node_labels, nodes};
 
 use super::{ApiContext, ApiResult, ApiState, stopping};
-use crate::admin::api::{ApiError, ErrorCode, List, ModeQuery, NodeChange, NodeView};
-use crate::admin::server::{Json, JsonBody, Name, Query};
-use crate::base::id::{NodeId, NodeName};
-use crate::base::time::millis;
-use crate::crdt::replica::ReplicationLag;
-use crate::daemon::cluster::Members;
-use crate::daemon::monitor::nodes::DescribeNode;
-use crate::daemon::volumes::drain::{bound_components, propose_moves};
-use crate::daemon::volumes::fencing::Unfence;
-use crate::gossip::{Member, State as MemberState};
-use crate::model::node_mode::NodeMode;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::{node_labels, nodes};
+use crate::cluster::Members;
+use crate::monitor::nodes::DescribeNode;
+use crate::volumes::drain::{bound_components, propose_moves};
+use crate::volumes::fencing::Unfence;
 
 /// Lists nodes.
 #[utoipa::path(get, path = "/v1/nodes", responses((status = 200, body = List<NodeView>)))]
@@ -84,7 +84,7 @@ pub(super) async fn change_node(
     }
     for (key, value) in &change.labels {
         let text = format!("{key}={}", value.as_deref().unwrap_or("x"));
-        crate::daemon::config::label(&text)
+        crate::config::label(&text)
             .map_err(|rejection| ApiError::invalid(format!("labels: {text:.80} {rejection}")))?;
     }
     context

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use maelstrom_admin::api::{ApiError, ErrorCode, OffsiteSpec, OffsiteView, OperationView};
+use maelstrom_admin::server::{Json, JsonBody, Query};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::cfg::CfgKey;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::Rows as _;
+use maelstrom_registry::rows::offsite::configure;
+use maelstrom_registry::rows::settings::SettingRows;
 
 use super::{ApiResult, ApiState};
-use crate::admin::api::{ApiError, ErrorCode, OffsiteSpec, OffsiteView, OperationView};
-use crate::admin::server::{Json, JsonBody, Query};
-use crate::base::clock::Clock;
-use crate::daemon::volumes::offsite::{self, CREDENTIALS, Offsite, OffsiteError, status};
-use crate::daemon::volumes::snapshots::restic::Repository;
-use crate::model::cfg::CfgKey;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::Rows as _;
-use crate::registry::rows::offsite::configure;
-use crate::registry::rows::settings::SettingRows;
+use crate::volumes::offsite::{self, CREDENTIALS, Offsite, OffsiteError, status};
+use crate::volumes::snapshots::restic::Repository;
 
 /// restic treats an address without a backend as a local directory, which would hide a typo.
 const BACKENDS: [&str; 8] = [

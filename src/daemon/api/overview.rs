@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
+use maelstrom_admin::api::{ApiError, Diagnosis, Overview, RecentRates};
+use maelstrom_admin::server::{Json, Query, StreamPermit};
+use maelstrom_base::time::millis;
+use maelstrom_io::telemetry;
+use maelstrom_observe::metrics::MetricsWindow;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, watch};
 
 use super::access::Caller;
 use super::nodes::all_nodes;
 use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::{ApiError, Diagnosis, Overview, RecentRates};
-use crate::admin::server::{Json, Query, StreamPermit};
-use crate::base::telemetry;
-use crate::base::time::millis;
-use crate::daemon::monitor::doctor::{cluster, dns};
-use crate::daemon::monitor::overview::recent_rates;
-use crate::daemon::monitor::rpc::GetSample;
-use crate::daemon::pki::status::certificate_views;
-use crate::observe::metrics::MetricsWindow;
+use crate::monitor::doctor::{cluster, dns};
+use crate::monitor::overview::recent_rates;
+use crate::monitor::rpc::GetSample;
+use crate::pki::status::certificate_views;
 
 /// Interval between updates, and between cluster-wide samples.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);

@@ -7,33 +7,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::extract::State;
-
-use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, ComponentSpec, ErrorCode, List, ProjectPlan, ProjectSpec, ProjectView, ReleaseQuery,
     ReleaseState, ReleaseView, rfc3339,
 };
-use crate::admin::server::{Json, JsonBody, Name, Query};
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, ProjectName};
-use crate::daemon::context::event_log::AUTHOR;
-use crate::daemon::releases::locks::check_unlocked;
-use crate::daemon::releases::planner::{ReleasePlanner, is_affected, listens_to};
-use crate::daemon::releases::previews::plan_preview;
-use crate::daemon::releases::target::{check_spec, keep_current_secrets, undo_target};
-use crate::daemon::releases::volume_checks::{
+use maelstrom_admin::server::{Json, JsonBody, Name, Query};
+use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, RestartPolicy};
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rollout_view;
+use maelstrom_registry::rows::previews;
+use maelstrom_registry::rows::projects::{self, BeginRelease, ObservedRelease, ReleaseOwner};
+use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+
+use super::{ApiContext, ApiResult, ApiState};
+use crate::context::event_log::AUTHOR;
+use crate::releases::locks::check_unlocked;
+use crate::releases::planner::{ReleasePlanner, is_affected, listens_to};
+use crate::releases::previews::plan_preview;
+use crate::releases::target::{check_spec, keep_current_secrets, undo_target};
+use crate::releases::volume_checks::{
     check_planned_nodes, find_takeovers, locate_data, plan_conflicts, takeover_conflicts,
 };
-use crate::daemon::releases::{seeds, waiting};
-use crate::daemon::volumes::snapshots::rpc::GetOperation;
-use crate::deploy::release::{Project, Release, ReleaseFailure, SnapshotState, Stage};
-use crate::model::Component;
-use crate::model::component::{Kind, RestartPolicy};
-use crate::registry::edit::EditError;
-use crate::registry::rollout_view;
-use crate::registry::rows::previews;
-use crate::registry::rows::projects::{self, BeginRelease, ObservedRelease, ReleaseOwner};
-use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+use crate::releases::{seeds, waiting};
+use crate::volumes::snapshots::rpc::GetOperation;
 
 /// Maximum length of a release's git commit; fits a SHA-256 commit ID with a suffix.
 const COMMIT_MAX: usize = 80;

@@ -1,17 +1,17 @@
 //! Handlers to manage the embedded queues and their messages.
 
 use axum::extract::State;
-
-use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, ErrorCode, List, PeekQuery, PeekResponse, PurgeQuery, PurgeResponse, QueueView,
     RedriveQuery, RedriveResponse,
 };
-use crate::admin::server::{Json, Name, Query};
-use crate::base::id::ComponentName;
-use crate::daemon::sources::event_queue::QUEUE_SUFFIX;
-use crate::daemon::sources::event_queue::admin::{DLQ_SUFFIX, EmbeddedQueue};
-use crate::proxy::deferred::EnqueueError;
+use maelstrom_admin::server::{Json, Name, Query};
+use maelstrom_base::id::ComponentName;
+use maelstrom_proxy::deferred::EnqueueError;
+
+use super::{ApiContext, ApiResult, ApiState};
+use crate::sources::event_queue::QUEUE_SUFFIX;
+use crate::sources::event_queue::admin::{DLQ_SUFFIX, EmbeddedQueue};
 
 /// Default number of messages to peek at.
 const DEFAULT_PEEK_COUNT: u32 = 10;

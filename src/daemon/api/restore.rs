@@ -4,22 +4,22 @@
 use std::collections::BTreeSet;
 
 use axum::extract::State;
+use maelstrom_admin::api::{
+    ApiError, ErrorCode, OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep,
+    VolumeContent,
+};
+use maelstrom_admin::server::{Json, JsonBody, Query};
+use maelstrom_base::id::NodeId;
+use maelstrom_model::component::check_volume_name;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::Subject;
 
 use super::access::Caller;
 use super::nodes::find_node;
 use super::snapshots::await_restart;
 use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::{
-    ApiError, ErrorCode, OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep,
-    VolumeContent,
-};
-use crate::admin::server::{Json, JsonBody, Query};
-use crate::base::id::NodeId;
-use crate::daemon::volumes::restore::plan::survey_and_plan;
-use crate::daemon::volumes::snapshots::rpc::{RestoreOptions, StartRestore};
-use crate::model::component::check_volume_name;
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
+use crate::volumes::restore::plan::survey_and_plan;
+use crate::volumes::snapshots::rpc::{RestoreOptions, StartRestore};
 
 /// Plans a restore without changing anything.
 #[utoipa::path(

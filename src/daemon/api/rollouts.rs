@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use maelstrom_admin::api::RolloutView;
+use maelstrom_admin::server::{Json, Name, Query};
+use maelstrom_base::id::ComponentName;
+use maelstrom_registry::rollout_view;
 
 use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::RolloutView;
-use crate::admin::server::{Json, Name, Query};
-use crate::base::id::ComponentName;
-use crate::daemon::agent::warm_up::PREWARM_TIMEOUT;
-use crate::registry::rollout_view;
+use crate::agent::warm_up::PREWARM_TIMEOUT;
 
 /// Returns a component's rollout progress.
 #[utoipa::path(
@@ -38,7 +38,7 @@ pub(super) async fn start_component(
 ) -> ApiResult<RolloutView> {
     let view = context.rollout(&name).await?;
     let agent = Arc::clone(&context.agent);
-    crate::base::telemetry::spawn("requested start", async move {
+    maelstrom_io::telemetry::spawn("requested start", async move {
         if let Err(problem) = agent.warm(&name, PREWARM_TIMEOUT).await {
             tracing::info!(component = %name, %problem, "failed to start the component");
         }

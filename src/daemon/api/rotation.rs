@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
+use maelstrom_admin::api::{ApiError, ErrorCode, RotationSpec, RotationView, rfc3339};
+use maelstrom_admin::server::{Json, JsonBody, Query};
+use maelstrom_model::volume_restore::is_majority;
+use maelstrom_pki::keyring::GRACE;
+use maelstrom_registry::rows::keyring;
+use maelstrom_transport::token::Secret;
 
 use super::nodes::all_nodes;
 use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::{ApiError, ErrorCode, RotationSpec, RotationView, rfc3339};
-use crate::admin::server::{Json, JsonBody, Query};
-use crate::daemon::pki::exposed;
-use crate::daemon::volumes::fencing::GetEpochs;
-use crate::model::volume_restore::is_majority;
-use crate::pki::keyring::GRACE;
-use crate::registry::rows::keyring;
-use crate::transport::token::Secret;
+use crate::pki::exposed;
+use crate::volumes::fencing::GetEpochs;
 
 /// Allowed grace periods: long enough for live nodes to receive the new secret, and at most a node
 /// certificate's 30-day lifetime.

@@ -3,25 +3,25 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use maelstrom_admin::api::{ApiError, ErrorCode, List, RunView, rfc3339};
+use maelstrom_admin::server::{Json, Name, Query};
+use maelstrom_base::id::SourceName;
+use maelstrom_cron::FireTimes;
+use maelstrom_cron::history::{
+    FinishedAttempt, Run, RunHistory, RunId, RunState, RunTrigger, Status,
+};
+use maelstrom_cron::runs::{MANUAL_WAIT, may_request_run};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_model::source::Trigger;
+use maelstrom_model::{Component, Source};
+use maelstrom_node::ClusterView;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::runs;
 use tokio::sync::oneshot;
 
 use super::{ApiResult, ApiState, sources};
-use crate::admin::api::{ApiError, ErrorCode, List, RunView, rfc3339};
-use crate::admin::server::{Json, Name, Query};
-use crate::base::clock::Clock;
-use crate::base::id::SourceName;
-use crate::daemon::context::Context;
-use crate::model::instance::InstanceState;
-use crate::model::source::Trigger;
-use crate::model::{Component, Source};
-use crate::node::ClusterView;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::runs;
-use crate::source::cron::FireTimes;
-use crate::source::cron::history::{
-    FinishedAttempt, Run, RunHistory, RunId, RunState, RunTrigger, Status,
-};
-use crate::source::cron::runs::{MANUAL_WAIT, may_request_run};
+use crate::context::Context;
 
 /// Number of upcoming times shown with a source; enough to verify its weekday and time zone.
 pub(super) const DEFAULT_NEXT_RUNS: usize = 5;

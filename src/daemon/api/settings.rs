@@ -2,20 +2,20 @@
 
 use axum::extract::State;
 use axum::response::IntoResponse;
-
-use super::{ApiContext, ApiResult, ApiState, change};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, BODY_MAX, ComponentQuery, ConflictView, DeleteResponse, DeleteSettingQuery, List,
     PutResponse, PutSettingQuery, SettingView, VersionPrecondition, rfc3339,
 };
-use crate::admin::server::{Json, LimitedBody, Name, Query, etag};
-use crate::crdt::Row;
-use crate::model::cfg::{CfgKey, CfgName, VALUE_MAX};
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::EditOutcome;
-use crate::registry::rows::Definitions;
-use crate::registry::rows::settings::{self, Setting};
-use crate::registry::secrets;
+use maelstrom_admin::server::{Json, LimitedBody, Name, Query, etag};
+use maelstrom_crdt::Row;
+use maelstrom_model::cfg::{CfgKey, CfgName, VALUE_MAX};
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::edit::EditOutcome;
+use maelstrom_registry::rows::Definitions;
+use maelstrom_registry::rows::settings::{self, Setting};
+use maelstrom_registry::secrets;
+
+use super::{ApiContext, ApiResult, ApiState, change};
 
 /// Maximum value size in list responses, in bytes. Keeps 1,000 settings to about 1 MB.
 const MAX_LISTED_VALUE: usize = 1024;

@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use axum::extract::{Path, State};
-
-use super::access::Caller;
-use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, ErrorCode, List, NodeOutage, OperationView, SnapshotPolicyView, SnapshotQuery,
     SnapshotView,
 };
-use crate::admin::server::{Json, JsonBody, Name, Query};
-use crate::base::id::NodeId;
-use crate::daemon::cluster::restarts::RestartPhase;
-use crate::daemon::volumes::rpc::volume_users;
-use crate::daemon::volumes::snapshots::rpc::{GetOperation, StartSnapshot};
-use crate::daemon::volumes::snapshots::{self, operation};
-use crate::daemon::volumes::status::{node_name, outage, snapshot_view};
-use crate::model::snapshot::{PolicyUpdate, Snapshot, Trigger};
-use crate::registry::rows::snapshot_policies;
+use maelstrom_admin::server::{Json, JsonBody, Name, Query};
+use maelstrom_base::id::NodeId;
+use maelstrom_model::snapshot::{PolicyUpdate, Snapshot, Trigger};
+use maelstrom_registry::rows::snapshot_policies;
+
+use super::access::Caller;
+use super::{ApiContext, ApiResult, ApiState};
+use crate::cluster::restarts::RestartPhase;
+use crate::volumes::rpc::volume_users;
+use crate::volumes::snapshots::rpc::{GetOperation, StartSnapshot};
+use crate::volumes::snapshots::{self, operation};
+use crate::volumes::status::{node_name, outage, snapshot_view};
 
 /// A node binding is written shortly after its component's first instance becomes ready.
 const BINDING_TIMEOUT: Duration = Duration::from_secs(3);

@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::State;
 use axum::response::IntoResponse;
-
-use super::{ApiContext, ApiResult, ApiState, change, schedules};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, DeleteResponse, List, PutQuery, PutResponse, SourceDefinition, SourceView,
     VersionPrecondition, rfc3339,
 };
-use crate::admin::server::{Json, JsonBody, Name, Query, etag};
-use crate::base::id::{NodeId, SourceName};
-use crate::daemon::cluster::rpc::Rpc;
-use crate::daemon::sources::pollers::{ListPollers, ListQueueErrors};
-use crate::daemon::sources::queue_advice::queue_advice;
-use crate::model::Source;
-use crate::model::component::Kind;
-use crate::model::source::Trigger;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::{Definitions, Entry, sources};
+use maelstrom_admin::server::{Json, JsonBody, Name, Query, etag};
+use maelstrom_base::id::{NodeId, SourceName};
+use maelstrom_model::Source;
+use maelstrom_model::component::Kind;
+use maelstrom_model::source::Trigger;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::{Definitions, Entry, sources};
+
+use super::{ApiContext, ApiResult, ApiState, change, schedules};
+use crate::cluster::rpc::Rpc;
+use crate::sources::pollers::{ListPollers, ListQueueErrors};
+use crate::sources::queue_advice::queue_advice;
 
 /// Lists event sources.
 #[utoipa::path(get, path = "/v1/sources", responses((status = 200, body = List<SourceView>)))]

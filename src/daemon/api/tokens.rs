@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use axum::extract::State;
+use maelstrom_admin::api::{ApiError, ApiToken, List, Role, TokenSpec, TokenView, rfc3339};
+use maelstrom_admin::server::{Json, JsonBody, Name, Query};
+use maelstrom_base::id::check_name;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::address::parse_host;
+use maelstrom_registry::rows::tokens::{self, TokenGrant};
+use maelstrom_transport::token::Secret;
+use maelstrom_transport::trust::api_certificate;
 
 use super::nodes::all_nodes;
 use super::{ApiResult, ApiState, access};
-use crate::admin::api::{ApiError, ApiToken, List, Role, TokenSpec, TokenView, rfc3339};
-use crate::admin::server::{Json, JsonBody, Name, Query};
-use crate::base::clock::Clock;
-use crate::base::id::check_name;
-use crate::daemon::config::host_port;
-use crate::daemon::context::event_log::AUTHOR;
-use crate::model::address::parse_host;
-use crate::registry::rows::tokens::{self, TokenGrant};
-use crate::transport::token::Secret;
-use crate::transport::trust::api_certificate;
+use crate::config::host_port;
+use crate::context::event_log::AUTHOR;
 
 /// Allowed token lifetimes.
 const LIFETIME_RANGE: std::ops::RangeInclusive<Duration> =

@@ -2,13 +2,13 @@
 //! the volume.
 
 use axum::extract::State;
+use maelstrom_admin::api::{ApiError, ErrorCode, MoveQuery, VolumeMoveView};
+use maelstrom_admin::server::{Json, Name, Query};
+use maelstrom_base::id::NodeId;
 
 use super::restore::resolve_node;
 use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::{ApiError, ErrorCode, MoveQuery, VolumeMoveView};
-use crate::admin::server::{Json, Name, Query};
-use crate::base::id::NodeId;
-use crate::daemon::volumes::moves::rpc::{GetMove, StartMove, movable, move_view};
+use crate::volumes::moves::rpc::{GetMove, StartMove, movable, move_view};
 
 /// Starts an asynchronous move of a volume to another node, along with the components that mount it
 /// and their other volumes. The request also succeeds if the volume is already on or moving to that

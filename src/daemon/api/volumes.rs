@@ -4,21 +4,21 @@
 use std::collections::BTreeSet;
 
 use axum::extract::State;
+use maelstrom_admin::api::{
+    ApiError, ErrorCode, List, NodeOutage, ProtectionView, VolumeQuery, VolumeView,
+};
+use maelstrom_admin::server::{Json, Name, Query};
+use maelstrom_base::id::NodeId;
+use maelstrom_io::telemetry;
+use maelstrom_registry::rows::{image_volumes, snapshot_policies, snapshots, volume_claims};
 
 use super::snapshots::unreachable;
 use super::{ApiContext, ApiResult, ApiState};
-use crate::admin::api::{
-    ApiError, ErrorCode, List, NodeOutage, ProtectionView, VolumeQuery, VolumeView,
-};
-use crate::admin::server::{Json, Name, Query};
-use crate::base::id::NodeId;
-use crate::base::telemetry;
-use crate::daemon::volumes::removal::{self, Removal, node_of, removal_failed};
-use crate::daemon::volumes::rpc::{ListVolumes, RemoveVolume, volume_users};
-use crate::daemon::volumes::snapshots::owners;
-use crate::daemon::volumes::status::{node_name, outage, statuses};
-use crate::daemon::volumes::{conflict, is_stale};
-use crate::registry::rows::{image_volumes, snapshot_policies, snapshots, volume_claims};
+use crate::volumes::removal::{self, Removal, node_of, removal_failed};
+use crate::volumes::rpc::{ListVolumes, RemoveVolume, volume_users};
+use crate::volumes::snapshots::owners;
+use crate::volumes::status::{node_name, outage, statuses};
+use crate::volumes::{conflict, is_stale};
 
 /// Lists the volumes on all nodes with their snapshot status, including the volumes of nodes that
 /// are down or removed.

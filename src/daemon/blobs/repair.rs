@@ -6,23 +6,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::{Backoff, Mono};
+use maelstrom_base::wire;
+use maelstrom_io::clock::Clock;
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_placement::controller::Scope;
+use maelstrom_placement::replicas::{self, UnderReplication};
+use maelstrom_proxy::PeerStream;
+use maelstrom_runtime::ProgressCallback;
+use maelstrom_runtime::blobs::BLOB_RETENTION;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{ClusterBlobs, TransferError};
-use crate::base::clock::Clock;
-use crate::base::disk::on_disk;
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::{Backoff, Mono};
-use crate::base::wire;
-use crate::daemon::cluster::rpc::stream::StreamRequest;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
-use crate::daemon::deadline::within;
-use crate::model::blob::{Artifact, Digest};
-use crate::placement::controller::Scope;
-use crate::placement::replicas::{self, UnderReplication};
-use crate::proxy::PeerStream;
-use crate::runtime::ProgressCallback;
-use crate::runtime::blobs::BLOB_RETENTION;
+use crate::cluster::rpc::stream::StreamRequest;
+use crate::context::controller::{BoxError, Controller, SingletonKey};
+use crate::deadline::within;
 
 /// Timeout for a peer to replicate an artifact. The peer detects stalls itself.
 const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);

@@ -7,9 +7,10 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use maelstrom_registry::store::Store;
+
 use super::join_token;
-use crate::daemon::error::DaemonError;
-use crate::registry::store::Store;
+use crate::error::DaemonError;
 
 /// Marker file in the data directory of a rejected clone.
 const MARKER_FILE: &str = "copied";

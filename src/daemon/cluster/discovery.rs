@@ -12,13 +12,12 @@ use std::time::Duration;
 use super::PEERS_MAX;
 use super::seed_probe::SeedProbe;
 
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::base::telemetry;
-use crate::base::time::Mono;
-use crate::gossip::{Membership, State};
-use crate::transport::{DialError, Transport};
-
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Mono;
+use maelstrom_gossip::{Membership, State};
+use maelstrom_io::telemetry;
+use maelstrom_transport::{DialError, Transport};
 use tokio::sync::watch;
 
 /// Timeout per dial attempt, long enough for three lost handshakes.

@@ -5,17 +5,17 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
+use maelstrom_base::id::{ClusterId, NodeId};
+use maelstrom_base::wire;
+use maelstrom_crdt::Kind;
+use maelstrom_io::clock::Clock;
+use maelstrom_pki::keyring::{Keyring, SecretGeneration};
+use maelstrom_registry::store::{LoadedState, Store, StoreError};
+use maelstrom_transport::token::{Secret, Token};
+use maelstrom_transport::trust::{TlsIdentity, TrustError};
 use serde::de::DeserializeOwned;
 
-use crate::base::clock::Clock;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::wire;
-use crate::crdt::Kind;
-use crate::daemon::error::IdentityError;
-use crate::pki::keyring::{Keyring, SecretGeneration};
-use crate::registry::store::{LoadedState, Store, StoreError};
-use crate::transport::token::{Secret, Token};
-use crate::transport::trust::{TlsIdentity, TrustError};
+use crate::error::IdentityError;
 
 /// Metadata key for the cluster secret.
 pub(crate) const SECRET_METADATA_KEY: &str = "secret";

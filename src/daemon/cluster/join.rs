@@ -8,16 +8,16 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use maelstrom_base::id::ClusterId;
+use maelstrom_base::time::Backoff;
+use maelstrom_registry::store::Store;
+use maelstrom_transport::join::{AnyToken, JoinError, JoinToken};
+use maelstrom_transport::token::{Secret, Token};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 
 use super::join_token::{self, TOKEN_FILE};
-use crate::base::id::ClusterId;
-use crate::base::time::Backoff;
-use crate::daemon::error::{DaemonError, IdentityError, JOIN_FAILURE_HINT};
-use crate::registry::store::Store;
-use crate::transport::join::{AnyToken, JoinError, JoinToken};
-use crate::transport::token::{Secret, Token};
+use crate::error::{DaemonError, IdentityError, JOIN_FAILURE_HINT};
 
 /// File in the data directory written by `maelstromd join`.
 const JOINED_FILE: &str = "joined";

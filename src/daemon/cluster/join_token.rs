@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::base::atomic_file::{self, Durability};
-use crate::base::clock;
-use crate::daemon::error::DaemonError;
-use crate::transport::join::{JoinTicket, JoinToken};
-use crate::transport::token::{Secret, Token};
+use maelstrom_io::clock;
+use maelstrom_sys::atomic_file::{self, Durability};
+use maelstrom_transport::join::{JoinTicket, JoinToken};
+use maelstrom_transport::token::{Secret, Token};
+
+use crate::error::DaemonError;
 
 /// The file in the data directory that holds the newest secret. Only its owner can read it.
 pub(super) const TOKEN_FILE: &str = "token";
@@ -57,7 +58,7 @@ pub fn new_token(seeds: Vec<String>) -> Result<Token, DaemonError> {
     let secret =
         Secret::generate().map_err(|error| io(std::io::Error::other(error.to_string())))?;
     Ok(Token {
-        cluster: crate::base::id::ClusterId(clock::seed().map_err(io)?),
+        cluster: maelstrom_base::id::ClusterId(clock::seed().map_err(io)?),
         secret,
         seeds,
     })

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::rng::Rng;
+use maelstrom_crdt::replica::{Options, Replica};
+use maelstrom_io::clock::Clock;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::Definitions;
+use maelstrom_registry::secrets::ClusterKey;
+use maelstrom_registry::writer::RegistryWriter;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::base::clock::Clock;
-use crate::base::rng::Rng;
-use crate::crdt::replica::{Options, Replica};
-use crate::daemon::cluster::Cluster;
-use crate::daemon::cluster::saved_state::SavedState;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::Definitions;
-use crate::registry::secrets::ClusterKey;
-use crate::registry::writer::RegistryWriter;
+use crate::cluster::Cluster;
+use crate::cluster::saved_state::SavedState;
 
 /// Maximum time a joining node waits for the initial registry sync before it starts serving.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Mono;
+use maelstrom_gossip::{Member, Peer, State};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
 use super::rpc::{Rpc, RpcResult};
-use crate::base::id::NodeId;
-use crate::base::time::Mono;
-use crate::gossip::{Member, Peer, State};
 
 /// Time after the leave at which a node whose successor has not joined counts as stopped.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -85,8 +85,9 @@ impl Rpc for AnnounceRestart {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_gossip::Peer;
+
     use super::*;
-    use crate::gossip::Peer;
 
     #[test]
     fn a_restart_ends_when_the_node_dies_stops_or_is_overdue() {

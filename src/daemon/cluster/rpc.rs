@@ -15,10 +15,9 @@ pub(crate) mod stream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_transport::CallError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-use crate::transport::CallError;
 
 /// A request type, with its response and its handler.
 pub(crate) trait Rpc: Serialize + DeserializeOwned + Send + Sync + 'static {

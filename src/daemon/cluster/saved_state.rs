@@ -3,24 +3,25 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use maelstrom_base::id::{ClusterId, NodeId};
+use maelstrom_base::rng::Rng;
+use maelstrom_crdt::replica::SyncState;
+use maelstrom_crdt::{Kind, Registry};
+use maelstrom_io::clock::Clock;
+use maelstrom_node::KnownNodes;
+use maelstrom_pki::keyring::{self, Keyring};
+use maelstrom_registry::rows::keyring::{demote, generations};
+use maelstrom_registry::store::{SYNC_WATERMARK_KEY, Store, StoreError};
+use maelstrom_runtime::ballast::BallastFile;
+use maelstrom_transport::join::AnyToken;
+use maelstrom_transport::token::{Secret, Token};
+
 use super::{
     ADDRESS_KEY, KNOWN_NODES_KEY, NODE_NAMES_KEY, PEERS_KEY, clone_marker, identity, join,
     join_token,
 };
-use crate::base::clock::Clock;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::rng::Rng;
-use crate::crdt::replica::SyncState;
-use crate::crdt::{Kind, Registry};
-use crate::daemon::config::Config;
-use crate::daemon::error::{DaemonError, IdentityError};
-use crate::node::KnownNodes;
-use crate::pki::keyring::{self, Keyring};
-use crate::registry::rows::keyring::{demote, generations};
-use crate::registry::store::{SYNC_WATERMARK_KEY, Store, StoreError};
-use crate::runtime::ballast::BallastFile;
-use crate::transport::join::AnyToken;
-use crate::transport::token::{Secret, Token};
+use crate::config::Config;
+use crate::error::{DaemonError, IdentityError};
 
 /// Node state loaded from the data directory.
 pub(crate) struct SavedState {

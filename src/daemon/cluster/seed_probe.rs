@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use futures_util::future::join_all;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::{Backoff, Mono};
+use maelstrom_gossip::Membership;
+use maelstrom_io::telemetry;
+use maelstrom_transport::{DialError, Transport};
 use tokio::net::lookup_host;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::discovery::DIAL_TIMEOUT;
-use crate::base::id::NodeId;
-use crate::base::telemetry;
-use crate::base::time::{Backoff, Mono};
-use crate::gossip::Membership;
-use crate::transport::{DialError, Transport};
 
 /// Backoff between probe rounds. Short, because the cluster is unavailable until the last seed is
 /// found.

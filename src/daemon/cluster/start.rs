@@ -7,20 +7,20 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Wall;
+use maelstrom_gossip::Peer;
+use maelstrom_io::clock::Clock;
+use maelstrom_pki::keyring;
+use maelstrom_transport::token::{Secret, Token};
+use maelstrom_transport::{DialError, Hello, Transport, TransportEvent};
 use tokio::sync::{mpsc, watch};
 
 use super::rpc::server::{RequestQueue, RequestReceiver};
 use super::saved_state::SavedState;
 use super::{ADDRESS_KEY, Cluster, Discovery, Members, clone_marker, identity, join, join_token};
-use crate::base::clock::Clock;
-use crate::base::rng::Rng;
-use crate::base::time::Wall;
-use crate::daemon::config::Config;
-use crate::daemon::error::DaemonError;
-use crate::gossip::Peer;
-use crate::pki::keyring;
-use crate::transport::token::{Secret, Token};
-use crate::transport::{DialError, Hello, Transport, TransportEvent};
+use crate::config::Config;
+use crate::error::DaemonError;
 
 /// Time a rejected node waits for its connections to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -134,7 +134,7 @@ async fn check_with_peers(
     if saved.last_own != Some(address) && saved.disk_works {
         // Persist this node's address, so that a clone of a single-node cluster can detect the
         // original there.
-        let bytes = crate::base::wire::encode(&Some(address)).unwrap_or_default();
+        let bytes = maelstrom_base::wire::encode(&Some(address)).unwrap_or_default();
         saved.store.set_metadata(ADDRESS_KEY, Some(&bytes))?;
     }
     Ok(())
@@ -205,7 +205,7 @@ fn start_transport(
         http: if is_reachable { http.port() } else { 0 },
         wall: Wall(0),
     };
-    let watch_path = crate::proxy::ingress::HEALTH;
+    let watch_path = maelstrom_proxy::ingress::HEALTH;
     let (transport, incoming) = Transport::start(socket, trust, hello, watch_path, Clock::wall)
         .map_err(|error| DaemonError::peer(config.peer, error))?;
     if address.port() == 0 {

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use maelstrom_admin::api::ApiError;
+use maelstrom_base::id::NodeId;
+use maelstrom_model::Component;
+use maelstrom_model::component::NodeBinding;
+use maelstrom_node::ClusterView;
+use maelstrom_node::binding::{NodeDirectory, VolumeNodeConflict};
+use maelstrom_registry::catalog::Catalog;
 
-use crate::admin::api::ApiError;
-use crate::base::id::NodeId;
-use crate::daemon::cluster::Members;
-use crate::model::Component;
-use crate::model::component::NodeBinding;
-use crate::node::ClusterView;
-use crate::node::binding::{NodeDirectory, VolumeNodeConflict};
-use crate::registry::catalog::Catalog;
+use crate::cluster::Members;
 
 /// Resolves node bindings from the local cluster view.
 #[derive(Debug, Clone, Copy)]

@@ -9,17 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use maelstrom_admin::api::{ControllerErrorView, rfc3339};
+use maelstrom_base::time::Backoff;
+use maelstrom_io::clock::Clock;
+use maelstrom_io::telemetry;
+use maelstrom_node::status::NodeInfo;
+use maelstrom_placement::controller::{DEFAULT_BACKOFF, Scope, WorkQueue};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::Context;
-use crate::admin::api::{ControllerErrorView, rfc3339};
-use crate::base::clock::Clock;
-use crate::base::telemetry;
-use crate::base::time::Backoff;
-use crate::node::status::NodeInfo;
-use crate::placement::controller::{DEFAULT_BACKOFF, Scope, WorkQueue};
 
 /// A type-erased controller error. The runner only displays errors, so it needs no concrete type.
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::Wall;
-use crate::model::event_kind::EventKind;
-use crate::observe::events::{EventRecord, Filter};
-use crate::runtime::logs::{LogFilter, LogKind, LogStore};
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Wall;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::{EventRecord, Filter};
+use maelstrom_runtime::logs::{LogFilter, LogKind, LogStore};
 
 /// Persists local and replicated event log entries.
 #[derive(Debug)]
@@ -74,11 +74,12 @@ pub(crate) fn parse(line: &str) -> Option<EventRecord> {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_gossip::Peer;
+    use maelstrom_observe::events::Subject;
+    use maelstrom_runtime::logs::Search;
+
     use super::*;
-    use crate::daemon::context::event_log::EventLog;
-    use crate::gossip::Peer;
-    use crate::observe::events::Subject;
-    use crate::runtime::logs::Search;
+    use crate::context::event_log::EventLog;
 
     #[tokio::test]
     async fn burst_of_ten_thousand_starts_is_stored_without_evicting_a_release() {

@@ -9,26 +9,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Key, Kind, Row};
+use maelstrom_gossip::Peer;
+use maelstrom_io::clock::Clock;
+use maelstrom_io::telemetry;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_node::status::FORMAT;
+use maelstrom_observe::events::{
+    Entry, EventBlock, EventRecord, EventRing, Filter, MergedEventLog, Subject,
+};
+use maelstrom_placement::rendezvous;
+use maelstrom_runtime::logs::LogStore;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, broadcast};
 
 use super::event_archive::EventArchive;
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::base::telemetry;
-use crate::base::time::Wall;
-use crate::crdt::{Key, Kind, Row};
-use crate::daemon::cluster::Cluster;
-use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::gossip::Peer;
-use crate::model::event_kind::EventKind;
-use crate::node::status::FORMAT;
-use crate::observe::events::{
-    Entry, EventBlock, EventRecord, EventRing, Filter, MergedEventLog, Subject,
-};
-use crate::placement::rendezvous;
-use crate::runtime::logs::LogStore;
+use crate::cluster::Cluster;
+use crate::cluster::rpc::{Rpc, RpcResult};
 
 tokio::task_local! {
     /// Identity and origin of the current request's caller, attached to every entry that the task

@@ -5,12 +5,11 @@ use std::io;
 use std::sync::Arc;
 
 use hyper_rustls::ConfigBuilderExt as _;
+use maelstrom_io::disk::on_disk;
 use reqwest::{Client, ClientBuilder, redirect};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 use url::{Host, Url};
-
-use crate::base::disk::on_disk;
 
 /// An error from building an HTTP client.
 #[derive(Debug, thiserror::Error)]

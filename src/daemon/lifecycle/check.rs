@@ -4,14 +4,15 @@
 use std::io::Write as _;
 use std::path::Path;
 
+use maelstrom_io::telemetry;
+use maelstrom_registry::store::Store;
+use maelstrom_runtime::docker::DockerRuntime;
+
 use super::serve::ServeError;
-use crate::base::telemetry;
-use crate::daemon::cluster::clone_marker;
-use crate::daemon::config::{Config, RuntimeChoice};
-use crate::daemon::error::DaemonError;
-use crate::daemon::network::listeners;
-use crate::registry::store::Store;
-use crate::runtime::docker::DockerRuntime;
+use crate::cluster::clone_marker;
+use crate::config::{Config, RuntimeChoice};
+use crate::error::DaemonError;
+use crate::network::listeners;
 
 /// Bytes that must be free in the data directory: the registry writes new pages before it frees old
 /// ones.

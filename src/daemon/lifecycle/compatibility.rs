@@ -1,24 +1,25 @@
 //! Tests the formats that nodes exchange or persist against the samples of earlier releases. Private
 //! types are tested in their own modules.
 
-use crate::base::fixtures::assert_compatible;
-use crate::daemon::cluster::restarts;
-use crate::daemon::cluster::rpc::{Rpc, RpcResult, codec, stream};
-use crate::daemon::context::event_log;
-use crate::daemon::sources::{cron_store, event_queue, pollers};
-use crate::daemon::volumes::{fencing, moves, seeds, snapshots};
-use crate::daemon::{agent, blobs, monitor, releases, volumes};
-use crate::model::bake::BakeReport;
-use crate::model::failure::Failure;
-use crate::node::status::{ComponentLoad, NodeInfo};
-use crate::node::{KnownNodes, NodeResponse};
-use crate::observe::metrics::blocks::MetricsBlock;
-use crate::placement::assignments::PartitionClaim;
-use crate::placement::scheduler::DesiredCount;
-use crate::proxy::deferred::DeferredRequest;
-use crate::registry::rows::queued_events::QueuedEvent;
-use crate::transport::Hello;
-use crate::transport::join::JoinError;
+use maelstrom_model::bake::BakeReport;
+use maelstrom_model::failure::Failure;
+use maelstrom_node::status::{ComponentLoad, NodeInfo};
+use maelstrom_node::{KnownNodes, NodeResponse};
+use maelstrom_observe::metrics::blocks::MetricsBlock;
+use maelstrom_placement::assignments::PartitionClaim;
+use maelstrom_placement::scheduler::DesiredCount;
+use maelstrom_proxy::deferred::DeferredRequest;
+use maelstrom_registry::rows::queued_events::QueuedEvent;
+use maelstrom_testing::fixtures::assert_compatible;
+use maelstrom_transport::Hello;
+use maelstrom_transport::join::JoinError;
+
+use crate::cluster::restarts;
+use crate::cluster::rpc::{Rpc, RpcResult, codec, stream};
+use crate::context::event_log;
+use crate::sources::{cron_store, event_queue, pollers};
+use crate::volumes::{fencing, moves, seeds, snapshots};
+use crate::{agent, blobs, monitor, releases, volumes};
 
 #[test]
 fn released_messages_are_compatible() {

@@ -9,16 +9,16 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
+use maelstrom_io::workers;
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_proxy::tcp::{Connection, RESUME_TIMEOUT, TcpConnections};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
 
-use crate::base::workers;
-use crate::daemon::agent::Agent;
-use crate::daemon::network::listeners::handover::{receive_message, send_message};
-use crate::proxy::components::ComponentLookup as _;
-use crate::proxy::tcp::{Connection, RESUME_TIMEOUT, TcpConnections};
+use crate::agent::Agent;
+use crate::network::listeners::handover::{receive_message, send_message};
 
 /// The payload of every message. Change it with the encoding of a [`Connection`].
 const VERSION: &[u8] = b"connections/1";

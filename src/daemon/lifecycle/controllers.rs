@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use crate::daemon::agent::{gc, labels, parking};
-use crate::daemon::api::Features;
-use crate::daemon::config::Config;
-use crate::daemon::context::controller::{ControllerErrors, ControllerRunner};
-use crate::daemon::monitor::{alerts, disk_pressure};
-use crate::daemon::pki::{acme, rotation};
-use crate::daemon::releases::{previews, project_nodes, rollout};
-use crate::daemon::shutdown::Shutdown;
-use crate::daemon::sources::event_queue::controller::EventQueueController;
-use crate::daemon::volumes::snapshots::controller::{SnapshotController, SupportController};
-use crate::daemon::volumes::snapshots::maintenance::RepositoryController;
-use crate::daemon::volumes::{binding, fencing, moves, offsite, seeds};
-use crate::daemon::{blobs, network, releases, volumes};
+use crate::agent::{gc, labels, parking};
+use crate::api::Features;
+use crate::config::Config;
+use crate::context::controller::{ControllerErrors, ControllerRunner};
+use crate::monitor::{alerts, disk_pressure};
+use crate::pki::{acme, rotation};
+use crate::releases::{previews, project_nodes, rollout};
+use crate::shutdown::Shutdown;
+use crate::sources::event_queue::controller::EventQueueController;
+use crate::volumes::snapshots::controller::{SnapshotController, SupportController};
+use crate::volumes::snapshots::maintenance::RepositoryController;
+use crate::volumes::{binding, fencing, moves, offsite, seeds};
+use crate::{blobs, network, releases, volumes};
 
 /// Spawns all controllers, and returns the table in which they report their errors.
 pub(super) fn start(

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::daemon::api::Features;
-use crate::daemon::cluster::restarts;
-use crate::daemon::cluster::rpc::server::Router;
-use crate::daemon::context::event_log;
-use crate::daemon::sources::{cron_store, event_queue, pollers};
-use crate::daemon::volumes::{fencing, moves, seeds, snapshots};
-use crate::daemon::{agent, blobs, monitor, releases, volumes};
+use crate::api::Features;
+use crate::cluster::restarts;
+use crate::cluster::rpc::server::Router;
+use crate::context::event_log;
+use crate::sources::{cron_store, event_queue, pollers};
+use crate::volumes::{fencing, moves, seeds, snapshots};
+use crate::{agent, blobs, monitor, releases, volumes};
 
 /// Every RPC that this node serves.
 pub(super) fn router(features: &Features, node: monitor::nodes::LocalNode) -> Router {

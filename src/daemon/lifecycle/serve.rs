@@ -8,17 +8,17 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use maelstrom_io::telemetry::{self, TaskFailure, TracingError};
+use maelstrom_io::workers;
 use rustix::process::Signal;
 use sd_notify::NotifyState;
 
 use super::Daemon;
 use super::signals::{SignalAction, Signals};
 use super::systemd::notify_systemd;
-use crate::base::telemetry::{self, TaskFailure, TracingError};
-use crate::base::workers;
-use crate::daemon::config::Config;
-use crate::daemon::error::DaemonError;
-use crate::daemon::network::listeners::Sockets;
+use crate::config::Config;
+use crate::error::DaemonError;
+use crate::network::listeners::Sockets;
 
 /// Grace period for tasks still running after shutdown. Nothing important remains by then, and a
 /// blocked thread must not keep the process alive.
@@ -106,11 +106,11 @@ fn crash(failure: TaskFailure) -> ! {
 
 /// Raises the soft limit of open files to the hard limit. Every connection needs a file, and 1,024,
 /// the usual soft limit, only exists for programs that use `select`. Instances get the old limit
-/// ([`crate::runtime::set_file_limit`]).
+/// ([`maelstrom_runtime::set_file_limit`]).
 fn raise_nofile_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    crate::runtime::set_file_limit(current);
+    maelstrom_runtime::set_file_limit(current);
     if let Err(error) = setrlimit(
         Resource::Nofile,
         Rlimit {

@@ -5,24 +5,24 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use maelstrom_admin::server as admin;
+use maelstrom_io::connections::{Server, proxied_connections_max};
+use maelstrom_io::telemetry;
+use maelstrom_proxy::ingress::{HttpSource, ListenerRole, Options, Tls};
+use maelstrom_registry::access::Caller;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::server as admin;
-use crate::base::connections::{Server, proxied_connections_max};
-use crate::base::telemetry;
-use crate::daemon::agent::source_logs::SourceLogs;
-use crate::daemon::api::Features;
-use crate::daemon::config::Config;
-use crate::daemon::error::DaemonError;
-use crate::daemon::monitor::prometheus;
-use crate::daemon::network::listeners::{self, Sockets, SourcePorts};
-use crate::daemon::network::mesh::MeshServer;
-use crate::daemon::network::tcp;
-use crate::daemon::pki::tls;
-use crate::daemon::sources::lambda;
-use crate::proxy::ingress::{HttpSource, ListenerRole, Options, Tls};
-use crate::registry::access::Caller;
+use crate::agent::source_logs::SourceLogs;
+use crate::api::Features;
+use crate::config::Config;
+use crate::error::DaemonError;
+use crate::monitor::prometheus;
+use crate::network::listeners::{self, Sockets, SourcePorts};
+use crate::network::mesh::MeshServer;
+use crate::network::tcp;
+use crate::pki::tls;
+use crate::sources::lambda;
 
 /// The servers' listening sockets. Connections queue until [`start`].
 pub(super) struct ServerSockets {

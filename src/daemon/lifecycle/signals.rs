@@ -1,8 +1,7 @@
 //! Daemon signal handling.
 
+use maelstrom_io::telemetry;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-
-use crate::base::telemetry;
 
 /// SIGINT and SIGTERM, which end the daemon, and SIGUSR2, which replaces it with a successor.
 #[derive(Debug)]

@@ -3,32 +3,33 @@
 
 use std::sync::Arc;
 
+use maelstrom_admin::server as admin;
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_io::clock::{self, Clock};
+use maelstrom_io::telemetry;
+use maelstrom_registry::rows::node_labels;
+use maelstrom_registry::store::Store;
+use maelstrom_runtime::InstanceOwner;
+
 use super::servers::{self, ServerSockets};
 use super::{Daemon, controllers, rpc, streams, systemd};
-use crate::admin::server as admin;
-use crate::base::clock::{self, Clock};
-use crate::base::hash::hash64;
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::base::telemetry;
-use crate::daemon::agent::sessions::ExecSessions;
-use crate::daemon::agent::{self, Agent};
-use crate::daemon::api::{self, Features};
-use crate::daemon::cluster::saved_state::SavedState;
-use crate::daemon::config::Config;
-use crate::daemon::context::Context;
-use crate::daemon::context::event_log::EventLog;
-use crate::daemon::error::DaemonError;
-use crate::daemon::monitor::Monitor;
-use crate::daemon::monitor::nodes::LocalNode;
-use crate::daemon::network::listeners::{self, Sockets};
-use crate::daemon::shutdown::Shutdown;
-use crate::daemon::sources::Sources;
-use crate::daemon::volumes::{VolumeManager, backup};
-use crate::daemon::{cluster, pki};
-use crate::registry::rows::node_labels;
-use crate::registry::store::Store;
-use crate::runtime::InstanceOwner;
+use crate::agent::sessions::ExecSessions;
+use crate::agent::{self, Agent};
+use crate::api::{self, Features};
+use crate::cluster::saved_state::SavedState;
+use crate::config::Config;
+use crate::context::Context;
+use crate::context::event_log::EventLog;
+use crate::error::DaemonError;
+use crate::monitor::Monitor;
+use crate::monitor::nodes::LocalNode;
+use crate::network::listeners::{self, Sockets};
+use crate::shutdown::Shutdown;
+use crate::sources::Sources;
+use crate::volumes::{VolumeManager, backup};
+use crate::{cluster, pki};
 
 /// Subdirectory of the data directory that holds the registry copy of a standalone node.
 const STANDALONE_DIR: &str = "alone";

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::component::Kind;
+use maelstrom_registry::rows::Definitions;
 use tokio_util::sync::CancellationToken;
 
-use crate::base::id::ComponentName;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::task::{Message, StopScope};
-use crate::model::component::Kind;
-use crate::registry::rows::Definitions;
+use crate::agent::Agent;
+use crate::agent::task::{Message, StopScope};
 
 /// Time after which all remaining components stop together. Covers a worker's default grace period,
 /// and is part of `TimeoutStopSec` in the systemd unit.

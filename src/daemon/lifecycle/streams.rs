@@ -3,17 +3,17 @@
 
 use std::sync::Arc;
 
+use maelstrom_io::telemetry;
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_proxy::{IncomingRpc, PeerStream, StreamHandoff};
+use maelstrom_runtime::exec::Pipes;
+use maelstrom_transport::DataStream;
 use tokio_util::task::TaskTracker;
 
-use crate::base::telemetry;
-use crate::daemon::api::Features;
-use crate::daemon::cluster::rpc::stream::StreamRequest;
-use crate::daemon::monitor::logs;
-use crate::daemon::volumes::moves;
-use crate::proxy::components::ComponentLookup as _;
-use crate::proxy::{IncomingRpc, PeerStream, StreamHandoff};
-use crate::runtime::exec::Pipes;
-use crate::transport::DataStream;
+use crate::api::Features;
+use crate::cluster::rpc::stream::StreamRequest;
+use crate::monitor::logs;
+use crate::volumes::moves;
 
 /// Serves peer requests until the transport closes. `requests` tracks those in flight.
 pub(super) async fn serve(features: Arc<Features>, requests: TaskTracker) {

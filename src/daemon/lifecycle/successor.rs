@@ -2,7 +2,7 @@
 //! configuration.
 //!
 //! The successor inherits all listening sockets
-//! ([`Sockets`](crate::daemon::network::listeners::Sockets)), where connections and packets queue
+//! ([`Sockets`](crate::network::listeners::Sockets)), where connections and packets queue
 //! until it accepts them. It starts once this process has released its exclusive resources: the
 //! store and the read side of the UDP socket. This process then drains its remaining requests.
 //! Instances keep running and are adopted, and so are proxied TCP connections.
@@ -11,14 +11,15 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_gossip::State;
+use maelstrom_proxy::Forwarder;
+
 use super::Daemon;
 use super::servers::Servers;
-use crate::daemon::agent::task::Message;
-use crate::daemon::cluster::restarts::AnnounceRestart;
-use crate::daemon::config::OnShutdown;
-use crate::daemon::network::mesh::MeshServer;
-use crate::gossip::State;
-use crate::proxy::Forwarder;
+use crate::agent::task::Message;
+use crate::cluster::restarts::AnnounceRestart;
+use crate::config::OnShutdown;
+use crate::network::mesh::MeshServer;
 
 /// How often to check whether requests still wait for an instance.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(10);

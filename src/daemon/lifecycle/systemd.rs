@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use maelstrom_io::telemetry;
 use sd_notify::NotifyState;
 
-use crate::base::telemetry;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::task::Message;
+use crate::agent::Agent;
+use crate::agent::task::Message;
 
 /// Watchdog pings per timeout. systemd recommends two; more leave a margin on an overloaded
 /// machine.

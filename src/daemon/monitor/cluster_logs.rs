@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use maelstrom_admin::api::LogLine;
+use maelstrom_base::id::{NodeId, NodeName};
+use maelstrom_base::time::Wall;
+use maelstrom_gossip::Peer;
+use maelstrom_runtime::logs::{LogFilter, LogKind, LogSubscription};
 use tokio::sync::mpsc;
 
 use super::logs::{self, PeerLogStream};
-use crate::admin::api::LogLine;
-use crate::base::id::{NodeId, NodeName};
-use crate::base::time::Wall;
-use crate::daemon::agent::Agent;
-use crate::daemon::cluster::Cluster;
-use crate::daemon::cluster::rpc::stream::LogRequest;
-use crate::gossip::Peer;
-use crate::runtime::logs::{LogFilter, LogKind, LogSubscription};
+use crate::agent::Agent;
+use crate::cluster::Cluster;
+use crate::cluster::rpc::stream::LogRequest;
 
 /// Poll interval for newly joined nodes; about the time an instance takes to write its first line.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
+use maelstrom_model::alert::ProblemKind;
+use maelstrom_model::node_mode::NodeMode;
 use tokio::sync::watch;
 
 use super::Monitor;
 use super::disks::Disks;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::task::Message;
-use crate::daemon::context::controller::{BoxError, LocalController};
-use crate::model::alert::ProblemKind;
-use crate::model::node_mode::NodeMode;
+use crate::agent::Agent;
+use crate::agent::task::Message;
+use crate::context::controller::{BoxError, LocalController};
 
 /// Free bytes below which the drain begins.
 const LOW_WATERMARK: u64 = 1 << 20;

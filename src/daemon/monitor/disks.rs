@@ -4,13 +4,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use maelstrom_admin::api::ByteUsage;
+use maelstrom_io::disk::on_disk;
+use maelstrom_io::telemetry;
+use maelstrom_model::units::round_bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-
-use crate::admin::api::ByteUsage;
-use crate::base::disk::on_disk;
-use crate::base::telemetry;
-use crate::model::units::round_bytes;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -9,22 +9,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use maelstrom_admin::api::{CheckKind, CheckResult, CheckState};
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::alert::ProblemKind;
+use maelstrom_model::units::round_bytes;
+use maelstrom_runtime::docker::DockerRuntime;
+use maelstrom_runtime::volume::StagingMethod;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::local::CLOCK_TOLERANCE_MS;
 use super::nodes::LocalNode;
-use crate::admin::api::{CheckKind, CheckResult, CheckState};
-use crate::base::disk::on_disk;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::seeds::VolumeError;
-use crate::daemon::cluster::Cluster;
-use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::daemon::config::RuntimeChoice;
-use crate::model::alert::ProblemKind;
-use crate::model::units::round_bytes;
-use crate::runtime::docker::DockerRuntime;
-use crate::runtime::volume::StagingMethod;
+use crate::agent::Agent;
+use crate::agent::seeds::VolumeError;
+use crate::cluster::Cluster;
+use crate::cluster::rpc::{Rpc, RpcResult};
+use crate::config::RuntimeChoice;
 
 /// Allows for several retransmissions of a lost packet.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);

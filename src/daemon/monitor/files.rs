@@ -10,13 +10,12 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 
+use maelstrom_admin::api::ProblemView;
+use maelstrom_base::time::Wall;
+use maelstrom_observe::metrics::MetricCounters;
+use maelstrom_observe::metrics::blocks::{FORMAT, HOUR_MS, MetricsBlock, MetricsRange};
+use maelstrom_sys::atomic_file::{self, Durability};
 use parking_lot::Mutex;
-
-use crate::admin::api::ProblemView;
-use crate::base::atomic_file::{self, Durability};
-use crate::base::time::Wall;
-use crate::observe::metrics::MetricCounters;
-use crate::observe::metrics::blocks::{FORMAT, HOUR_MS, MetricsBlock, MetricsRange};
 
 /// Hours retained at minute resolution: two days plus a partial hour at each end.
 pub(crate) const MINUTE_RESOLUTION_HOURS: usize = 50;
@@ -190,8 +189,9 @@ impl MetricsStore {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_observe::metrics::blocks::{ComponentRecord, MINUTE_MS};
+
     use super::*;
-    use crate::observe::metrics::blocks::{ComponentRecord, MINUTE_MS};
 
     fn append(files: &MetricsStore, hour: u64, minute: u64) {
         let counters = MetricCounters {

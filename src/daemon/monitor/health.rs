@@ -1,18 +1,19 @@
-//! Feeds cluster state and node status into the health evaluation of [`crate::observe::health`].
+//! Feeds cluster state and node status into the health evaluation of [`maelstrom_observe::health`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::{Now, Wall};
+use maelstrom_model::Component;
+use maelstrom_model::alert::{LocalProblem, ProblemKind};
+use maelstrom_model::component::{Kind, Singleton};
+use maelstrom_model::instance::InstanceState;
+use maelstrom_observe::health::{self, ComponentState, Fault};
+use maelstrom_placement::scheduler::needs;
+
 use super::Monitor;
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::{Now, Wall};
-use crate::model::Component;
-use crate::model::alert::{LocalProblem, ProblemKind};
-use crate::model::component::{Kind, Singleton};
-use crate::model::instance::InstanceState;
-use crate::observe::health::{self, ComponentState, Fault};
-use crate::placement::scheduler::needs;
 
 /// Time for which a component may be unavailable, or a node stopped, before that is a problem.
 /// Covers a daemon restart, and leaves time to notify within a minute.

@@ -5,24 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_admin::api::QueueSummary;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::{Mono, Now};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::alert::{LocalProblem, ProblemKind};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::volume_restore::BootGate;
+use maelstrom_node::status::NodeInfo;
+use maelstrom_observe::events::{Subject, TEXT_MAX};
+use maelstrom_observe::health::OutageDetector;
+use maelstrom_registry::edit::EditError;
 use tokio_util::sync::CancellationToken;
 
 use super::Monitor;
 use super::disks::Disks;
 use super::problems::problem;
 use super::rpc::GetTime;
-use crate::admin::api::QueueSummary;
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::{Mono, Now};
-use crate::daemon::agent::task::Message;
-use crate::model::alert::{LocalProblem, ProblemKind};
-use crate::model::event_kind::EventKind;
-use crate::model::volume_restore::BootGate;
-use crate::node::status::NodeInfo;
-use crate::observe::events::{Subject, TEXT_MAX};
-use crate::observe::health::OutageDetector;
-use crate::registry::edit::EditError;
+use crate::agent::task::Message;
 
 /// Maximum number of problems in a node's status.
 const PROBLEMS_MAX: usize = 64;
@@ -356,8 +356,9 @@ pub(super) async fn check_clock(monitor: Arc<Monitor>, stop: CancellationToken) 
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_admin::api::ByteUsage;
+
     use super::*;
-    use crate::admin::api::ByteUsage;
 
     #[test]
     fn backlog_problem_opens_when_not_shrinking_and_resolves_when_nearly_empty() {

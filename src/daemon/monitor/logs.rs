@@ -9,22 +9,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use maelstrom_admin::api::{LogLine, rfc3339};
+use maelstrom_base::id::NodeName;
+use maelstrom_base::time::Mono;
+use maelstrom_gossip::Peer;
+use maelstrom_io::clock::Clock;
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::terminal::sanitized;
+use maelstrom_proxy::PeerStream;
+use maelstrom_runtime::logs::{
+    FollowEvent, LINE_MAX, Line, LogKind, LogStore, LogSubscription, Search, SearchResult, Stream,
+};
+use maelstrom_transport::{DataReader, Transport};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio_util::codec::{FramedRead, LinesCodec, LinesCodecError};
 
-use crate::admin::api::{LogLine, rfc3339};
-use crate::base::clock::Clock;
-use crate::base::disk::on_disk;
-use crate::base::id::NodeName;
-use crate::base::time::Mono;
-use crate::daemon::cluster::rpc::stream::{LogRequest, StreamRequest};
-use crate::gossip::Peer;
-use crate::model::terminal::sanitized;
-use crate::proxy::PeerStream;
-use crate::runtime::logs::{
-    FollowEvent, LINE_MAX, Line, LogKind, LogStore, LogSubscription, Search, SearchResult, Stream,
-};
-use crate::transport::{DataReader, Transport};
+use crate::cluster::rpc::stream::{LogRequest, StreamRequest};
 
 /// Read timeout for a peer's tail. Allows for a few round trips and a busy disk.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -384,8 +384,9 @@ impl PeerLogStream {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::time::Wall;
+
     use super::*;
-    use crate::base::time::Wall;
 
     fn lines(node: &str, times: &[u64]) -> Vec<LogLine> {
         let line = |at: &u64| LogLine {

@@ -3,18 +3,18 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use maelstrom_admin::api::{NodeState, NodeView};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::node_mode::NodeMode;
 use serde::{Deserialize, Serialize};
 
 use super::{Monitor, load};
-use crate::admin::api::{NodeState, NodeView};
-use crate::base::clock::Clock;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::memory::memory;
-use crate::daemon::agent::task::Message;
-use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
-use crate::daemon::config::Config;
-use crate::daemon::context::controller::ControllerErrors;
-use crate::model::node_mode::NodeMode;
+use crate::agent::Agent;
+use crate::agent::memory::memory;
+use crate::agent::task::Message;
+use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::config::Config;
+use crate::context::controller::ControllerErrors;
 
 /// Handler state for the RPCs that describe and diagnose this node.
 #[derive(Debug)]

@@ -3,22 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{Monitor, NodeSample};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ComponentSummary, EventSummary, HealthView, InstanceSummary, NodeSummary, Overview,
     ProblemView, ProjectRelease, ProjectSummary, RequestRates, Verdict,
 };
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::{Mono, Wall, millis};
-use crate::daemon::volumes::status;
-use crate::deploy::release::{Release, Stage};
-use crate::gossip::State as MemberState;
-use crate::model::instance::InstanceState;
-use crate::model::source::Trigger;
-use crate::observe::events::{EventRecord, Filter};
-use crate::observe::health::Fault;
-use crate::observe::metrics::{MetricCounters, MetricsWindow};
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::{Mono, Wall, millis};
+use maelstrom_deploy::release::{Release, Stage};
+use maelstrom_gossip::State as MemberState;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_model::source::Trigger;
+use maelstrom_observe::events::{EventRecord, Filter};
+use maelstrom_observe::health::Fault;
+use maelstrom_observe::metrics::{MetricCounters, MetricsWindow};
+
+use super::{Monitor, NodeSample};
+use crate::volumes::status;
 
 /// Number of recent events in the overview.
 const RECENT_EVENTS_MAX: usize = 200;

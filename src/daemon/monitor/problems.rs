@@ -8,24 +8,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_admin::api::{NodeOutage, ProblemView, ReleaseSummary};
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::{Wall, millis};
+use maelstrom_deploy::ChangeReason;
+use maelstrom_deploy::release::Stage;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::alert::{LocalProblem, ProblemKind};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::{EventRecord, Filter, Subject};
+use maelstrom_observe::health::Fault;
+use maelstrom_registry::rows::queued_events::EventState;
+use maelstrom_registry::rows::revisions;
+
 use super::Monitor;
 use super::health::GRACE_PERIOD;
-use crate::admin::api::{NodeOutage, ProblemView, ReleaseSummary};
-use crate::base::clock::Clock;
-use crate::base::id::ComponentName;
-use crate::base::time::{Wall, millis};
-use crate::daemon::sources::event_queue::QUEUE_SUFFIX;
-use crate::daemon::volumes::offsite;
-use crate::daemon::volumes::restore::takeover;
-use crate::daemon::volumes::status::{self, VolumeStatus};
-use crate::deploy::ChangeReason;
-use crate::deploy::release::Stage;
-use crate::model::alert::{LocalProblem, ProblemKind};
-use crate::model::event_kind::EventKind;
-use crate::observe::events::{EventRecord, Filter, Subject};
-use crate::observe::health::Fault;
-use crate::registry::rows::queued_events::EventState;
-use crate::registry::rows::revisions;
+use crate::sources::event_queue::QUEUE_SUFFIX;
+use crate::volumes::offsite;
+use crate::volumes::restore::takeover;
+use crate::volumes::status::{self, VolumeStatus};
 
 /// Time for which a crash stays a problem. Like every problem, it closes within 30 s of recovery.
 const CRASH_DURATION: Duration = Duration::from_secs(25);

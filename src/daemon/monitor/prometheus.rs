@@ -13,14 +13,14 @@ use axum::extract::State;
 use axum::response::IntoResponse;
 use axum::routing::get;
 use http::header::CONTENT_TYPE;
+use maelstrom_base::id::ComponentName;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::alert::ProblemKind;
+use maelstrom_observe::metrics::{Gauges, MetricCounters, StatusClass};
 use strum::VariantArray as _;
 
 use super::Monitor;
-use crate::base::clock::Clock;
-use crate::base::id::ComponentName;
-use crate::daemon::volumes::status;
-use crate::model::alert::ProblemKind;
-use crate::observe::metrics::{Gauges, MetricCounters, StatusClass};
+use crate::volumes::status;
 
 /// Histogram bucket bounds in microseconds. Each aligns with a bound of the internal histogram.
 const BUCKET_BOUNDS: [u64; 15] = [

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
+use maelstrom_io::clock::Clock;
+use maelstrom_observe::metrics::blocks::MetricsRange;
+use maelstrom_observe::metrics::paths::PathSummary;
+use maelstrom_observe::metrics::{MetricCounters, MetricsWindow};
+use maelstrom_registry::catalog::Catalog;
 use serde::{Deserialize, Serialize};
 
 use super::{Monitor, NodeSample};
-use crate::base::clock::Clock;
-use crate::base::id::ComponentName;
-use crate::base::time::Wall;
-use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::observe::metrics::blocks::MetricsRange;
-use crate::observe::metrics::paths::PathSummary;
-use crate::observe::metrics::{MetricCounters, MetricsWindow};
-use crate::registry::catalog::Catalog;
+use crate::cluster::rpc::{Rpc, RpcResult};
 
 /// Returns the node's recent metrics.
 #[derive(Debug, Serialize, Deserialize)]

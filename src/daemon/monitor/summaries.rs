@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::admin::api::{RunSummary, ScheduleSummary};
-use crate::base::id::{ComponentName, SourceName};
-use crate::base::time::{Wall, millis};
-use crate::crdt::Version;
-use crate::model::Source;
-use crate::model::alert::ProblemKind;
-use crate::model::source::{Cron, Trigger};
-use crate::registry::rows::{Definitions, Entry};
-use crate::source::cron::FireTimes;
-use crate::source::cron::history::{FinishedAttempt, RunHistory, Status};
+use maelstrom_admin::api::{RunSummary, ScheduleSummary};
+use maelstrom_base::id::{ComponentName, SourceName};
+use maelstrom_base::time::{Wall, millis};
+use maelstrom_crdt::Version;
+use maelstrom_cron::FireTimes;
+use maelstrom_cron::history::{FinishedAttempt, RunHistory, Status};
+use maelstrom_model::Source;
+use maelstrom_model::alert::ProblemKind;
+use maelstrom_model::source::{Cron, Trigger};
+use maelstrom_registry::rows::{Definitions, Entry};
 
 /// A run counts as missed if it has not succeeded within this grace period plus twice its usual
 /// duration.
@@ -227,11 +227,11 @@ fn problem(
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+    use maelstrom_observe::metrics::blocks::{HOUR_MS, MINUTE_MS};
     use serde_json::json;
 
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::observe::metrics::blocks::{HOUR_MS, MINUTE_MS};
 
     /// Returns the problem detected for an hourly schedule and its start minute. Each run is (hour,
     /// attempt, status), with no status if unfinished, and takes two minutes.

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_runtime::docker::{NetworkOwner, ProjectNetworks};
 use tokio::sync::watch;
 
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, LocalController};
-use crate::runtime::docker::{NetworkOwner, ProjectNetworks};
+use crate::context::Context;
+use crate::context::controller::{BoxError, LocalController};
 
 /// Minimum time between two passes, which bounds the load on Docker while definitions change.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);

@@ -17,8 +17,8 @@ use tokio::net::{TcpListener, UnixListener};
 
 use self::bind::{allow, bind_tcp, bind_udp, bind_unix};
 use self::handover::take_inherited;
-use crate::daemon::config::Config;
-use crate::daemon::error::DaemonError;
+use crate::config::Config;
+use crate::error::DaemonError;
 
 mod bind;
 pub(crate) mod handover;

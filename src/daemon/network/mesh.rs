@@ -10,7 +10,7 @@
 mod caller;
 mod discovery;
 #[cfg(feature = "fuzz")]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod redirect;
 mod socket_holder;
 
@@ -22,24 +22,24 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::{Extension, Router};
+use maelstrom_admin::server as admin;
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_io::clock::Clock;
+use maelstrom_io::connections::{Connections, Limits, Server};
+use maelstrom_io::{tcp_peer, workers};
+use maelstrom_model::component::Kind;
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_proxy::ingress::{self, MeshRoute};
+use maelstrom_proxy::{ConnectionInfo, Scheme, tcp};
+use maelstrom_registry::access::Caller;
+use maelstrom_runtime::mesh_names::{CALL_PORT, MeshNames};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{self, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::accept;
-use crate::admin::server as admin;
-use crate::base::clock::Clock;
-use crate::base::connections::{Connections, Limits, Server};
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::{tcp_peer, workers};
-use crate::daemon::agent::Agent;
-use crate::model::component::Kind;
-use crate::proxy::components::ComponentLookup as _;
-use crate::proxy::ingress::{self, MeshRoute};
-use crate::proxy::{ConnectionInfo, Scheme, tcp};
-use crate::registry::access::Caller;
-use crate::runtime::mesh_names::{CALL_PORT, MeshNames};
+use crate::agent::Agent;
 
 /// Maximum open mesh connections per node; further ones wait in the listen backlog. Each uses two
 /// file descriptors.

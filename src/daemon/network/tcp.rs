@@ -8,6 +8,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use maelstrom_base::id::SourceName;
+use maelstrom_io::{telemetry, workers};
+use maelstrom_model::Source;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::source::{ProxyProtocol, Tcp, Trigger};
+use maelstrom_observe::events::Subject;
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_proxy::tcp;
+use maelstrom_runtime::mesh_names;
 use parking_lot::Mutex;
 use ppp::{v1, v2};
 use tokio::net::{TcpListener, TcpStream};
@@ -16,16 +25,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::listeners::SourcePorts;
 use super::{accept, proxy_connection};
-use crate::base::id::SourceName;
-use crate::base::{telemetry, workers};
-use crate::daemon::agent::Agent;
-use crate::model::Source;
-use crate::model::event_kind::EventKind;
-use crate::model::source::{ProxyProtocol, Tcp, Trigger};
-use crate::observe::events::Subject;
-use crate::proxy::components::ComponentLookup as _;
-use crate::proxy::tcp;
-use crate::runtime::mesh_names;
+use crate::agent::Agent;
 
 /// Maximum open connections per source and node, as for HTTP; further ones wait in the backlog.
 const CONNECTIONS_MAX: usize = 10_000;

@@ -4,25 +4,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::{Backoff, Now};
+use maelstrom_io::clock::Clock;
+use maelstrom_node::ClusterView;
+use maelstrom_node::status::NodeInfo;
+use maelstrom_pki::certificates::{
+    self, AcmeAction, AcmeOutcome, CaId, OrderErrorKind, TICKET_PERIOD,
+};
+use maelstrom_placement::controller::Scope;
+use maelstrom_placement::rendezvous::Key;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::certificates::{is_exposed, save};
+use maelstrom_registry::rows::tls_keys::{TicketKeys, TlsKey as _};
 use ring::rand::SystemRandom;
 use tokio::sync::watch;
 
-use crate::base::clock::Clock;
-use crate::base::id::NodeId;
-use crate::base::time::{Backoff, Now};
-use crate::daemon::config::{AcmeConfig, Config};
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
-use crate::node::ClusterView;
-use crate::node::status::NodeInfo;
-use crate::pki::certificates::{
-    self, AcmeAction, AcmeOutcome, CaId, OrderErrorKind, TICKET_PERIOD,
-};
-use crate::placement::controller::Scope;
-use crate::placement::rendezvous::Key;
-use crate::registry::edit::EditError;
-use crate::registry::rows::certificates::{is_exposed, save};
-use crate::registry::rows::tls_keys::{TicketKeys, TlsKey as _};
+use crate::config::{AcmeConfig, Config};
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller, SingletonKey};
 
 pub(crate) mod chain;
 mod client;

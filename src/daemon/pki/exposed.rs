@@ -1,11 +1,11 @@
 //! Finds the secrets that were stored before the latest rotation of the cluster key.
 
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::alerts::AlertRows;
-use crate::registry::rows::offsite::{OffsiteRows, RowName};
-use crate::registry::rows::settings::SettingRows;
-use crate::registry::rows::{Rows as _, certificates};
-use crate::registry::secrets::row_of;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::alerts::AlertRows;
+use maelstrom_registry::rows::offsite::{OffsiteRows, RowName};
+use maelstrom_registry::rows::settings::SettingRows;
+use maelstrom_registry::rows::{Rows as _, certificates};
+use maelstrom_registry::secrets::row_of;
 
 /// Describes each secret that the holder of an earlier key may know.
 pub(crate) fn secrets(catalog: &Catalog) -> Vec<String> {

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::daemon::context::Context;
-use crate::model::event_kind::EventKind;
-use crate::registry::edit::EditError;
-use crate::registry::rows::used_tickets;
-use crate::transport::join::{JoinError, JoinRequest, OUTDATED};
-use crate::transport::token::Secret;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::used_tickets;
+use maelstrom_transport::join::{JoinError, JoinRequest, OUTDATED};
+use maelstrom_transport::token::Secret;
+
+use crate::context::Context;
 
 pub(crate) async fn serve(context: Arc<Context>) {
     while let Some(JoinRequest {

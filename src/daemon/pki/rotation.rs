@@ -8,17 +8,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_io::disk::on_disk;
+use maelstrom_pki::keyring::Keyring;
+use maelstrom_registry::rows::keyring;
+use maelstrom_transport::token::Secret;
 use tokio::sync::watch;
 
-use crate::base::disk::on_disk;
-use crate::daemon::agent::Agent;
-use crate::daemon::cluster::{identity, join_token};
-use crate::daemon::config::Config;
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller, LocalController, SingletonKey};
-use crate::pki::keyring::Keyring;
-use crate::registry::rows::keyring;
-use crate::transport::token::Secret;
+use crate::agent::Agent;
+use crate::cluster::{identity, join_token};
+use crate::config::Config;
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller, LocalController, SingletonKey};
 
 /// Poll interval for rotation completion.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -76,7 +76,7 @@ impl LocalController for KeyringController {
                 tracing::warn!(%error, "cannot save the rotated cluster key to the data directory; `maelstromd token` may print an outdated token");
             }
         };
-        crate::base::telemetry::spawn("token file", on_disk(write));
+        maelstrom_io::telemetry::spawn("token file", on_disk(write));
         let newest = keyring.newest().id();
         self.agent
             .update_info(move |info| info.secret_id = Some(newest))

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_admin::api::{CertificateState, CertificateView, rfc3339};
+use maelstrom_io::clock::Clock;
+use maelstrom_pki::certificates::{Certificate, CertificateRecord};
+
 use super::acme;
-use crate::admin::api::{CertificateState, CertificateView, rfc3339};
-use crate::base::clock::Clock;
-use crate::daemon::context::Context;
-use crate::pki::certificates::{Certificate, CertificateRecord};
+use crate::context::Context;
 
 pub(crate) fn certificate_views(context: &Context) -> Vec<CertificateView> {
     let orderer =

@@ -3,18 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use maelstrom_io::telemetry;
+use maelstrom_pki::certificates::Certificate;
+use maelstrom_proxy::ingress::{Tls, TlsKeys};
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::certificates::{CertificateError, unseal};
+use maelstrom_registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
+use maelstrom_registry::secrets::SecretError;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use tokio_util::sync::CancellationToken;
-
-use crate::base::telemetry;
-use crate::pki::certificates::Certificate;
-use crate::proxy::ingress::{Tls, TlsKeys};
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::certificates::{CertificateError, unseal};
-use crate::registry::rows::tls_keys::{AccountKey, TicketKeys, TlsKey as _};
-use crate::registry::secrets::SecretError;
 
 /// Cache of parsed certificates, keyed by encrypted private key or order, which changes on every
 /// write. `None` records a parse failure.

@@ -9,32 +9,32 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Mono;
+use maelstrom_crdt::WritePrecondition;
+use maelstrom_deploy::ChangeReason;
+use maelstrom_deploy::release::{
+    Health, Project, ReleaseAction, ReleaseComponent, ReleaseFailure, Stage,
+};
+use maelstrom_io::telemetry;
+use maelstrom_model::component::Kind;
+use maelstrom_model::{Component, Source};
+use maelstrom_placement::controller::Scope;
+use maelstrom_registry::edit::{Edit, EditError, EditOutcome};
+use maelstrom_registry::rollout_view;
+use maelstrom_registry::rows::projects::{ObservedRelease, ReleaseOwner};
+use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind, dropped_sources};
+use maelstrom_registry::rows::{components, revisions, snapshot_policies, sources};
+use maelstrom_runtime::delivery::TerminationSignal;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::health::HealthTracker;
 use super::rpc::GetLockHolder;
-use crate::base::id::ComponentName;
-use crate::base::telemetry;
-use crate::base::time::Mono;
-use crate::crdt::WritePrecondition;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::rpc::FindJob;
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller};
-use crate::deploy::ChangeReason;
-use crate::deploy::release::{
-    Health, Project, ReleaseAction, ReleaseComponent, ReleaseFailure, Stage,
-};
-use crate::model::component::Kind;
-use crate::model::{Component, Source};
-use crate::placement::controller::Scope;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::registry::rollout_view;
-use crate::registry::rows::projects::{ObservedRelease, ReleaseOwner};
-use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind, dropped_sources};
-use crate::registry::rows::{components, revisions, snapshot_policies, sources};
-use crate::runtime::delivery::TerminationSignal;
+use crate::agent::Agent;
+use crate::agent::rpc::FindJob;
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller};
 
 /// Poll interval for in-progress releases. A new release waits one interval, so that a concurrent
 /// release from another node is detected before anything changes.

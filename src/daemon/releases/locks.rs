@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::admin::api::{ApiError, ErrorCode, rfc3339};
-use crate::base::id::ComponentName;
-use crate::registry::rows::Definitions;
-use crate::registry::rows::projects::ReleaseOwner;
+use maelstrom_admin::api::{ApiError, ErrorCode, rfc3339};
+use maelstrom_base::id::ComponentName;
+use maelstrom_registry::rows::Definitions;
+use maelstrom_registry::rows::projects::ReleaseOwner;
 
 /// Fails with [`ErrorCode::Busy`] while a project release manages the component, because the release
 /// would overwrite a direct change.

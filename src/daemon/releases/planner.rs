@@ -15,30 +15,30 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_admin::api::{
+    ApiError, ErrorCode, EventView, PlannedAction, PlannedChange, ProjectPlan,
+};
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_base::time::Wall;
+use maelstrom_deploy::release::{Project, ProjectResources, find_cycle};
+use maelstrom_model::component::{Kind, UpdateOrder, VolumeKind};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::source::Trigger;
+use maelstrom_model::{Component, Source};
+use maelstrom_node::ClusterView;
+use maelstrom_placement::scheduler::needs;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::Definitions;
+use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot, dropped_sources};
+use maelstrom_router::table::conflict;
 use serde::Serialize;
 use serde_json::Value;
 
 use self::component::require_job;
 use super::locks::check_unlocked;
-use crate::admin::api::{
-    ApiError, ErrorCode, EventView, PlannedAction, PlannedChange, ProjectPlan,
-};
-use crate::base::hash::hash64;
-use crate::base::id::{ComponentName, ProjectName};
-use crate::base::time::Wall;
-use crate::daemon::context::Context;
-use crate::daemon::context::binding_resolver::BindingResolver;
-use crate::deploy::release::{Project, ProjectResources, find_cycle};
-use crate::model::component::{Kind, UpdateOrder, VolumeKind};
-use crate::model::event_kind::EventKind;
-use crate::model::source::Trigger;
-use crate::model::{Component, Source};
-use crate::node::ClusterView;
-use crate::placement::scheduler::needs;
-use crate::proxy::router::table::conflict;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::Definitions;
-use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot, dropped_sources};
+use crate::context::Context;
+use crate::context::binding_resolver::BindingResolver;
 
 pub(crate) use self::component::ComponentRelease;
 pub(super) use self::placement::DataSearch;

@@ -5,24 +5,26 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_admin::api::{ApiError, ErrorCode, NodeOutage, ProjectSpec};
+use maelstrom_base::id::ProjectName;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::component::{VolumeKind, merge};
+use maelstrom_model::snapshot::SnapshotHistory;
+use maelstrom_placement::controller::Scope;
+use maelstrom_placement::rendezvous::Key;
+use maelstrom_registry::edit::{Edit, EditError};
+use maelstrom_registry::rows::previews::{self, Preview};
+use maelstrom_registry::rows::releases::{ProjectSnapshot, SnapshotKind};
+use maelstrom_registry::rows::{
+    image_volumes, projects, snapshot_policies, snapshots, volume_claims,
+};
 use serde_json::json;
 
-use crate::admin::api::{ApiError, ErrorCode, NodeOutage, ProjectSpec};
-use crate::base::clock::Clock;
-use crate::base::id::ProjectName;
-use crate::daemon::agent::rpc::ListInstances;
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller};
-use crate::daemon::volumes::rpc::{FindData, RemoveVolume, volume_users};
-use crate::daemon::volumes::status::outage;
-use crate::model::component::{VolumeKind, merge};
-use crate::model::snapshot::SnapshotHistory;
-use crate::placement::controller::Scope;
-use crate::placement::rendezvous::Key;
-use crate::registry::edit::{Edit, EditError};
-use crate::registry::rows::previews::{self, Preview};
-use crate::registry::rows::releases::{ProjectSnapshot, SnapshotKind};
-use crate::registry::rows::{image_volumes, projects, snapshot_policies, snapshots, volume_claims};
+use crate::agent::rpc::ListInstances;
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller};
+use crate::volumes::rpc::{FindData, RemoveVolume, volume_users};
+use crate::volumes::status::outage;
 
 /// A pass only reads in-memory state, unless work is due.
 const INTERVAL: Duration = Duration::from_secs(2);

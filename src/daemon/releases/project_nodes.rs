@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::base::id::{NodeId, ProjectName};
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller};
-use crate::deploy::CHECK_INTERVAL;
-use crate::model::Component;
-use crate::node::binding::relocate;
-use crate::placement::controller::Scope;
-use crate::placement::rendezvous::Key;
-use crate::registry::edit::Edit;
-use crate::registry::rows::{Definitions, project_nodes};
+use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_deploy::CHECK_INTERVAL;
+use maelstrom_model::Component;
+use maelstrom_node::binding::relocate;
+use maelstrom_placement::controller::Scope;
+use maelstrom_placement::rendezvous::Key;
+use maelstrom_registry::edit::Edit;
+use maelstrom_registry::rows::{Definitions, project_nodes};
+
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller};
 
 pub(crate) struct ProjectNodeController(pub(crate) Arc<Context>);
 

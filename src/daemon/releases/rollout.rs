@@ -6,14 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::base::id::ComponentName;
-use crate::crdt::Version;
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller};
-use crate::deploy::{CHECK_INTERVAL, Revision, RolloutDecision, RolloutTracker, decide};
-use crate::placement::controller::Scope;
-use crate::registry::edit::Edit;
-use crate::registry::rows::{components, revisions};
+use maelstrom_base::id::ComponentName;
+use maelstrom_crdt::Version;
+use maelstrom_deploy::{CHECK_INTERVAL, Revision, RolloutDecision, RolloutTracker, decide};
+use maelstrom_placement::controller::Scope;
+use maelstrom_registry::edit::Edit;
+use maelstrom_registry::rows::{components, revisions};
+
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller};
 
 /// The definition version, the revision history version and the settings hash of a component.
 type Versions = (Version, Option<Version>, Option<String>);

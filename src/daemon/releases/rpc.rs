@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_registry::catalog::Catalog;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::ComponentName;
-use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::registry::catalog::Catalog;
+use crate::cluster::rpc::{Rpc, RpcResult};
 
 /// Returns the release that locks these components in the node's replica.
 #[derive(Debug, Serialize, Deserialize)]

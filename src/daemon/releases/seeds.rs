@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::admin::api::{ApiError, ErrorCode, ProjectPlan};
-use crate::daemon::context::Context;
-use crate::daemon::volumes::seeds::{MergePreview, PreviewMerge};
-use crate::model::component::VolumeKind;
-use crate::model::seed::{Obstacle, OnConflict, Resolution};
-use crate::registry::rows::releases::ProjectSnapshot;
+use maelstrom_admin::api::{ApiError, ErrorCode, ProjectPlan};
+use maelstrom_model::component::VolumeKind;
+use maelstrom_model::seed::{Obstacle, OnConflict, Resolution};
+use maelstrom_registry::rows::releases::ProjectSnapshot;
+
+use crate::context::Context;
+use crate::volumes::seeds::{MergePreview, PreviewMerge};
 
 /// The seeded volumes whose place another local mount takes, as after renaming a directory. Docker
 /// would still show their files.

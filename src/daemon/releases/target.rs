@@ -7,23 +7,23 @@ use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::try_join_all;
-
-use crate::admin::api::{ApiError, ComponentSpec, ErrorCode, ProjectSpec};
-use crate::base::id::{ComponentName, ProjectName, SourceName};
-use crate::base::time::Wall;
-use crate::daemon::context::Context;
-use crate::deploy::release::{Project, Release, find_cycle};
-use crate::model::cfg::CfgKey;
-use crate::model::component::{Kind, RESTART_LABEL};
-use crate::model::{Component, Source};
-use crate::registry::catalog::Catalog;
-use crate::registry::image_digest::{UnresolvedDigest, pin};
-use crate::registry::rows::releases::{
+use maelstrom_admin::api::{ApiError, ComponentSpec, ErrorCode, ProjectSpec};
+use maelstrom_base::id::{ComponentName, ProjectName, SourceName};
+use maelstrom_base::time::Wall;
+use maelstrom_deploy::release::{Project, Release, find_cycle};
+use maelstrom_model::cfg::CfgKey;
+use maelstrom_model::component::{Kind, RESTART_LABEL};
+use maelstrom_model::{Component, Source};
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::image_digest::{UnresolvedDigest, pin};
+use maelstrom_registry::rows::releases::{
     DesiredComponent, ProjectSnapshot, SettingRow, SnapshotKind,
 };
-use crate::registry::rows::settings::{Setting, SettingRows};
-use crate::registry::rows::{Definitions, Rows as _};
-use crate::registry::workers;
+use maelstrom_registry::rows::settings::{Setting, SettingRows};
+use maelstrom_registry::rows::{Definitions, Rows as _};
+use maelstrom_registry::workers;
+
+use crate::context::Context;
 
 /// Maximum components per project. The largest of 98 real-world compose files has 57 services.
 const COMPONENTS_MAX: usize = 200;

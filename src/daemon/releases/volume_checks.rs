@@ -4,21 +4,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_admin::api::{ApiError, ErrorCode, ProjectPlan};
+use maelstrom_base::id::NodeId;
+use maelstrom_deploy::release::SnapshotState;
+use maelstrom_model::Component;
+use maelstrom_model::component::{NodeBinding, VolumeKind, Workload};
+use maelstrom_node::binding::DataLocations;
+use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_runtime::ComposeMount;
+use maelstrom_runtime::docker::undeclared_volumes;
+
 use super::planner::{DataSearch, ReleasePlanner};
-use crate::admin::api::{ApiError, ErrorCode, ProjectPlan};
-use crate::base::id::NodeId;
-use crate::daemon::context::Context;
-use crate::daemon::volumes::restore::takeover;
-use crate::daemon::volumes::rpc::{FindComposeMounts, FindConflict, FindData};
-use crate::daemon::volumes::snapshots;
-use crate::daemon::volumes::status::{node_name, outage, restore_advice};
-use crate::deploy::release::SnapshotState;
-use crate::model::Component;
-use crate::model::component::{NodeBinding, VolumeKind, Workload};
-use crate::node::binding::DataLocations;
-use crate::registry::rows::releases::ProjectSnapshot;
-use crate::runtime::ComposeMount;
-use crate::runtime::docker::undeclared_volumes;
+use crate::context::Context;
+use crate::volumes::restore::takeover;
+use crate::volumes::rpc::{FindComposeMounts, FindConflict, FindData};
+use crate::volumes::snapshots;
+use crate::volumes::status::{node_name, outage, restore_advice};
 
 /// Finds the data that `components` mount.
 pub(crate) async fn locate_data(

@@ -1,17 +1,17 @@
 //! Explains what a release is waiting for. Uses only replicated state, so every node can respond.
 
-use crate::base::id::{ComponentName, ProjectName};
-use crate::deploy::release::{Project, Stage};
-use crate::deploy::{Revision, progress};
-use crate::model::Component;
-use crate::model::component::Kind;
-use crate::model::instance::InstanceState;
-use crate::node::ClusterView;
-use crate::node::status::StatusView;
-use crate::placement::scheduler::needs;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::releases::SnapshotKind;
-use crate::registry::rows::revisions;
+use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_deploy::release::{Project, Stage};
+use maelstrom_deploy::{Revision, progress};
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_node::ClusterView;
+use maelstrom_node::status::StatusView;
+use maelstrom_placement::scheduler::needs;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::releases::SnapshotKind;
+use maelstrom_registry::rows::revisions;
 
 /// Returns the reason the release is waiting, for each component that has one. Includes unchanged
 /// components, because a migration job hangs if no node can run its database.

@@ -1,26 +1,26 @@
 //! Gives cron workers access to the run history in the registry, cluster membership and peer votes.
 //!
-//! The scheduling logic is in `source::cron`.
+//! The scheduling logic is in [`maelstrom_cron`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::{ComponentName, SourceName};
+use maelstrom_cron::RunHistory;
+use maelstrom_cron::history::RunId;
+use maelstrom_cron::worker::{AsyncOperation, Input, WorkerContext};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::Source;
+use maelstrom_model::component::Kind;
+use maelstrom_proxy::deferred::DeferredRequest;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::runs::{self, RunClaim};
+use maelstrom_source::cron::{BoxFuture, CronBackend};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
 use super::Sources;
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, SourceName};
-use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::model::Source;
-use crate::model::component::Kind;
-use crate::proxy::deferred::DeferredRequest;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::runs::{self, RunClaim};
-use crate::source::cron::RunHistory;
-use crate::source::cron::driver::{BoxFuture, CronBackend};
-use crate::source::cron::history::RunId;
-use crate::source::cron::worker::{AsyncOperation, Input, WorkerContext};
+use crate::cluster::rpc::{Rpc, RpcResult};
 
 impl Sources {
     /// Votes for a node's claim to execute a scheduled run, if this node is eligible to vote and

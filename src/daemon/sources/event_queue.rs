@@ -11,22 +11,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::{Backoff, Wall};
+use maelstrom_base::wire;
+use maelstrom_crdt::row::ROW_MAX;
+use maelstrom_crdt::{Key, Kind};
+use maelstrom_io::clock::Clock;
+use maelstrom_io::telemetry;
+use maelstrom_proxy::deferred::{DeferredRequest, Enqueue, EnqueueError, REQUEST_MAX};
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::queued_events::{self, EventKey, EventState, QueuedEvent};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
-use crate::base::clock::Clock;
-use crate::base::id::ComponentName;
-use crate::base::time::{Backoff, Wall};
-use crate::base::{telemetry, wire};
-use crate::crdt::row::ROW_MAX;
-use crate::crdt::{Key, Kind};
-use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::daemon::context::Context;
-use crate::proxy::deferred::{DeferredRequest, Enqueue, EnqueueError, REQUEST_MAX};
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::queued_events::{self, EventKey, EventState, QueuedEvent};
+use crate::cluster::rpc::{Rpc, RpcResult};
+use crate::context::Context;
 
 /// Appended to a component's name to name its queue. SQS allows no such name.
 pub(crate) const QUEUE_SUFFIX: &str = ".async";

@@ -16,21 +16,21 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use maelstrom_admin::api::{ApiError, ErrorCode, INVOKE_BODY_MAX};
+use maelstrom_admin::server::{Json, LimitedBody};
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, Workload, function_arn};
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_proxy::deferred::{DeferredRequest, Enqueue as _, EnqueueError};
+use maelstrom_proxy::{EVENT, RUN_ID};
+use maelstrom_registry::access::{Caller, Denied};
+use maelstrom_source::event_sender::Event;
+use maelstrom_supervisor::NOT_STARTED;
 use serde_json::{Value, json};
 
 use super::Sources;
 use super::event_queue::request_id;
-use crate::admin::api::{ApiError, ErrorCode, INVOKE_BODY_MAX};
-use crate::admin::server::{Json, LimitedBody};
-use crate::model::Component;
-use crate::model::component::{Kind, Workload, function_arn};
-use crate::model::failure::{Failure, Phase};
-use crate::proxy::components::ComponentLookup as _;
-use crate::proxy::deferred::{DeferredRequest, Enqueue as _, EnqueueError};
-use crate::proxy::{self, EVENT, RUN_ID};
-use crate::registry::access::{Caller, Denied};
-use crate::source::event_sender::Event;
-use crate::supervisor::NOT_STARTED;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 const ERROR_TYPE: HeaderName = HeaderName::from_static("x-amzn-errortype");
@@ -315,7 +315,7 @@ impl Sources {
 }
 
 /// Converts a function's response to an Invoke response.
-fn result(response: http::Response<proxy::Body>) -> Result<Response, LambdaError> {
+fn result(response: http::Response<maelstrom_proxy::Body>) -> Result<Response, LambdaError> {
     let (head, body) = response.into_parts();
     let has_failed = match head.status {
         StatusCode::OK => false,

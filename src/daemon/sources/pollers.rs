@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use maelstrom_admin::api::PollerView;
+use maelstrom_base::id::SourceName;
+use maelstrom_source::sqs::status::QueueStatuses;
 use serde::{Deserialize, Serialize};
 
 use super::Sources;
-use crate::admin::api::PollerView;
-use crate::base::id::SourceName;
-use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::source::sqs::status::QueueStatuses;
+use crate::cluster::rpc::{Rpc, RpcResult};
 
 /// Lists the node's pollers of an event source.
 #[derive(Debug, Serialize, Deserialize)]

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::model::Source;
-use crate::model::source::{RejectionPolicy, Sqs, Trigger};
-use crate::source::sqs::advice::advice;
-use crate::source::sqs::error::{SqsError, SqsErrorKind};
-use crate::source::sqs::inspect::{self, SqsClientCache};
+use maelstrom_model::Source;
+use maelstrom_model::source::{RejectionPolicy, Sqs, Trigger};
+use maelstrom_source::sqs::advice::advice;
+use maelstrom_source::sqs::error::{SqsError, SqsErrorKind};
+use maelstrom_source::sqs::inspect::{self, SqsClientCache};
 
 /// Timeout for the advisory queue check when a source is written. Short, because the user is
 /// waiting.

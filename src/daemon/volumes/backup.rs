@@ -7,20 +7,21 @@
 use std::cell::Cell;
 use std::path::Path;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Registry, Write};
+use maelstrom_io::clock;
+use maelstrom_model::component::Kind;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::offsite::{self, Lineage};
+use maelstrom_registry::rows::{Definitions, node_bindings, overrides, runs};
+use maelstrom_registry::secrets::ClusterKey;
+use maelstrom_registry::store::{SYNC_WATERMARK_KEY, Snapshot, Store, StoreError};
+
 use super::offsite::seal;
 use super::snapshots::restic::Repository;
-use crate::base::clock;
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::crdt::{Registry, Write};
-use crate::daemon::cluster::identity::{self, SECRET_METADATA_KEY};
-use crate::daemon::error::DaemonError;
-use crate::model::component::Kind;
-use crate::registry::edit::EditError;
-use crate::registry::rows::offsite::{self, Lineage};
-use crate::registry::rows::{Definitions, node_bindings, overrides, runs};
-use crate::registry::secrets::ClusterKey;
-use crate::registry::store::{SYNC_WATERMARK_KEY, Snapshot, Store, StoreError};
+use crate::cluster::identity::{self, SECRET_METADATA_KEY};
+use crate::error::DaemonError;
 
 /// Metadata keys that are cluster-wide rather than node-specific.
 const CLUSTER_METADATA_KEYS: [&str; 2] = [SYNC_WATERMARK_KEY, SECRET_METADATA_KEY];

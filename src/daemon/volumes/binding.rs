@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::base::id::ComponentName;
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller};
-use crate::deploy::CHECK_INTERVAL;
-use crate::placement::controller::Scope;
-use crate::registry::edit::Edit;
-use crate::registry::rows::node_bindings;
+use maelstrom_base::id::ComponentName;
+use maelstrom_deploy::CHECK_INTERVAL;
+use maelstrom_placement::controller::Scope;
+use maelstrom_registry::edit::Edit;
+use maelstrom_registry::rows::node_bindings;
+
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller};
 
 pub(crate) struct BindingController(pub(crate) Arc<Context>);
 

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_node::binding::infer_former_ids;
 use tokio::sync::watch;
 
-use crate::base::id::NodeId;
-use crate::daemon::agent::Agent;
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, LocalController};
-use crate::node::binding::infer_former_ids;
+use crate::agent::Agent;
+use crate::context::Context;
+use crate::context::controller::{BoxError, LocalController};
 
 /// Volume listing interval, absent definition changes and node removals. A listing takes Docker a
 /// few milliseconds.

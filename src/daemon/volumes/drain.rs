@@ -3,14 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::admin::api::ProposedMove;
-use crate::base::id::NodeId;
-use crate::daemon::context::Context;
-use crate::model::node_mode::NodeMode;
-use crate::node::binding::combined_needs;
-use crate::placement::scheduler::needs;
-use crate::registry::rows::Definitions;
-use crate::registry::rows::node_bindings::VolumeGroup;
+use maelstrom_admin::api::ProposedMove;
+use maelstrom_base::id::NodeId;
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_node::binding::combined_needs;
+use maelstrom_placement::scheduler::needs;
+use maelstrom_registry::rows::Definitions;
+use maelstrom_registry::rows::node_bindings::VolumeGroup;
+
+use crate::context::Context;
 
 #[derive(Debug, thiserror::Error)]
 enum NoDestination {

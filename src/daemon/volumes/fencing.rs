@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_model::volume_restore::{BootGate, VolumeEpochs};
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::{volume_moves, volume_restores};
+use maelstrom_runtime::VolumeState;
 use serde::{Deserialize, Serialize};
 
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::task::Message;
-use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
-use crate::model::volume_restore::{BootGate, VolumeEpochs};
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::{volume_moves, volume_restores};
-use crate::runtime::VolumeState;
+use crate::agent::Agent;
+use crate::agent::task::Message;
+use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller, SingletonKey};
 
 const BOOT_GATE_INTERVAL: Duration = Duration::from_secs(1);
 

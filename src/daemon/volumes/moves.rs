@@ -18,22 +18,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::volume_moves;
+use maelstrom_runtime::RuntimeError;
+use maelstrom_runtime::docker::CopyError;
 use tokio::io::AsyncWrite;
 
 use super::VolumeManager;
 use super::snapshots::SnapshotError;
-use crate::base::id::{ComponentName, NodeId};
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::seeds::VolumeError;
-use crate::daemon::agent::volume_guard::MountError;
-use crate::daemon::cluster::rpc::frames::{self, FrameReader};
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
-use crate::daemon::deadline::{STALL_TIMEOUT, StepTimeout, within};
-use crate::registry::edit::EditError;
-use crate::registry::rows::volume_moves;
-use crate::runtime::RuntimeError;
-use crate::runtime::docker::CopyError;
+use crate::agent::Agent;
+use crate::agent::seeds::VolumeError;
+use crate::agent::volume_guard::MountError;
+use crate::cluster::rpc::frames::{self, FrameReader};
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller, SingletonKey};
+use crate::deadline::{STALL_TIMEOUT, StepTimeout, within};
 
 /// Poll interval for conditions that a move waits on.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -18,27 +18,29 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::time::{Backoff, Mono, Wall};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::snapshot::Location;
+use maelstrom_node::status::NodeInfo;
+use maelstrom_placement::controller::Scope;
+use maelstrom_placement::rendezvous::Key;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::Rows as _;
+use maelstrom_registry::rows::offsite::{
+    Lineage, OffsiteConfig, OffsiteRows, OffsiteStatus, RowName,
+};
+use maelstrom_registry::secrets::{ClusterKey, SecretError, row_of};
+use maelstrom_registry::store::StoreError;
+use maelstrom_runtime::volume::ByteCounter;
 use serde::{Deserialize, Serialize};
 
 use self::status::{BACKUP_INTERVAL, CHECK_INTERVAL, PRUNE_INTERVAL};
 use super::VolumeManager;
 use super::snapshots::operation::Progress;
 use super::snapshots::restic::{Repository, Restic, ResticError};
-use crate::base::clock::Clock;
-use crate::base::time::{Backoff, Mono, Wall};
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller};
-use crate::model::snapshot::Location;
-use crate::node::status::NodeInfo;
-use crate::placement::controller::Scope;
-use crate::placement::rendezvous::Key;
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::EditError;
-use crate::registry::rows::Rows as _;
-use crate::registry::rows::offsite::{Lineage, OffsiteConfig, OffsiteRows, OffsiteStatus, RowName};
-use crate::registry::secrets::{ClusterKey, SecretError, row_of};
-use crate::registry::store::StoreError;
-use crate::runtime::volume::ByteCounter;
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller};
 
 /// The environment variables that may be passed to restic. Others can make it run a program, read
 /// local files or contact another server.

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use maelstrom_admin::api::{ApiError, ErrorCode, InstanceView, NodeOutage, VolumeView};
+use maelstrom_base::id::NodeId;
+
 use super::conflict;
 use super::rpc::ListVolumes;
-use crate::admin::api::{ApiError, ErrorCode, InstanceView, NodeOutage, VolumeView};
-use crate::base::id::NodeId;
-use crate::daemon::agent::rpc::ListInstances;
-use crate::daemon::cluster::rpc::RpcError;
-use crate::daemon::context::Context;
+use crate::agent::rpc::ListInstances;
+use crate::cluster::rpc::RpcError;
+use crate::context::Context;
 
 /// Timeout and poll interval for a volume's last instances to exit before it is removed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,6 +13,19 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use maelstrom_activation::ActivationInput;
+use maelstrom_admin::api::{ApiError, OperationView, RestoredVolume, VolumeContent};
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_model::Component;
+use maelstrom_model::component::{VolumeKind, Workload};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::snapshot::{Snapshot, SnapshotSupport, Trigger};
+use maelstrom_node::binding::NodeDirectory;
+use maelstrom_node::status::StatusView;
+use maelstrom_placement::PlacementSnapshot;
+use maelstrom_registry::rows::{Definitions, volume_restores};
+use maelstrom_runtime::docker::CopyError;
+
 use super::moves::MoveError;
 use super::moves::rpc::{FitError, check_fit};
 use super::moves::source::check_no_foreign_writer;
@@ -20,21 +33,9 @@ use super::snapshots::operation::Progress;
 use super::snapshots::rpc::StartRestore;
 use super::snapshots::{self, SnapshotError, VolumeLock, capture};
 use super::{VolumeManager, note};
-use crate::activation::ActivationInput;
-use crate::admin::api::{ApiError, OperationView, RestoredVolume, VolumeContent};
-use crate::base::id::{ComponentName, NodeId};
-use crate::daemon::agent::task::Message;
-use crate::daemon::context::Context;
-use crate::daemon::deadline::{STEP_TIMEOUT, within};
-use crate::model::Component;
-use crate::model::component::{VolumeKind, Workload};
-use crate::model::event_kind::EventKind;
-use crate::model::snapshot::{Snapshot, SnapshotSupport, Trigger};
-use crate::node::binding::NodeDirectory;
-use crate::node::status::StatusView;
-use crate::placement::PlacementSnapshot;
-use crate::registry::rows::{Definitions, volume_restores};
-use crate::runtime::docker::CopyError;
+use crate::agent::task::Message;
+use crate::context::Context;
+use crate::deadline::{STEP_TIMEOUT, within};
 use takeover::{Takeover, TakeoverError};
 
 /// An error from restoring volumes. Nodes are identified by name.

@@ -5,21 +5,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_admin::api::VolumeView;
+use maelstrom_base::id::ComponentName;
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::component::VolumeKind;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::node_bindings;
+use maelstrom_runtime::{ComposeMount, VolumeState};
 use serde::{Deserialize, Serialize};
 
 use super::is_stale;
 use super::status::outage;
-use crate::admin::api::VolumeView;
-use crate::base::disk::on_disk;
-use crate::base::id::ComponentName;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::volume_guard::{MountError, VolumeGuard};
-use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
-use crate::daemon::context::Context;
-use crate::model::component::VolumeKind;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::node_bindings;
-use crate::runtime::{ComposeMount, VolumeState};
+use crate::agent::Agent;
+use crate::agent::volume_guard::{MountError, VolumeGuard};
+use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::context::Context;
 
 /// Lists the node's volumes that belong to components. Unmanaged volumes must not be listed or
 /// removed.

@@ -6,15 +6,15 @@ use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_model::blob::Digest;
+use maelstrom_model::seed::Obstacle;
+use maelstrom_runtime::{BlobFetcher as _, ProgressCallback};
 use serde::{Deserialize, Serialize};
 
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::seeds::VolumeError;
-use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
-use crate::daemon::context::controller::{BoxError, Controller};
-use crate::model::blob::Digest;
-use crate::model::seed::Obstacle;
-use crate::runtime::{BlobFetcher as _, ProgressCallback};
+use crate::agent::Agent;
+use crate::agent::seeds::VolumeError;
+use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::context::controller::{BoxError, Controller};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -77,7 +77,7 @@ pub(crate) struct PreviewMerge {
     pub(crate) is_replaced: bool,
 }
 
-/// A summary of [`crate::model::seed::Merge`], with paths formatted for messages.
+/// A summary of [`maelstrom_model::seed::Merge`], with paths formatted for messages.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MergePreview {
     pub(crate) conflicts: String,

@@ -2,7 +2,7 @@
 //!
 //! A volume's node brings a *staging copy* up to date, freezing the writers only for the last
 //! changes. restic then backs that copy up to repositories on other nodes, so it never reads a tree
-//! that a container controls. [`crate::model::snapshot`] defines the schedule and retention.
+//! that a container controls. [`maelstrom_model::snapshot`] defines the schedule and retention.
 
 pub(crate) mod capture;
 pub(crate) mod controller;
@@ -20,6 +20,14 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
+use maelstrom_base::id::NodeId;
+use maelstrom_model::snapshot::SnapshotSupport;
+use maelstrom_model::units::round_bytes;
+use maelstrom_node::ClusterView;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::Definitions;
+use maelstrom_runtime::docker::{CopyError, VolumeCopier};
+use maelstrom_transport::token::RngError;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedMutexGuard};
 
@@ -28,18 +36,10 @@ use self::restic::{Restic, ResticError};
 use self::session::StoreError;
 use self::store::RepositoryStore;
 use super::VolumeManager;
-use crate::base::id::NodeId;
-use crate::daemon::agent::volume_guard::MountError;
-use crate::daemon::config::Config;
-use crate::daemon::context::Context;
-use crate::daemon::shutdown::Shutdown;
-use crate::model::snapshot::SnapshotSupport;
-use crate::model::units::round_bytes;
-use crate::node::ClusterView;
-use crate::registry::edit::EditError;
-use crate::registry::rows::Definitions;
-use crate::runtime::docker::{CopyError, VolumeCopier};
-use crate::transport::token::RngError;
+use crate::agent::volume_guard::MountError;
+use crate::config::Config;
+use crate::context::Context;
+use crate::shutdown::Shutdown;
 
 pub(crate) use capture::create;
 pub(crate) use replicas::download;

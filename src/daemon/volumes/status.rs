@@ -3,17 +3,18 @@
 
 use std::time::Duration;
 
-use super::snapshots;
-use crate::admin::api::{NodeOutage, ProtectionView, SnapshotView, rfc3339};
-use crate::base::clock::Clock;
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::daemon::context::Context;
-use crate::model::alert::{LocalProblem, ProblemKind};
-use crate::model::snapshot::{
+use maelstrom_admin::api::{NodeOutage, ProtectionView, SnapshotView, rfc3339};
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Wall;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::alert::{LocalProblem, ProblemKind};
+use maelstrom_model::snapshot::{
     Location, REPLICAS, RETIRED_RETENTION, Replica, Snapshot, SnapshotPolicy,
 };
-use crate::model::units::format_duration;
+use maelstrom_model::units::format_duration;
+
+use super::snapshots;
+use crate::context::Context;
 
 /// The snapshot status of one volume.
 #[derive(Debug)]
@@ -266,8 +267,9 @@ pub(crate) fn recovery(
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_model::snapshot::Trigger;
+
     use super::*;
-    use crate::model::snapshot::Trigger;
 
     const NOW: Wall = Wall(72 * 60_000);
 

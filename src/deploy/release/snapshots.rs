@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 
 use super::{Project, Release, Stage};
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
 
 /// The pre-release snapshot of one volume. Concurrent values merge to their minimum, so the earliest
 /// result wins: a later one, from the other side of a partition, may hold migrated data.
@@ -94,9 +94,10 @@ pub fn restore_points<'a>(
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::time::Mono;
+
     use super::*;
-    use crate::base::time::Mono;
-    use crate::deploy::release::{
+    use crate::release::{
         Health, ProjectResources, ReleaseAction, ReleaseComponent, ReleaseFailure,
     };
 

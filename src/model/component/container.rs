@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::LazyLock;
 
-use crate::model::component::publish::{PortMapping, read_mappings};
-use crate::model::component::{DeviceRequest, VolumeDriver, values, volumes};
-use crate::model::fields::fields;
-use crate::model::reader::{Errors, Field};
-use crate::model::units::parse_bytes;
-use crate::model::validation::ValueError;
+use crate::component::publish::{PortMapping, read_mappings};
+use crate::component::{DeviceRequest, VolumeDriver, values, volumes};
+use crate::fields::fields;
+use crate::reader::{Errors, Field};
+use crate::units::parse_bytes;
+use crate::validation::ValueError;
 
 /// Well-known container engine socket paths, whose mounts require `host_access`.
 pub const ENGINE_SOCKET_PATHS: [&str; 3] = [

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use crate::base::id::ProjectName;
-use crate::model::component::{Component, Kind, UpdateOrder};
-use crate::model::validation::ValueError;
+use maelstrom_base::id::ProjectName;
+
+use crate::component::{Component, Kind, UpdateOrder};
+use crate::validation::ValueError;
 
 /// The last byte of a fixed address. Each network is a /24 whose gateway is 1, and Docker assigns
 /// the upper half.

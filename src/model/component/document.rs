@@ -4,18 +4,16 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::ComponentName;
 use serde_json::{Map, Value, json};
 
-use crate::base::hash::hash64;
-use crate::base::id::ComponentName;
-use crate::model::check_size;
-use crate::model::component::{
-    Command, Component, Credentials, Image, Kind, Singleton, Volume, Workload,
-};
-use crate::model::fields::{FieldSet, ToDocValue as _};
-use crate::model::reader::{self, Errors, MASK, Object};
-use crate::model::schema::{self, FieldSpec};
-use crate::model::validation::ValidationErrors;
+use crate::check_size;
+use crate::component::{Command, Component, Credentials, Image, Kind, Singleton, Volume, Workload};
+use crate::fields::{FieldSet, ToDocValue as _};
+use crate::reader::{self, Errors, MASK, Object};
+use crate::schema::{self, FieldSpec};
+use crate::validation::ValidationErrors;
 
 impl Component {
     /// Metadata for every field. Fields that commands and images share appear twice, the second time with

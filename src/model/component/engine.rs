@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::model::component::container::words;
-use crate::model::component::{Component, Workload, values, volumes};
-use crate::model::constraint::Constraint;
-use crate::model::fields::ToDocValue;
-use crate::model::reader::{Errors, Field, MASK, Object};
-use crate::model::schema::{FieldSpec, FieldType};
+use crate::component::container::words;
+use crate::component::{Component, Workload, values, volumes};
+use crate::constraint::Constraint;
+use crate::fields::ToDocValue;
+use crate::reader::{Errors, Field, MASK, Object};
+use crate::schema::{FieldSpec, FieldType};
 
 /// The label that is `true` on nodes whose engine can provide GPUs.
 pub const GPU_LABEL: &str = "engine/gpu";

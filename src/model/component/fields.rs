@@ -8,18 +8,18 @@ use std::num::{NonZeroU16, NonZeroU32};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
 use serde_json::json;
 
-use crate::base::id::ComponentName;
-use crate::model::blob::Digest;
-use crate::model::component::{
+use crate::blob::Digest;
+use crate::component::{
     AccessLogFormat, Affinity, Command, Component, ContainerOptions, Credentials, EventFormat,
     HOST_NUMBERS, HealthCheckConfig, Image, Kind, LogOptions, PullPolicy, RestartPolicy,
     RolloutOrder, RolloutStrategy, Singleton, StopConfig, UpdateOrder, Volume, VolumeKind,
     Workload, container, direct, mesh, settings, values, volumes,
 };
-use crate::model::fields::{NamedEnum, ToDocValue as _, fields};
-use crate::model::{address, source};
+use crate::fields::{NamedEnum, ToDocValue as _, fields};
+use crate::{address, source};
 
 /// Default container port if neither component nor image specifies one. Matches the original
 /// Maelstrom and most unprivileged servers.
@@ -72,7 +72,7 @@ pub(super) const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Allowed range of request timeouts. The maximum is the default for jobs, which may run
 /// arbitrarily long.
-pub(in crate::model) const REQUEST_TIMEOUTS: RangeInclusive<Duration> =
+pub(crate) const REQUEST_TIMEOUTS: RangeInclusive<Duration> =
     *TIMEOUT_RANGE.start()..=Duration::from_secs(365 * 24 * 3600);
 
 fields! { Component(name: ComponentName, workload: Workload, image_volumes: Vec<Volume>)

@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
+use maelstrom_base::id::ComponentName;
 use serde_json::Value;
 use strum::{IntoStaticStr, VariantArray};
 
-use crate::base::id::ComponentName;
-use crate::model::component::fields::fixed_port;
-use crate::model::component::{Component, Kind, Workload, component_name};
-use crate::model::fields::{NamedEnum, ToDocValue};
-use crate::model::reader::{Errors, Field};
-use crate::model::validation::ValueError;
+use crate::component::fields::fixed_port;
+use crate::component::{Component, Kind, Workload, component_name};
+use crate::fields::{NamedEnum, ToDocValue};
+use crate::reader::{Errors, Field};
+use crate::validation::ValueError;
 
 /// Maximum dependencies per component. The largest of 98 real Compose files has 57 services.
 const USES_MAX: usize = 100;

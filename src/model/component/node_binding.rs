@@ -7,13 +7,13 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use maelstrom_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
-use crate::model::component::fields::{uncovered, writes_to};
-use crate::model::component::{Component, Kind, UNPINNED, Volume, VolumeKind, Workload};
-use crate::model::constraint::{Constraint, NODE_LABEL};
-use crate::model::volume_move::VolumeAccess;
+use crate::component::fields::{uncovered, writes_to};
+use crate::component::{Component, Kind, UNPINNED, Volume, VolumeKind, Workload};
+use crate::constraint::{Constraint, NODE_LABEL};
+use crate::volume_move::VolumeAccess;
 
 /// Host paths that expose the host itself instead of storing application data.
 const SYSTEM_PATHS: [&str; 8] = [

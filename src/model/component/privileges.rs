@@ -4,7 +4,7 @@
 //! The patterns here have no `..`, so a new field does not compile until it is given a role:
 //! `field: _` opens it to `deploy`, and a field that yields a [`Privilege`] needs `admin`.
 
-use crate::model::component::{
+use crate::component::{
     Component, ContainerOptions, HealthCheckConfig, Image, LogOptions, RolloutStrategy, StopConfig,
     Volume, VolumeKind, Workload,
 };

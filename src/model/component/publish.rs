@@ -8,10 +8,10 @@ use std::num::NonZeroU16;
 
 use serde_json::Value;
 
-use crate::model::component::{Component, Kind, Workload};
-use crate::model::fields::ToDocValue;
-use crate::model::reader::{Errors, Field, Object};
-use crate::model::validation::ValueError;
+use crate::component::{Component, Kind, Workload};
+use crate::fields::ToDocValue;
+use crate::reader::{Errors, Field, Object};
+use crate::validation::ValueError;
 
 const FORM: &str = "[ADDRESS:]HOST_PORT:PORT[/udp], such as 2222:22";
 
@@ -159,7 +159,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::model::component::{UpdateOrder, merge};
+    use crate::component::{UpdateOrder, merge};
 
     #[test]
     fn published_ports_imply_one_running_instance_that_stops_first() {

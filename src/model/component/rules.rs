@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
-use crate::model::cfg::InjectionMode;
-use crate::model::component::fields::{EVENT_TIMEOUT, INSTANCES_MAX, PORT_VARIABLE, fixed_port};
-use crate::model::component::{
+use crate::cfg::InjectionMode;
+use crate::component::fields::{EVENT_TIMEOUT, INSTANCES_MAX, PORT_VARIABLE, fixed_port};
+use crate::component::{
     Affinity, Component, EventFormat, Kind, LogOptions, Protocol, Singleton, UpdateOrder, Workload,
 };
-use crate::model::reader::{Errors, Object};
-use crate::model::units::{format_bytes, format_duration};
-use crate::model::validation::ValueError;
+use crate::reader::{Errors, Object};
+use crate::units::{format_bytes, format_duration};
+use crate::validation::ValueError;
 
 /// Maximum size of an environment entry in bytes, name included (Linux's `MAX_ARG_STRLEN`).
 const ENV_ENTRY_MAX: usize = 131_071;

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use crate::model::cfg::{CfgName, InjectionMode, SettingRef, check_path, check_target};
-use crate::model::fields::ToDocValue;
-use crate::model::reader::{Errors, Field, Object};
-use crate::model::schema::{FieldSpec, FieldType};
+use crate::cfg::{CfgName, InjectionMode, SettingRef, check_path, check_target};
+use crate::fields::ToDocValue;
+use crate::reader::{Errors, Field, Object};
+use crate::schema::{FieldSpec, FieldType};
 
 const SETTING_SYNTAX: &str = "a list of NAME, NAME=VARIABLE, NAME=/path or NAME=./file, or of objects with `name`, `env`, `file`";
 

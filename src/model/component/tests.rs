@@ -8,11 +8,11 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::model::cfg::InjectionMode;
-use crate::model::fields::FieldSet;
-use crate::model::fields::tests::{given, paths};
-use crate::model::schema::tests::conforms;
-use crate::model::{DOCUMENT_MAX, FieldError, ValidationErrors};
+use crate::cfg::InjectionMode;
+use crate::fields::FieldSet;
+use crate::fields::tests::{given, paths};
+use crate::schema::tests::conforms;
+use crate::{DOCUMENT_MAX, FieldError, ValidationErrors};
 
 fn name() -> ComponentName {
     "api".parse().expect("a name")

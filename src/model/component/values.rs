@@ -2,17 +2,17 @@
 
 use std::num::NonZeroU32;
 
+use maelstrom_base::id::{ComponentName, NameError};
 use serde_json::Value;
 
-use crate::base::id::{ComponentName, NameError};
-use crate::model::constraint::Constraint;
-use crate::model::fields::ToDocValue;
-use crate::model::image::ImageRef;
-use crate::model::reader::{Errors, Field};
-use crate::model::source::header_name;
-use crate::model::units::parse_thousandths;
-use crate::model::validation::ValueError;
-use crate::model::{address, cfg};
+use crate::constraint::Constraint;
+use crate::fields::ToDocValue;
+use crate::image::ImageRef;
+use crate::reader::{Errors, Field};
+use crate::source::header_name;
+use crate::units::parse_thousandths;
+use crate::validation::ValueError;
+use crate::{address, cfg};
 
 /// Maximum CPU limit in cores, above any available machine.
 const CORES_MAX: u32 = 4_096;
@@ -27,7 +27,7 @@ pub(super) const STOP_SIGNALS: [&str; 9] = [
 const RESERVED_LABEL_PREFIX: &str = "maelstrom";
 
 /// Parses a component name.
-pub(in crate::model) fn component_name(text: &str) -> Result<ComponentName, ValueError> {
+pub(crate) fn component_name(text: &str) -> Result<ComponentName, ValueError> {
     text.parse().map_err(|error: NameError| {
         let text = error.to_string();
         let problem = text.split(';').next().unwrap_or_default();

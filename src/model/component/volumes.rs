@@ -4,14 +4,12 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::model::blob::Digest;
-use crate::model::component::{
-    BIND_FLAGS, CREATE, NOCOPY, SINGLE_FILE, UNPINNED, Volume, VolumeKind,
-};
-use crate::model::fields::{NamedEnum, ToDocValue};
-use crate::model::reader::{Errors, Field, Object};
-use crate::model::schema::{FieldSpec, FieldType};
-use crate::model::validation::ValueError;
+use crate::blob::Digest;
+use crate::component::{BIND_FLAGS, CREATE, NOCOPY, SINGLE_FILE, UNPINNED, Volume, VolumeKind};
+use crate::fields::{NamedEnum, ToDocValue};
+use crate::reader::{Errors, Field, Object};
+use crate::schema::{FieldSpec, FieldType};
+use crate::validation::ValueError;
 
 const MOUNT_SYNTAX: &str =
     "SOURCE:TARGET or SOURCE:TARGET:ro, where SOURCE is an absolute path or the name of a volume";
@@ -183,7 +181,7 @@ fn check_target(text: &str) -> Result<String, ValueError> {
 }
 
 /// Validates an absolute path, removing empty segments and any trailing `/`.
-pub(in crate::model) fn absolute_path(text: &str) -> Result<String, ValueError> {
+pub(crate) fn absolute_path(text: &str) -> Result<String, ValueError> {
     let reject = |problem: &str| Err(ValueError::new(problem, PATH_FORM));
     if !text.starts_with('/') {
         return reject("is not an absolute path");

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use crate::model::component::fields::writes_to;
-use crate::model::component::{Component, Kind, Singleton, UpdateOrder, Workload};
-use crate::model::units::format_duration;
+use crate::component::fields::writes_to;
+use crate::component::{Component, Kind, Singleton, UpdateOrder, Workload};
+use crate::units::format_duration;
 
 impl Component {
     /// Returns warnings for this definition. `doc` is the original document, which distinguishes

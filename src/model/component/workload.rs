@@ -2,14 +2,14 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::model::component::{
+use crate::component::{
     Command, Component, ContainerOptions, Credentials, Image, PullPolicy, Workload,
 };
-use crate::model::fields::FieldSet;
-use crate::model::image::ImageRef;
-use crate::model::reader::{Errors, MASK, Object};
-use crate::model::schema::{FieldSpec, Flag, Heading};
-use crate::model::validation::ValueError;
+use crate::fields::FieldSet;
+use crate::image::ImageRef;
+use crate::reader::{Errors, MASK, Object};
+use crate::schema::{FieldSpec, Flag, Heading};
+use crate::validation::ValueError;
 
 impl Workload {
     pub(super) fn read(top: &Object<'_>, e: &mut Errors) -> Self {

@@ -9,7 +9,7 @@ use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
 use super::FORM;
-use crate::model::validation::ValueError;
+use crate::validation::ValueError;
 
 const AWS_FORM: &str = "cron(minute hour day month weekday year), such as cron(0 8 ? * MON-FRI *)";
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::DAY;
-use crate::model::units::{format_duration, parse_duration};
-use crate::model::validation::ValueError;
+use crate::units::{format_duration, parse_duration};
+use crate::validation::ValueError;
 
 const EVERY: RangeInclusive<Duration> = Duration::from_secs(10)..=DAY.saturating_mul(30);
 /// The upper bound keeps a volume's history within one row of the cluster state.
@@ -38,7 +38,7 @@ impl Default for SnapshotPolicy {
 
 /// Changes to a volume's snapshot settings. Omitted fields keep their values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "client", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct PolicyUpdate {
     /// Interval between snapshots, such as `15m`, or `off`.

@@ -8,15 +8,15 @@ use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use maelstrom_base::id::ComponentName;
 use serde_json::{Value, json};
 
-use crate::base::id::ComponentName;
-use crate::model::cfg::CfgName;
-use crate::model::component::component_name;
-use crate::model::fields::{ToDocValue, fields};
-use crate::model::reader::{Errors, Field};
-use crate::model::source::header_name;
-use crate::model::{ValueError, address};
+use crate::cfg::CfgName;
+use crate::component::component_name;
+use crate::fields::{ToDocValue, fields};
+use crate::reader::{Errors, Field};
+use crate::source::header_name;
+use crate::{ValueError, address};
 
 /// A source's access policy. The default allows all clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

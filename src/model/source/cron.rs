@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde_json::Value;
 use strum::{IntoStaticStr, VariantArray};
 
-use crate::model::fields::{NamedEnum, ToDocValue, fields};
-use crate::model::reader::{Errors, Object};
-use crate::model::schedule;
-use crate::model::source::{RequestTemplate, TriggerSection};
-use crate::model::validation::ValueError;
+use crate::fields::{NamedEnum, ToDocValue, fields};
+use crate::reader::{Errors, Object};
+use crate::schedule;
+use crate::source::{RequestTemplate, TriggerSection};
+use crate::validation::ValueError;
 
 /// A schedule, the request that it makes, and how its runs are handled.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,10 +4,10 @@ use std::num::NonZeroU16;
 
 use super::request::{METHODS, header_name, header_value};
 use super::route_path::{self, Segment};
-use crate::model::fields::fields;
-use crate::model::reader::{Errors, Field, Object, choose};
-use crate::model::source::{AccessPolicy, TriggerSection};
-use crate::model::{ValueError, address};
+use crate::fields::fields;
+use crate::reader::{Errors, Field, Object, choose};
+use crate::source::{AccessPolicy, TriggerSection};
+use crate::{ValueError, address};
 
 /// Requests to a host and path. At least one of the two is given.
 #[derive(Debug, Clone, PartialEq, Eq)]

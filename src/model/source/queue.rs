@@ -1,8 +1,9 @@
 //! Parses SQS queue names, URLs and ARNs, and extracts their region.
 
-use crate::base::id::ComponentName;
-use crate::model::address;
-use crate::model::validation::ValueError;
+use maelstrom_base::id::ComponentName;
+
+use crate::address;
+use crate::validation::ValueError;
 
 /// DNS labels that identify an SQS host. The region follows the label, or precedes it for `queue`.
 const SQS_HOST_LABELS: [&str; 3] = ["sqs", "sqs-fips", "queue"];

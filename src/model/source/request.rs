@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::address;
-use crate::model::component::REQUEST_TIMEOUTS;
-use crate::model::fields::fields;
-use crate::model::reader::choose;
-use crate::model::validation::ValueError;
+use crate::address;
+use crate::component::REQUEST_TIMEOUTS;
+use crate::fields::fields;
+use crate::reader::choose;
+use crate::validation::ValueError;
 
 /// Allowed HTTP methods.
 pub const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
@@ -60,7 +60,7 @@ fn parse_method(text: &str) -> Result<String, ValueError> {
 }
 
 /// Checks the name of a header and returns it in lower case.
-pub(in crate::model) fn header_name(text: &str) -> Result<String, ValueError> {
+pub(crate) fn header_name(text: &str) -> Result<String, ValueError> {
     let form = "a header name such as `content-type`, but not `maelstrom-*` or a framing header such \
                 as `content-length`";
     let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
@@ -74,7 +74,7 @@ pub(in crate::model) fn header_name(text: &str) -> Result<String, ValueError> {
     Ok(name)
 }
 
-pub(in crate::model) fn header_value(text: &str) -> Result<(), ValueError> {
+pub(crate) fn header_value(text: &str) -> Result<(), ValueError> {
     let is_valid = text.len() <= HEADER_MAX
         && text
             .bytes()

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::{ValueError, address};
+use crate::{ValueError, address};
 
 /// matchit panics above 25 parameters.
 const PARAMETERS_MAX: usize = 16;

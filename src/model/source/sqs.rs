@@ -3,19 +3,19 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
 use serde_json::json;
 use strum::{IntoStaticStr, VariantArray};
 
-use crate::base::id::ComponentName;
-use crate::model::address;
-use crate::model::cfg::CfgName;
-use crate::model::component::REQUEST_TIMEOUTS;
-use crate::model::fields::{NamedEnum, fields};
-use crate::model::reader::{Errors, Object};
-use crate::model::source::TriggerSection;
-use crate::model::source::access_policy::setting;
-use crate::model::source::queue::{component_of, parse_queue, parse_url, region_of};
-use crate::model::validation::ValueError;
+use crate::address;
+use crate::cfg::CfgName;
+use crate::component::REQUEST_TIMEOUTS;
+use crate::fields::{NamedEnum, fields};
+use crate::reader::{Errors, Object};
+use crate::source::TriggerSection;
+use crate::source::access_policy::setting;
+use crate::source::queue::{component_of, parse_queue, parse_url, region_of};
+use crate::validation::ValueError;
 
 /// A queue, and how its messages are delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]

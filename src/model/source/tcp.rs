@@ -5,11 +5,11 @@ use std::num::NonZeroU16;
 use ipnet::IpNet;
 use strum::{IntoStaticStr, VariantArray};
 
-use crate::model::Component;
-use crate::model::fields::{NamedEnum, fields};
-use crate::model::reader::{Errors, Object};
-use crate::model::source::TriggerSection;
-use crate::model::source::access_policy::networks;
+use crate::Component;
+use crate::fields::{NamedEnum, fields};
+use crate::reader::{Errors, Object};
+use crate::source::TriggerSection;
+use crate::source::access_policy::networks;
 
 /// A node port whose connections are proxied as raw TCP.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,9 +6,9 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::model::FieldError;
-use crate::model::fields::tests::{OptionalFieldStrategy, given, paths};
-use crate::model::schema::tests::conforms;
+use crate::FieldError;
+use crate::fields::tests::{OptionalFieldStrategy, given, paths};
+use crate::schema::tests::conforms;
 
 fn name() -> SourceName {
     "in".parse().expect("a name")

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_model::Component;
+use maelstrom_placement::PlacementSnapshot;
+
 use super::combined_needs;
-use crate::base::id::NodeId;
-use crate::model::Component;
-use crate::placement::PlacementSnapshot;
 
 /// Returns the node to which the direct services `members` must move from `current`, or `None` if
 /// they stay. Their bindings must be resolved. `live` are the live members of the cluster, and

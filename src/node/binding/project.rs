@@ -7,12 +7,13 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_model::Component;
+use maelstrom_model::component::{NodeBinding, PullPolicy, Workload};
+use maelstrom_placement::scheduler::needs;
+use maelstrom_placement::{Engine, NodeRequirements, PlacementSnapshot};
+
 use super::{NodeDirectory, VolumeNodeConflict, overlaps};
-use crate::base::id::{ComponentName, NodeId};
-use crate::model::Component;
-use crate::model::component::{NodeBinding, PullPolicy, Workload};
-use crate::placement::scheduler::needs;
-use crate::placement::{Engine, NodeRequirements, PlacementSnapshot};
 
 /// Where data already is, by mount source: a volume name or an absolute host path.
 #[derive(Debug, Default)]

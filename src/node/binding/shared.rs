@@ -5,12 +5,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, NodeBinding};
+use maelstrom_placement::PlacementSnapshot;
+use maelstrom_placement::scheduler::needs;
+
 use super::NodeDirectory;
-use crate::base::id::NodeId;
-use crate::model::Component;
-use crate::model::component::{Kind, NodeBinding};
-use crate::placement::PlacementSnapshot;
-use crate::placement::scheduler::needs;
 
 /// The other components that mount a volume of a component.
 #[derive(Debug, Default)]

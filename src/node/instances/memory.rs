@@ -10,11 +10,12 @@
 
 use std::time::Duration;
 
+use maelstrom_activation::{Activation, ActivationInput};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::Mono;
+
 use super::InstanceManager;
 use super::steps::WorkItem;
-use crate::activation::{Activation, ActivationInput};
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::time::Mono;
 
 /// Time for which events wait for preempted instances before they try other nodes.
 const PREEMPTION_TIMEOUT: Duration = Duration::from_secs(5);

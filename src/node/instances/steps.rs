@@ -2,10 +2,11 @@
 
 use std::mem::take;
 
+use maelstrom_activation::{Activation, ActivationInput};
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::{Mono, Now};
+
 use super::InstanceManager;
-use crate::activation::{Activation, ActivationInput};
-use crate::base::id::ComponentName;
-use crate::base::time::{Mono, Now};
 
 /// A work item. Its follow-up steps run depth-first, before previously queued ones.
 pub(super) enum WorkItem {

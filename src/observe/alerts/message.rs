@@ -1,12 +1,12 @@
 //! Renders alert notifications for each kind of receiver.
 
 use jiff::Timestamp;
+use maelstrom_base::hash::hash64;
+use maelstrom_base::time::Wall;
+use maelstrom_model::alert::ProblemKind;
 use serde_json::{Value, json};
 
 use super::{NotificationEntry, Problem};
-use crate::base::hash::hash64;
-use crate::base::time::Wall;
-use crate::model::alert::ProblemKind;
 
 /// Maximum text length in bytes. ntfy turns more than 4,096 into an attachment, and Slack truncates
 /// at 4,000.

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use maelstrom_base::time::Wall;
+use maelstrom_model::alert::ProblemKind;
+use maelstrom_model::terminal::sanitized;
 use serde::{Deserialize, Serialize};
 
 use super::HOUR;
-use crate::base::time::Wall;
-use crate::model::alert::ProblemKind;
-use crate::model::terminal::sanitized;
 
 /// Maximum entries per log. Each takes at most about 1 KB, so two merged logs fit in a row.
 pub(super) const ENTRIES_MAX: usize = 100;
@@ -69,7 +69,7 @@ impl NotificationEntry {
     }
 
     /// Failed rollouts never flap, because each one is a separate deployment.
-    pub fn is_flapping(&self) -> bool {
+    pub(crate) fn is_flapping(&self) -> bool {
         self.times >= FLAPPING_THRESHOLD && !self.problem.is_event()
     }
 

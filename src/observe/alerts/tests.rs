@@ -3,8 +3,9 @@
 
 use std::ops::Range;
 
+use maelstrom_base::time::Wall;
+
 use super::*;
-use crate::base::time::Wall;
 
 struct NotifierScenario {
     format: AlertFormat,

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::observe::events::{ENTRIES_PER_NODE, Entry, EventBlock, Subject};
+use crate::events::{ENTRIES_PER_NODE, Entry, EventBlock, Subject};
 
 /// Number of departed nodes whose entries are retained, at about 100 KiB each. Troubleshooting
 /// needs only the last few.
@@ -213,8 +213,9 @@ impl MergedEventLog {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_model::event_kind::EventKind;
+
     use super::*;
-    use crate::model::event_kind::EventKind;
 
     fn entry(at: u64, component: &str) -> Entry {
         Entry::new(

@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use maelstrom_base::time::Wall;
 use serde::{Deserialize, Serialize};
 
-use crate::base::time::Wall;
-use crate::observe::events::Entry;
+use crate::events::Entry;
 
 /// The maximum number of entries in a block. Each new entry sends its whole block again: at some
 /// 200 bytes per entry that is 1.5 KiB to each peer on average, about two packets.
@@ -18,10 +18,10 @@ const BLOCK_BYTES: usize = 4096;
 
 /// Blocks retained per node. Their 512 entries cover 170 instance lifecycles and take 100 to 150
 /// KiB. Every node holds all nodes' blocks: about 5 MiB with 50 nodes.
-pub const BLOCKS_PER_NODE: usize = 32;
+pub(crate) const BLOCKS_PER_NODE: usize = 32;
 
 /// Maximum entries retained per node.
-pub const ENTRIES_PER_NODE: usize = BLOCKS_PER_NODE * BLOCK_ENTRIES;
+pub(crate) const ENTRIES_PER_NODE: usize = BLOCKS_PER_NODE * BLOCK_ENTRIES;
 
 /// Largest backward clock step that is clamped. After a larger one, entries use the corrected time
 /// so that time-range queries find them.
@@ -130,9 +130,10 @@ impl EventRing {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_model::event_kind::EventKind;
+
     use super::*;
-    use crate::model::event_kind::EventKind;
-    use crate::observe::events::Subject;
+    use crate::events::Subject;
 
     fn entry(at: u64, text: &str) -> Entry {
         Entry::new(

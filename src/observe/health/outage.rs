@@ -5,9 +5,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::base::time::{Mono, Now, Wall};
-use crate::model::alert::ProblemKind;
-use crate::observe::outcomes::Outcomes;
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_model::alert::ProblemKind;
+
+use crate::outcomes::Outcomes;
 
 /// Time for which requests must keep failing. Together with the 10 s for which alerts are grouped,
 /// it leaves a margin to notify within a minute.

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::time::Wall;
+use maelstrom_base::wire;
 use serde::{Deserialize, Serialize};
 
 use super::MetricCounters;
-use crate::base::hash::hash64;
-use crate::base::time::Wall;
-use crate::base::wire;
 
 pub const MINUTE_MS: u64 = 60_000;
 pub const HOUR_MS: u64 = 60 * MINUTE_MS;

@@ -31,7 +31,7 @@ pub(super) fn bucket(micros: u64) -> usize {
 pub struct Histogram(pub(super) Vec<(u8, u64)>);
 
 impl Histogram {
-    pub fn add(&mut self, other: &Self) {
+    pub(crate) fn add(&mut self, other: &Self) {
         for &(bucket, count) in &other.0 {
             match self.0.binary_search_by_key(&bucket, |(known, _)| *known) {
                 Ok(at) => self.0[at].1 = self.0[at].1.saturating_add(count),

@@ -4,12 +4,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::Duration;
 
+use maelstrom_model::bake::RequestCounts;
 use parking_lot::Mutex;
 
 use super::histogram::{BUCKETS, bucket};
 use super::{Histogram, MetricCounters};
-use crate::model::bake::RequestCounts;
-use crate::observe::outliers::Outcome;
+use crate::outliers::Outcome;
 
 /// The status class of a completed request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,14 +12,14 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::time::Mono;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Histogram;
 use super::histogram::{BUCKETS, bucket};
 use super::meter::micros;
-use crate::base::hash::hash64;
-use crate::base::time::Mono;
 use template::PathTemplate;
 
 /// Length of the sliding window, which advances one slot at a time.

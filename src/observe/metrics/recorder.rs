@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::{Mono, Now, Wall};
 use serde::{Deserialize, Serialize};
 
 use super::blocks::{ComponentRecord, MINUTE_MS, MetricsBlock};
 use super::{Gauges, MetricCounters};
-use crate::base::id::ComponentName;
-use crate::base::time::{Mono, Now, Wall};
 
 /// A sliding window of recent metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

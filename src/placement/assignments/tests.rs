@@ -1,8 +1,8 @@
 //! Single-node assignment tests. `simulations/assignments.rs` covers multiple nodes.
 
 use super::*;
-use crate::placement::samples;
-use crate::placement::view::NodeLiveness;
+use crate::samples;
+use crate::view::NodeLiveness;
 
 const START: Mono = Mono(0);
 const OBSERVATION_END: Mono = Mono(2_000_000_000);

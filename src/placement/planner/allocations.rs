@@ -1,7 +1,7 @@
 //! One node's planned instances in priority order, with admission checks against its memory and
 //! load bound.
 
-use crate::base::id::ComponentName;
+use maelstrom_base::id::ComponentName;
 
 /// Sort key of the allocations on one node: placement level, rendezvous cost and component name.
 pub(super) type Priority<'a> = (u32, u64, &'a ComponentName);

@@ -4,12 +4,11 @@ use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroU32;
 
-use crate::base::id::{ComponentName, NodeId, NodeName};
-use crate::model::units::round_bytes;
-use crate::placement::scale::ScaleReason;
-use crate::placement::view::{
-    Constraint, Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Singleton,
-};
+use maelstrom_base::id::{ComponentName, NodeId, NodeName};
+use maelstrom_model::units::round_bytes;
+
+use crate::scale::ScaleReason;
+use crate::view::{Constraint, Engine, Node, NodeLiveness, NodeMode, PlacementRequest, Singleton};
 
 use super::allocations::HARD;
 use super::rank::RankedNode;
@@ -111,7 +110,7 @@ impl fmt::Display for UnschedulableReason {
 
 impl UnschedulableReason {
     /// Replaces the bound node's ID with its name, for display. `by` is the rejecting node's name.
-    pub(in crate::placement) fn named<'a>(
+    pub(crate) fn named<'a>(
         mut self,
         by: &NodeName,
         name: impl Fn(NodeId) -> Option<&'a NodeName>,
@@ -159,7 +158,7 @@ impl NodeRequirements<'_> {
     }
 
     /// Returns the first unmet requirement, ignoring the node's liveness and mode.
-    pub(crate) fn unmet_requirement(&self, node: &Node) -> Option<UnschedulableReason> {
+    pub fn unmet_requirement(&self, node: &Node) -> Option<UnschedulableReason> {
         if !node.engines.contains(&self.engine) {
             return Some(UnschedulableReason::Engine(self.engine));
         }
@@ -255,7 +254,7 @@ impl fmt::Display for Explanation {
 
 impl Planner {
     /// Explains the placement of a component. `None` if the component is unknown.
-    pub fn explain(&self, name: &ComponentName) -> Option<Explanation> {
+    pub(crate) fn explain(&self, name: &ComponentName) -> Option<Explanation> {
         let entry = &self.entries[*self.entry_of.get(name)? as usize];
         let rank = self.rank(entry, None);
         let verdicts = (0..)

@@ -4,8 +4,9 @@
 //! The ranking ignores eligibility and includes departed nodes, so a node loss does not invalidate
 //! it.
 
-use crate::base::id::NodeId;
-use crate::placement::rendezvous::{InverseWeight, Key};
+use maelstrom_base::id::NodeId;
+
+use crate::rendezvous::{InverseWeight, Key};
 
 /// Number of ranked nodes cached in addition to twice the desired instance count. With 10% of nodes
 /// down or full, only one placement search in 10^8 needs more, and 100,000 components take 24 MB.

@@ -3,11 +3,12 @@
 
 use std::borrow::Cow;
 
+use maelstrom_base::rng::Rng;
+
 use super::*;
-use crate::base::rng::Rng;
-use crate::placement::PlacementSnapshot;
-use crate::placement::samples::{self, MIB, name, node, only_on, want};
-use crate::placement::view::{Constraint, Engine};
+use crate::PlacementSnapshot;
+use crate::samples::{self, MIB, name, node, only_on, want};
+use crate::view::{Constraint, Engine};
 
 /// Reference implementation: applies the documented rule to all edges at once.
 fn reference_plan(view: &PlannerInput) -> BTreeMap<ComponentName, Targets> {

@@ -6,7 +6,7 @@
 //! component's next edge, the node's first allocation that no longer fits and, if memory was freed,
 //! the edges that the node had rejected.
 
-use crate::base::id::NodeId;
+use maelstrom_base::id::NodeId;
 
 use super::allocations::{Allocation, HARD, MemoryLimits};
 use super::rank::{NodeRanking, RankedNode};

@@ -7,8 +7,9 @@
 
 use std::time::Duration;
 
+use maelstrom_base::time::Mono;
+
 use super::{ScalingPolicy, UPDATE_EVERY};
-use crate::base::time::Mono;
 
 /// Instances that a backlog may start before any is ready. The second is a hedge against a start
 /// that fails or hangs.

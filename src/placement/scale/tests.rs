@@ -1,7 +1,8 @@
 //! Autoscaler tests in virtual time: step loads, idle periods and noisy steady loads.
 
+use maelstrom_base::rng::Rng;
+
 use super::*;
-use crate::base::rng::Rng;
 
 const SECOND: Duration = Duration::from_secs(1);
 

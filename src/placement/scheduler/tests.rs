@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::*;
-use crate::placement::NodeLiveness;
-use crate::placement::samples::{self, MIB};
+use crate::NodeLiveness;
+use crate::samples::{self, MIB};
 
 const SECOND: Duration = Duration::from_secs(1);
 

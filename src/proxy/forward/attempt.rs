@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use http::HeaderMap;
+use maelstrom_activation::endpoints::Endpoint;
+use maelstrom_base::time::Mono;
+use maelstrom_observe::outliers::{Outcome, Sample};
 
-use crate::activation::endpoints::Endpoint;
-use crate::base::time::Mono;
-use crate::observe::outliers::{Outcome, Sample};
-use crate::proxy::admission::{Admission, OutstandingRequest};
-use crate::proxy::headers::EVENT;
-use crate::proxy::outcome::ABANDONED_MIN;
+use crate::admission::{Admission, OutstandingRequest};
+use crate::headers::EVENT;
+use crate::outcome::ABANDONED_MIN;
 
 /// The origin of a request, which decides how it counts when a new revision is judged.
 #[derive(Clone, Copy, PartialEq, Eq)]

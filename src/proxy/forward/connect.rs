@@ -8,27 +8,27 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use http::{HeaderMap, Request, StatusCode};
+use maelstrom_activation::endpoints::EndpointSet;
+use maelstrom_base::id::{InstanceId, NodeId};
+use maelstrom_base::time::Backoff;
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_placement::dispatch::{DispatchScope, DispatchState, PeerRejection};
+use maelstrom_sys::error::with_causes;
 use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
 
 use super::{Forwarder, Timing};
-use crate::activation::endpoints::EndpointSet;
-use crate::base::error::with_causes;
-use crate::base::id::{InstanceId, NodeId};
-use crate::base::time::Backoff;
-use crate::model::Component;
-use crate::model::component::Kind;
-use crate::model::failure::{Failure, Phase};
-use crate::placement::dispatch::{DispatchScope, DispatchState, PeerRejection};
-use crate::proxy::admission::Permit;
-use crate::proxy::body::Payload;
-use crate::proxy::deliver::{AttemptOutcome, Delivery, DeliveryOutcome, ProtocolSender};
-use crate::proxy::hop::call::{self, HopRequest, ResponsePayload};
-use crate::proxy::hop::wire::{RequestHead, ResponseHead};
-use crate::proxy::hop::{self, PeerStream};
-use crate::proxy::outcome::RequestOutcome;
-use crate::proxy::tcp::{self, TunnelId};
-use crate::proxy::upstream::{UpstreamAddress, dial};
+use crate::admission::Permit;
+use crate::body::Payload;
+use crate::deliver::{AttemptOutcome, Delivery, DeliveryOutcome, ProtocolSender};
+use crate::hop::call::{self, HopRequest, ResponsePayload};
+use crate::hop::wire::{RequestHead, ResponseHead};
+use crate::hop::{self, PeerStream};
+use crate::outcome::RequestOutcome;
+use crate::tcp::{self, TunnelId};
+use crate::upstream::{UpstreamAddress, dial};
 
 /// Bytes of memory that a connection uses while it waits for an instance.
 const WAITING_MEMORY: u64 = 4 * 1024;

@@ -4,17 +4,17 @@ use std::future::pending;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_io::wake::poll_on_wake;
+use maelstrom_model::failure::Failure;
 use tokio::io::{AsyncRead, AsyncWrite, Interest};
 
 use super::Forwarder;
 use super::connect::{AcceptedConnection, TcpUpstream, UpstreamConnection};
-use crate::base::id::InstanceId;
-use crate::base::wake::poll_on_wake;
-use crate::model::failure::Failure;
-use crate::proxy::PeerStream;
-use crate::proxy::admission::Permit;
-use crate::proxy::components::LiveComponent;
-use crate::proxy::tcp::{self, Connection, Destination, LocalCopy, Route, Stage, Tunnel};
+use crate::PeerStream;
+use crate::admission::Permit;
+use crate::components::LiveComponent;
+use crate::tcp::{self, Connection, Destination, LocalCopy, Route, Stage, Tunnel};
 
 /// Interval at which an inherited connection checks whether its instance has been adopted.
 const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use http::{Request, Response};
 use hyper::body::Incoming;
+use maelstrom_model::Component;
+use maelstrom_supervisor::SECRET_HEADER;
+use maelstrom_sys::error::with_causes;
 
 use super::orphan::OrphanGuard;
 use super::sender::HttpSender;
-use crate::base::error::with_causes;
-use crate::model::Component;
-use crate::proxy::admission::{Admission, Permit};
-use crate::proxy::body::{Payload, UploadProgress};
-use crate::proxy::headers;
-use crate::proxy::pool::InstancePool;
-use crate::proxy::retry::AttemptError;
-use crate::proxy::upstream::{ConnectError, Upstream, UpstreamAddress, UpstreamHandle};
-use crate::supervisor::SECRET_HEADER;
+use crate::admission::{Admission, Permit};
+use crate::body::{Payload, UploadProgress};
+use crate::headers;
+use crate::pool::InstancePool;
+use crate::retry::AttemptError;
+use crate::upstream::{ConnectError, Upstream, UpstreamAddress, UpstreamHandle};
 
 /// Response delay on a new connection that suggests a serial server, such as Python's `HTTPServer`,
 /// waiting for another connection to close.

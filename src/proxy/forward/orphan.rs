@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use maelstrom_io::telemetry;
+use maelstrom_observe::outliers::{Outcome, Sample};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::attempt::AttemptStart;
-use crate::base::telemetry;
-use crate::observe::outliers::{Outcome, Sample};
-use crate::proxy::admission::Permit;
-use crate::proxy::upstream::Upstream;
-use crate::proxy::upstream_tls::MaybeTlsStream;
+use crate::admission::Permit;
+use crate::upstream::Upstream;
+use crate::upstream_tls::MaybeTlsStream;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

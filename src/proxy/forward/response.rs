@@ -6,17 +6,17 @@ use http::header::HeaderValue;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
+use maelstrom_base::id::ComponentName;
+use maelstrom_io::workers;
+use maelstrom_model::failure::Failure;
 
 use super::{Forwarder, Timing};
-use crate::base::id::ComponentName;
-use crate::base::workers;
-use crate::model::failure::Failure;
-use crate::proxy::admission::Permit;
-use crate::proxy::body::Body;
-use crate::proxy::headers;
-use crate::proxy::hop::call::ResponsePayload as BodySource;
-use crate::proxy::hop::wire::ResponseHead;
-use crate::proxy::upstream::UpstreamHandle;
+use crate::admission::Permit;
+use crate::body::Body;
+use crate::headers;
+use crate::hop::call::ResponsePayload as BodySource;
+use crate::hop::wire::ResponseHead;
+use crate::upstream::UpstreamHandle;
 
 /// A response from an instance on this node.
 pub(super) struct LocalResponse {

@@ -7,28 +7,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, Method, Request, StatusCode, Version};
+use maelstrom_activation::endpoints::{Endpoint, EndpointSet};
+use maelstrom_base::id::{InstanceId, NodeId};
+use maelstrom_io::connections::ClientKey;
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_observe::metrics::StatusClass;
+use maelstrom_observe::outliers::Outcome;
+use maelstrom_placement::dispatch::DispatchState;
 use tokio::time::error::Elapsed;
 
 use super::attempt::{Attempt, AttemptStart, Origin};
 use super::response::{LocalResponse, UpstreamResponse};
 use super::{Forwarder, Timing};
-use crate::activation::endpoints::{Endpoint, EndpointSet};
-use crate::base::connections::ClientKey;
-use crate::base::id::{InstanceId, NodeId};
-use crate::model::Component;
-use crate::model::component::Kind;
-use crate::model::failure::{Failure, Phase};
-use crate::observe::metrics::StatusClass;
-use crate::observe::outliers::Outcome;
-use crate::placement::dispatch::DispatchState;
-use crate::proxy::admission::Permit;
-use crate::proxy::body::{Payload, UploadProgress};
-use crate::proxy::deliver::{AttemptOutcome, Delivery, ProtocolSender};
-use crate::proxy::headers;
-use crate::proxy::hop::call::{HopOutcome, HopRequest};
-use crate::proxy::hop::serve::BodyOwner;
-use crate::proxy::retry::{AttemptError, RetryBudget};
-use crate::proxy::upstream_tls;
+use crate::admission::Permit;
+use crate::body::{Payload, UploadProgress};
+use crate::deliver::{AttemptOutcome, Delivery, ProtocolSender};
+use crate::headers;
+use crate::hop::call::{HopOutcome, HopRequest};
+use crate::hop::serve::BodyOwner;
+use crate::retry::{AttemptError, RetryBudget};
+use crate::upstream_tls;
 
 /// Bytes of memory that a request uses while it waits for a permit: hyper's first read buffer (8
 /// KiB) and the parsed head.

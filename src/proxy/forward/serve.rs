@@ -7,24 +7,24 @@ use std::sync::atomic::Ordering;
 use bytes::BytesMut;
 use http::StatusCode;
 use hyper::upgrade::OnUpgrade;
+use maelstrom_activation::endpoints::EndpointSet;
+use maelstrom_base::id::ComponentName;
+use maelstrom_io::telemetry;
+use maelstrom_model::Component;
+use maelstrom_model::failure::Failure;
+use maelstrom_placement::dispatch::{DispatchScope, DispatchState};
 use tokio::io::AsyncWrite;
 use tokio::sync::oneshot;
 
 use super::response::{LocalResponse, UpstreamResponse};
 use super::{AcceptedConnection, Forwarder};
-use crate::activation::endpoints::EndpointSet;
-use crate::base::id::ComponentName;
-use crate::base::telemetry;
-use crate::model::Component;
-use crate::model::failure::Failure;
-use crate::placement::dispatch::{DispatchScope, DispatchState};
-use crate::proxy::admission::{ForwardGuard, Permit};
-use crate::proxy::body::Payload;
-use crate::proxy::deliver::DeliveryOutcome;
-use crate::proxy::hop::serve::{BodyOwner, BodyReader, FirstFrame};
-use crate::proxy::hop::wire::{RequestHead, ResponseHead};
-use crate::proxy::hop::{self, IncomingRpc, PeerStream};
-use crate::proxy::upstream::UpstreamHandle;
+use crate::admission::{ForwardGuard, Permit};
+use crate::body::Payload;
+use crate::deliver::DeliveryOutcome;
+use crate::hop::serve::{BodyOwner, BodyReader, FirstFrame};
+use crate::hop::wire::{RequestHead, ResponseHead};
+use crate::hop::{self, IncomingRpc, PeerStream};
+use crate::upstream::UpstreamHandle;
 
 /// A peer stream that the caller must continue to handle. Unlike requests, these are not awaited at
 /// shutdown.

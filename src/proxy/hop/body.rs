@@ -12,7 +12,7 @@ use tokio_util::codec::FramedRead;
 use tokio_util::sync::DropGuard;
 
 use super::wire::{self, FrameDecoder};
-use crate::proxy::body::BodyError;
+use crate::body::BodyError;
 
 /// The frames that the peer sends.
 pub(crate) type FrameReader = FramedRead<Box<dyn AsyncRead + Send + Unpin>, FrameDecoder>;

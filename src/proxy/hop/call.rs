@@ -10,6 +10,10 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use http::{Request, StatusCode};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_io::telemetry;
+use maelstrom_model::failure::Failure;
+use maelstrom_placement::dispatch::{PeerRejection, is_retryable_elsewhere};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio_util::codec::FramedRead;
 use tokio_util::sync::CancellationToken;
@@ -17,11 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::body::{FrameReader, PeerBody, SendHalfGuard};
 use super::wire::{self, Frame, FrameDecoder, RequestHead, ResponseHead, WireError};
 use super::{HEAD_BUFFER_CAPACITY, PeerStallWatch, PeerStream, PeerStreamOpener};
-use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::base::telemetry;
-use crate::model::failure::Failure;
-use crate::placement::dispatch::{PeerRejection, is_retryable_elsewhere};
-use crate::proxy::body::Payload;
+use crate::body::Payload;
 
 /// Grace period after the deadline for the peer's own timeout error, which says whether an instance
 /// received the request. Covers a round trip and a stall of a busy node.

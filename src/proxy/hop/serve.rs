@@ -10,7 +10,7 @@ use tokio_util::codec::FramedRead;
 
 use super::body::FrameReader;
 use super::wire::{self, Frame, FrameDecoder, RequestHead, WireError};
-use crate::proxy::body::{BodyChunk, Payload};
+use crate::body::{BodyChunk, Payload};
 
 /// Timeout for the request head, which the peer sends in one write.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);

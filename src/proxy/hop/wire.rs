@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, StatusCode, Uri, Version};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::wire;
+use maelstrom_model::failure::Failure;
 use tokio_util::codec::Decoder;
 
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::wire;
-use crate::model::failure::Failure;
-use crate::proxy::Timing;
+use crate::Timing;
 
 /// The version of this format; the first byte of a head.
 const VERSION: u8 = 1;
@@ -32,7 +32,7 @@ const TRAILERS_MAX: usize = 64 * 1024;
 const FAILURE_MAX: usize = 64 * 1024;
 
 /// Maximum RPC request size in bytes, enough for a command line.
-pub(crate) const RPC_REQUEST_MAX: usize = 256 * 1024;
+pub const RPC_REQUEST_MAX: usize = 256 * 1024;
 
 /// Cap on header preallocation, regardless of the declared count. Enough for most requests.
 const HEADERS_CAPACITY: usize = 32;
@@ -112,7 +112,7 @@ pub(crate) fn put_broken(buf: &mut BytesMut) {
 }
 
 /// Encodes an RPC request of at most [`RPC_REQUEST_MAX`] bytes.
-pub(crate) fn put_rpc_request(buf: &mut BytesMut, request: &[u8]) {
+pub fn put_rpc_request(buf: &mut BytesMut, request: &[u8]) {
     put_header(buf, RPC_REQUEST, request.len());
     buf.put_slice(request);
 }

@@ -9,15 +9,15 @@ use std::sync::Arc;
 
 use http::{HeaderValue, Method, Request, Response, Version, header};
 use jiff::Timestamp;
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Now;
+use maelstrom_model::component::AccessLogFormat;
 use serde_json::json;
 
 use super::Options;
-use crate::base::id::ComponentName;
-use crate::base::time::Now;
-use crate::model::component::AccessLogFormat;
-use crate::proxy::headers::REQUEST_ID;
-use crate::proxy::ingress::log_sink::LogSink;
-use crate::proxy::{Body, ByteCounter, Payload};
+use crate::headers::REQUEST_ID;
+use crate::ingress::log_sink::LogSink;
+use crate::{Body, ByteCounter, Payload};
 
 /// Status logged if the client disconnects before the response begins, as in nginx.
 const CLIENT_LEFT: u16 = 499;

@@ -15,16 +15,16 @@ use futures_util::task::AtomicWaker;
 use http::{HeaderValue, Request, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
+use maelstrom_io::connections::{ClientKey, Quota, QuotaPermit};
+use maelstrom_io::telemetry;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use super::Options;
 use super::spool::{Spool, SpoolStorage};
-use crate::base::connections::{ClientKey, Quota, QuotaPermit};
-use crate::base::telemetry;
-use crate::proxy::body::BodyError;
-use crate::proxy::ingress::error_response::RequestRejection;
-use crate::proxy::{Body, Payload};
+use crate::body::BodyError;
+use crate::ingress::error_response::RequestRejection;
+use crate::{Body, Payload};
 
 /// Bytes of each body buffered in memory, as (normal, reduced) limits. The reduced limit applies
 /// while more than [`BUSY_REQUESTS_THRESHOLD`] requests are waiting, and to responses, whose connections also have

@@ -13,7 +13,7 @@ use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::proxy::{Body, BodyError, Payload, headers};
+use crate::{Body, BodyError, Payload, headers};
 
 /// Maximum concurrent encoders, of about 350 KiB each. Further responses are sent uncompressed.
 const ENCODERS_MAX: usize = 128;
@@ -169,8 +169,9 @@ fn encode(encoder: &mut GzEncoder<Vec<u8>>, data: &[u8], is_last: bool) -> io::R
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::rng::Rng;
+
     use super::*;
-    use crate::base::rng::Rng;
 
     #[test]
     fn every_chunk_can_be_decoded_before_the_next() {

@@ -13,6 +13,9 @@ use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::{HttpService, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use maelstrom_io::connections::{ConnectionActivity, ConnectionSlot};
+use maelstrom_io::telemetry;
+use maelstrom_io::wake::poll_on_wake;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 use tokio_util::either::Either;
@@ -20,11 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::stream::{self, ClientStream, ClientStreamState, Stream};
 use super::{ListenerRole, Routes, Server, request};
-use crate::base::connections::{ConnectionActivity, ConnectionSlot};
-use crate::base::telemetry;
-use crate::base::wake::poll_on_wake;
-use crate::proxy::headers::FIELDS_MAX;
-use crate::proxy::{Body, ConnectionInfo, Origin};
+use crate::headers::FIELDS_MAX;
+use crate::{Body, ConnectionInfo, Origin};
 
 /// Number of checks per `head_timeout`. The timeout fires at most one check interval late.
 const CHECKS_PER_TIMEOUT: u32 = 4;

@@ -1,10 +1,10 @@
 //! Cross-origin resource sharing. The route's list of origins replaces the application's policy.
 
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use maelstrom_model::source::RouteOptions;
+use maelstrom_router::RouteTarget;
 
-use crate::model::source::RouteOptions;
-use crate::proxy::router::RouteTarget;
-use crate::proxy::{Body, Payload, headers};
+use crate::{Body, Payload, headers};
 
 /// How long a browser may cache a preflight response, in seconds.
 const MAX_AGE: u32 = 600;

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
+use maelstrom_router::RouteTarget;
 
 use super::connection::Connection;
 use super::error_response::RequestRejection;
-use crate::proxy::deferred::{DeferredRequest, EnqueueError, REQUEST_MAX};
-use crate::proxy::headers::{self, ForwardingInfo};
-use crate::proxy::router::RouteTarget;
-use crate::proxy::{Body, Payload, forward};
+use crate::deferred::{DeferredRequest, EnqueueError, REQUEST_MAX};
+use crate::headers::{self, ForwardingInfo};
+use crate::{Body, Payload, forward};
 
 /// Enqueues a request that has passed the access policies.
 pub(super) async fn enqueue(

@@ -8,14 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::failure::{Failure, Phase};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::Serialize;
 
 use super::error_page;
-use crate::base::id::ComponentName;
-use crate::model::failure::{Failure, Phase};
-use crate::proxy::deferred::EnqueueError;
-use crate::proxy::{Body, headers};
+use crate::deferred::EnqueueError;
+use crate::{Body, headers};
 
 /// `Retry-After` when out of memory. Long enough to limit retries, each of which queries all nodes;
 /// short enough for auto-reloading pages.
@@ -23,7 +23,7 @@ const NO_CAPACITY_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// Reason for rejecting a request before dispatch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum RequestRejection {
+pub(crate) enum RequestRejection {
     /// Ambiguous message framing.
     #[error(
         "the request has conflicting length headers (Content-Length twice, or with \
@@ -70,7 +70,7 @@ pub enum RequestRejection {
 
 /// The failure detail disclosed to the client.
 #[derive(Debug)]
-pub enum ErrorDisclosure {
+pub(crate) enum ErrorDisclosure {
     Reason(String),
     /// Error ID for `maelctl explain`, if the reason was logged.
     Id(Option<String>),
@@ -109,14 +109,14 @@ impl RequestRejection {
 
 /// Negotiated error response format, captured before the request is forwarded.
 #[derive(Debug, Clone)]
-pub struct ErrorFormat {
+pub(crate) struct ErrorFormat {
     accept: Option<HeaderValue>,
     grpc: bool,
 }
 
 impl ErrorFormat {
     /// Reads `Accept` and `Content-Type`.
-    pub fn of(request: &HeaderMap) -> Self {
+    pub(crate) fn of(request: &HeaderMap) -> Self {
         Self {
             accept: request.get(header::ACCEPT).cloned(),
             grpc: headers::is_grpc(request),
@@ -124,7 +124,7 @@ impl ErrorFormat {
     }
 
     /// Whether the request is a gRPC call.
-    pub fn is_grpc(&self) -> bool {
+    pub(crate) fn is_grpc(&self) -> bool {
         self.grpc
     }
 
@@ -153,7 +153,7 @@ struct ErrorResponseBody<'a> {
 
 /// Builds the response for a failed request. For server-side failures, `show` decides how much of
 /// the reason to disclose.
-pub fn failed(
+pub(crate) fn failed(
     failure: &Failure,
     format: &ErrorFormat,
     show: impl FnOnce(&ComponentName, String) -> ErrorDisclosure,
@@ -293,7 +293,11 @@ fn set_retry_after(response: &mut Response<Body>, after: Duration) {
 /// The response to a request that is rejected. With `close` an HTTP/1 connection ends after it,
 /// because the bytes that follow cannot be trusted. HTTP/2 separates requests reliably and has no
 /// such header.
-pub fn rejected(rejection: RequestRejection, format: &ErrorFormat, close: bool) -> Response<Body> {
+pub(crate) fn rejected(
+    rejection: RequestRejection,
+    format: &ErrorFormat,
+    close: bool,
+) -> Response<Body> {
     let (status, code) = rejection.status();
     let problem = ErrorResponseBody {
         error: rejection.to_string(),
@@ -320,7 +324,7 @@ pub fn rejected(rejection: RequestRejection, format: &ErrorFormat, close: bool) 
 
 /// The response to a load balancer's health check. `problem` is a line that says why the node should
 /// get no traffic.
-pub fn health(problem: Option<&'static str>) -> Response<Body> {
+pub(crate) fn health(problem: Option<&'static str>) -> Response<Body> {
     let (status, text) = match problem {
         Some(problem) => (StatusCode::SERVICE_UNAVAILABLE, problem),
         None => (StatusCode::OK, "ok\n"),
@@ -333,13 +337,13 @@ pub fn health(problem: Option<&'static str>) -> Response<Body> {
 }
 
 /// Builds a plain-text 200 response.
-pub fn text(text: String) -> Response<Body> {
+pub(crate) fn text(text: String) -> Response<Body> {
     plain(StatusCode::OK, "text/plain", text.into())
 }
 
 /// Builds a 308 redirect, which preserves method and body. `None` if the URL is not a valid header
 /// value.
-pub fn redirect(url: &str) -> Option<Response<Body>> {
+pub(crate) fn redirect(url: &str) -> Option<Response<Body>> {
     let mut response = plain(StatusCode::PERMANENT_REDIRECT, "text/plain", Bytes::new());
     (response.headers_mut()).insert(header::LOCATION, HeaderValue::try_from(url).ok()?);
     Some(response)

@@ -7,15 +7,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, Response, header};
 use http_body_util::{BodyExt as _, Limited};
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_model::source::ForwardAuth;
+use maelstrom_router::{RouteTarget, pattern};
 
 use super::connection::Connection;
 use super::error_response::ErrorFormat;
 use super::request::host;
-use crate::model::failure::{Failure, Phase};
-use crate::model::source::ForwardAuth;
-use crate::proxy::headers::{self, IdentityHeaders};
-use crate::proxy::router::{RouteTarget, pattern};
-use crate::proxy::{Body, Payload};
+use crate::headers::{self, IdentityHeaders};
+use crate::{Body, Payload};
 
 /// Includes a cold start and the response body. A shorter `request_timeout` takes precedence.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,17 +5,17 @@ use std::sync::LazyLock;
 
 use futures_util::FutureExt as _;
 use http::{HeaderValue, Request, Uri, request};
+use maelstrom_model::{Component, Source};
+use maelstrom_router::{Table, pattern};
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tokio::io::AsyncReadExt as _;
 use url::Url;
 
 use super::stream;
-use crate::model::{Component, Source};
-use crate::proxy::affinity::StickySession;
-use crate::proxy::headers::{self, ForwardingInfo};
-use crate::proxy::router::{Table, pattern};
-use crate::proxy::{ConnectionInfo, Origin, Scheme, TrustedProxies};
+use crate::affinity::StickySession;
+use crate::headers::{self, ForwardingInfo};
+use crate::{ConnectionInfo, Origin, Scheme, TrustedProxies};
 
 /// What proxies, servers and frameworks do to a path. An application may apply any subset.
 const PATH_STEPS: [fn(&str) -> String; 8] = [
@@ -48,7 +48,7 @@ static ROUTES: LazyLock<Table> = LazyLock::new(|| {
 
 /// A path that resolves to a protected route is rejected or gets that route's access policy. The
 /// bits of the first byte select from [`PATH_STEPS`].
-pub(crate) fn path(data: &[u8]) {
+pub fn path(data: &[u8]) {
     let [steps, target @ ..] = data else { return };
     let Ok(uri) = Uri::try_from(target) else {
         return;
@@ -73,7 +73,7 @@ pub(crate) fn path(data: &[u8]) {
 }
 
 /// Protocol detection consumes a PROXY header and nothing else, wherever TCP splits the bytes.
-pub(crate) fn preamble(data: &[u8]) {
+pub fn preamble(data: &[u8]) {
     let detect = |at: usize| {
         let (first, second) = data.split_at(at.min(data.len()));
         let reads = Cursor::new(first.to_vec()).chain(Cursor::new(second.to_vec()));
@@ -93,7 +93,7 @@ pub(crate) fn preamble(data: &[u8]) {
 }
 
 /// The request smuggling check agrees with hyper's parser, and clients cannot forge their origin.
-pub(crate) fn head(data: &[u8]) {
+pub fn head(data: &[u8]) {
     let mut fields = [httparse::EMPTY_HEADER; 32];
     let mut parsed = httparse::Request::new(&mut fields);
     if !parsed.parse(data).is_ok_and(|status| status.is_complete()) {

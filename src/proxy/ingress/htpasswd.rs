@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use maelstrom_io::connections::ClientKey;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::{Mutex as FifoLock, oneshot};
-
-use crate::base::connections::ClientKey;
 
 /// Maximum time that a login waits in each of the two queues.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::base::connections::ClientKey;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::time::{Now, Wall};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::{Now, Wall};
+use maelstrom_io::connections::ClientKey;
 
 /// Non-blocking log sink, implemented by the daemon.
 pub trait LogSink: fmt::Debug + Send + Sync + 'static {

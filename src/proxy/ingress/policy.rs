@@ -9,16 +9,16 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use http::{HeaderMap, header};
+use maelstrom_base::id::SourceName;
+use maelstrom_base::time::Mono;
+use maelstrom_io::connections::ClientKey;
+use maelstrom_model::source::RateLimit;
+use maelstrom_router::RouteTarget;
 use parking_lot::Mutex;
 
 use super::Server;
 use super::htpasswd::{self, LoginError, Verifier};
-use crate::base::connections::ClientKey;
-use crate::base::id::SourceName;
-use crate::base::time::Mono;
-use crate::model::source::RateLimit;
-use crate::proxy::ingress::error_response::RequestRejection;
-use crate::proxy::router::RouteTarget;
+use crate::ingress::error_response::RequestRejection;
 
 /// Maximum number of clients tracked by the rate limiter (about 100 bytes each).
 const CLIENTS_MAX: usize = 100_000;

@@ -4,7 +4,7 @@ use http::uri::Authority;
 use http::{Response, Uri};
 
 use super::error_response;
-use crate::proxy::Body;
+use crate::Body;
 
 /// Redirects a request for `host` to the same URL on `to`. Returns `None` if that would loop, which
 /// is possible on a wildcard route.

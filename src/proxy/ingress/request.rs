@@ -11,6 +11,10 @@ use http::{
 };
 use http_body::Body as _;
 use hyper::body::Incoming;
+use maelstrom_model::failure::Failure;
+use maelstrom_model::source::METHODS;
+use maelstrom_observe::metrics::StatusClass;
+use maelstrom_router::{RouteTarget, pattern};
 
 use super::access_log::AccessLogEntry;
 use super::connection::Connection;
@@ -20,12 +24,8 @@ use super::{
     CHALLENGE, ClientLimits, HEALTH, Routes, Server, compression, cors, forward_auth, policy,
     redirect,
 };
-use crate::model::failure::Failure;
-use crate::model::source::METHODS;
-use crate::observe::metrics::StatusClass;
-use crate::proxy::ingress::error_response::{self, ErrorFormat, RequestRejection};
-use crate::proxy::router::{RouteTarget, pattern};
-use crate::proxy::{Body, Payload, Scheme, headers};
+use crate::ingress::error_response::{self, ErrorFormat, RequestRejection};
+use crate::{Body, Payload, Scheme, headers};
 
 /// Interval at which a held request checks whether its event source is still on hold.
 const HOLD_CHECK: Duration = Duration::from_millis(50);

@@ -14,12 +14,12 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Body, Frame};
 use http_body_util::BodyExt as _;
+use maelstrom_io::connections::{ClientKey, DescriptorClass, Quota, QuotaPermit};
+use maelstrom_io::disk::on_disk;
 use tokio::sync::mpsc;
 
-use crate::base::connections::{ClientKey, DescriptorClass, Quota, QuotaPermit};
-use crate::base::disk::on_disk;
-use crate::proxy::body::BodyChunk;
-use crate::proxy::ingress::log_sink::LogSink;
+use crate::body::BodyChunk;
+use crate::ingress::log_sink::LogSink;
 
 /// Maximum spill file size in bytes: twice the default `max_body`.
 const FILE_MAX: u64 = 128 << 20;

@@ -13,13 +13,13 @@ use std::time::Duration;
 use bytes::BufMut as _;
 use futures_util::task::AtomicWaker;
 use http::HeaderMap;
+use maelstrom_io::connections::ConnectionActivity;
 use parking_lot::Mutex;
 use ppp::{HeaderResult, PartialResult as _, v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-use crate::base::connections::ConnectionActivity;
-use crate::proxy::body::UploadProgress;
+use crate::body::UploadProgress;
 
 /// A client byte stream: TCP, TLS or Unix socket.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}

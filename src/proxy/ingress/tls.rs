@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use arc_swap::ArcSwap;
+use maelstrom_pki::certificates::{TICKET_PERIOD, covering};
+use maelstrom_router::pattern::{HOST_MAX, normalize_host};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rustls::ServerConfig;
@@ -18,8 +20,6 @@ use tokio::sync::Mutex;
 use tokio_rustls::server::{StartHandshake, TlsStream};
 
 use super::Stream;
-use crate::pki::certificates::{TICKET_PERIOD, covering};
-use crate::proxy::router::pattern::{HOST_MAX, normalize_host};
 
 /// Path prefix of ACME HTTP-01 challenges (RFC 8555, 8.3).
 pub const CHALLENGE: &str = "/.well-known/acme-challenge/";

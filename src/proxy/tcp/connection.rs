@@ -3,12 +3,12 @@
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::wire;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 use super::{LocalCopy, Tunnel, set_reset};
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::wire;
 
 /// Maximum size of an encoded [`Route`], which holds a window of data per direction.
 const STATE_MAX: usize = 4 << 20;
@@ -17,13 +17,13 @@ const STATE_MAX: usize = 4 << 20;
 #[derive(Debug)]
 pub struct Connection {
     /// The client's socket, or the instance's if the client is on another node.
-    pub(in crate::proxy) socket: TcpStream,
-    pub(in crate::proxy) route: Route,
+    pub(crate) socket: TcpStream,
+    pub(crate) route: Route,
 }
 
 /// Where the bytes of a socket go. Part of the handover format.
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::proxy) enum Route {
+pub(crate) enum Route {
     /// No instance has accepted the connection yet, and nothing was read from the client.
     Pending(Destination),
     Local {
@@ -53,7 +53,7 @@ pub struct Destination {
 
 impl Route {
     /// The local instance that serves the connection.
-    pub(in crate::proxy) fn instance(&self) -> Option<&InstanceId> {
+    pub(crate) fn instance(&self) -> Option<&InstanceId> {
         match self {
             Self::Pending(_) => None,
             Self::Local { instance, .. } => Some(instance),
@@ -113,8 +113,9 @@ impl Connection {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_testing::fixtures::assert_compatible;
+
     use super::*;
-    use crate::base::fixtures::assert_compatible;
 
     #[test]
     fn released_handover_states_are_compatible() {

@@ -52,14 +52,14 @@ impl HalfCloseCheck {
 
 /// The progress of a copy between two local sockets.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(in crate::proxy) struct LocalCopy {
+pub(crate) struct LocalCopy {
     up: CopyHalf,
     down: CopyHalf,
 }
 
 impl LocalCopy {
     /// `preamble` is sent to the server before the client's bytes.
-    pub(in crate::proxy) fn new(preamble: &[u8]) -> Self {
+    pub(crate) fn new(preamble: &[u8]) -> Self {
         let mut copy = Self::default();
         copy.up.rest = Bytes::copy_from_slice(preamble);
         copy
@@ -69,7 +69,7 @@ impl LocalCopy {
     ///
     /// # Errors
     /// One side was reset or is unreachable.
-    pub(in crate::proxy) async fn run(
+    pub(crate) async fn run(
         &mut self,
         mut client: impl AsyncRead + AsyncWrite + Unpin,
         mut server: impl AsyncRead + AsyncWrite + Unpin,

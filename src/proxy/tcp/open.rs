@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
 use tokio::sync::{Mutex, watch};
 use tokio_util::task::TaskTracker;
 
 use super::tunnel::TunnelTable;
 use super::{Connection, Route, TunnelId};
-use crate::base::id::ComponentName;
-use crate::proxy::PeerStream;
+use crate::PeerStream;
 
 /// The daemon's lifecycle stage.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::proxy) enum Stage {
+pub(crate) enum Stage {
     /// The predecessor may still hand over connections.
     #[default]
     Starting,
@@ -28,9 +28,9 @@ pub(in crate::proxy) enum Stage {
 #[derive(Debug, Default)]
 pub struct TcpConnections {
     stage: watch::Sender<Stage>,
-    pub(in crate::proxy) running: TaskTracker,
-    pub(in crate::proxy) suspended: parking_lot::Mutex<Vec<Connection>>,
-    pub(in crate::proxy) tunnels: Arc<TunnelTable>,
+    pub(crate) running: TaskTracker,
+    pub(crate) suspended: parking_lot::Mutex<Vec<Connection>>,
+    pub(crate) tunnels: Arc<TunnelTable>,
     connect_locks: parking_lot::Mutex<BTreeMap<ComponentName, Arc<Mutex<()>>>>,
 }
 
@@ -84,13 +84,13 @@ impl TcpConnections {
         futures_util::future::join_all(aborts).await;
     }
 
-    pub(in crate::proxy) async fn reached(&self, stage: Stage) {
+    pub(crate) async fn reached(&self, stage: Stage) {
         // Cannot fail: the sender lives as long as `self`.
         _ = self.stage.subscribe().wait_for(|now| *now >= stage).await;
     }
 
     /// Returns the per-component lock that new connections hold while waiting for an instance.
-    pub(in crate::proxy) fn connect_lock(&self, component: &ComponentName) -> Arc<Mutex<()>> {
+    pub(crate) fn connect_lock(&self, component: &ComponentName) -> Arc<Mutex<()>> {
         let mut all = self.connect_locks.lock();
         all.retain(|name, lock| name == component || Arc::strong_count(lock) > 1);
         Arc::clone(all.entry(component.clone()).or_default())

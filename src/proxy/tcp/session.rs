@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use super::copy::{BUFFER, CHUNK};
-use crate::proxy::PeerStream;
+use crate::PeerStream;
 
 /// Maximum unacknowledged bytes per direction, exceeded by at most one frame.
 pub(super) const WINDOW: usize = 512 << 10;
@@ -319,11 +319,11 @@ mod tests {
     use std::task::Waker;
 
     use futures_util::FutureExt as _;
+    use maelstrom_base::rng::Rng;
+    use maelstrom_base::wire;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
 
     use super::*;
-    use crate::base::rng::Rng;
-    use crate::base::wire;
 
     fn links(capacity: usize) -> [Link; 2] {
         <[DuplexStream; 2]>::from(duplex(capacity)).map(|stream| {

@@ -11,6 +11,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
+use maelstrom_base::id::NodeId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Backoff;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -19,10 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use super::copy::HalfCloseCheck;
 use super::session::{Link, Session, SessionEvent, WINDOW, reset_frame};
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::base::time::Backoff;
-use crate::proxy::{PeerStream, PeerStreamOpener};
+use crate::{PeerStream, PeerStreamOpener};
 
 /// How long a tunnel waits for its peer: 30 s of packet loss, and ample time to reconnect.
 pub const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,17 +41,17 @@ const ID_HEADER: HeaderName = HeaderName::from_static("maelstrom-tunnel");
 /// Cluster-wide ID of a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TunnelId {
-    pub(in crate::proxy) client: NodeId,
-    pub(in crate::proxy) nonce: u64,
+    pub(crate) client: NodeId,
+    pub(crate) nonce: u64,
 }
 
 impl TunnelId {
-    pub(in crate::proxy) fn write(self, headers: &mut HeaderMap) {
+    pub(crate) fn write(self, headers: &mut HeaderMap) {
         headers
             .extend([self.client.0, self.nonce].map(|part| (ID_HEADER, HeaderValue::from(part))));
     }
 
-    pub(in crate::proxy) fn read(headers: &HeaderMap) -> Option<Self> {
+    pub(crate) fn read(headers: &HeaderMap) -> Option<Self> {
         let mut parts = headers.get_all(ID_HEADER).iter();
         let mut next = || parts.next()?.to_str().ok()?.parse::<u64>().ok();
         Some(Self {
@@ -63,7 +63,7 @@ impl TunnelId {
 
 /// The tunnels of this node.
 #[derive(Debug, Default)]
-pub(in crate::proxy) struct TunnelTable {
+pub(crate) struct TunnelTable {
     /// `None` for the client's end, which accepts no streams.
     mailboxes: Mutex<BTreeMap<TunnelId, Option<Arc<Mailbox>>>>,
     unacked: AtomicUsize,
@@ -94,7 +94,7 @@ impl TunnelTable {
 
 /// One end of a tunnel.
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::proxy) struct Tunnel {
+pub(crate) struct Tunnel {
     id: TunnelId,
     peer: NodeId,
     session: Session,
@@ -110,12 +110,7 @@ pub(in crate::proxy) struct Tunnel {
 }
 
 impl Tunnel {
-    pub(in crate::proxy) fn new(
-        id: TunnelId,
-        peer: NodeId,
-        stream: PeerStream,
-        preamble: &[u8],
-    ) -> Self {
+    pub(crate) fn new(id: TunnelId, peer: NodeId, stream: PeerStream, preamble: &[u8]) -> Self {
         Self {
             id,
             peer,
@@ -128,7 +123,7 @@ impl Tunnel {
     }
 
     /// Lets the peer resume this tunnel until it is dropped.
-    pub(in crate::proxy) fn register(&mut self, table: &Arc<TunnelTable>) {
+    pub(crate) fn register(&mut self, table: &Arc<TunnelTable>) {
         let mailbox = (self.peer == self.id.client).then(|| Arc::clone(&self.mailbox));
         table.mailboxes.lock().insert(self.id, mailbox);
         self.table = Some(Arc::clone(table));
@@ -138,7 +133,7 @@ impl Tunnel {
     ///
     /// # Errors
     /// Either socket failed, or the tunnel could not resume. Call [`Self::abort`] then.
-    pub(in crate::proxy) async fn run(
+    pub(crate) async fn run(
         &mut self,
         socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
         peers: &dyn PeerStreamOpener,
@@ -211,7 +206,7 @@ impl Tunnel {
     }
 
     /// Resets the other end. Returns whether the local socket was already closed cleanly.
-    pub(in crate::proxy) async fn abort(&mut self) -> bool {
+    pub(crate) async fn abort(&mut self) -> bool {
         if let Some(link) = &mut self.link {
             self.session.abort();
             _ = timeout(

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::Component;
+use maelstrom_model::component::NetworkAlias;
+
 use super::Denied;
-use crate::base::id::ComponentName;
-use crate::model::Component;
-use crate::model::component::NetworkAlias;
-use crate::registry::rows::Definitions;
+use crate::rows::Definitions;
 
 /// The names that an instance of `caller` resolves through its networks, links and `peers`.
-pub(crate) fn visible_names(
+pub fn visible_names(
     definitions: &Definitions,
     caller: &Component,
 ) -> BTreeMap<String, ComponentName> {
@@ -36,7 +37,7 @@ pub(crate) fn visible_names(
 
 /// The sender of a request to the Lambda API.
 #[derive(Debug, Clone)]
-pub(crate) enum Caller {
+pub enum Caller {
     /// A client of the `lambda_api` listener.
     Listener,
     Instance(ComponentName),
@@ -45,11 +46,7 @@ pub(crate) enum Caller {
 }
 
 impl Caller {
-    pub(crate) fn authorize(
-        &self,
-        definitions: &Definitions,
-        function: &Component,
-    ) -> Result<(), Denied> {
+    pub fn authorize(&self, definitions: &Definitions, function: &Component) -> Result<(), Denied> {
         match self {
             Self::Listener => Ok(()),
             Self::Instance(caller) => check_invoke(definitions, caller, &function.name),

@@ -2,24 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::{ComponentName, ProjectName, SourceName};
+use maelstrom_crdt::{Kind, Write};
+use maelstrom_model::cfg::CfgKey;
+use maelstrom_model::{Component, Source};
 use serde_json::Value;
 
-use crate::base::id::{ComponentName, ProjectName, SourceName};
-use crate::crdt::{Kind, Write};
-use crate::model::cfg::CfgKey;
-use crate::model::{Component, Source};
-use crate::registry::edit::EditError;
-use crate::registry::rows::Definitions;
-use crate::registry::rows::projects::ReleaseOwner;
-use crate::registry::rows::releases::ProjectSnapshot;
+use crate::edit::EditError;
+use crate::rows::Definitions;
+use crate::rows::projects::ReleaseOwner;
+use crate::rows::releases::ProjectSnapshot;
 
 /// What an edit changes. `None` and `false` mean removal.
 #[derive(Debug)]
-pub(crate) struct Change<'a> {
+pub struct Change<'a> {
     pub(super) before: &'a Definitions,
-    pub(crate) components: BTreeMap<ComponentName, Option<Component>>,
-    pub(crate) sources: BTreeMap<SourceName, Option<Source>>,
-    pub(crate) settings: BTreeMap<CfgKey, bool>,
+    pub components: BTreeMap<ComponentName, Option<Component>>,
+    pub sources: BTreeMap<SourceName, Option<Source>>,
+    pub settings: BTreeMap<CfgKey, bool>,
     /// Components that are run, stopped or restarted.
     pub(super) operated: BTreeSet<ComponentName>,
     /// Volumes that a release fills with uploaded files.
@@ -31,7 +31,7 @@ pub(crate) struct Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    pub(crate) fn new(before: &'a Definitions) -> Self {
+    pub fn new(before: &'a Definitions) -> Self {
         Self {
             before,
             components: BTreeMap::new(),
@@ -82,7 +82,7 @@ impl<'a> Change<'a> {
     }
 
     /// Adds all that a release of `target` will do, except to remove members of its project.
-    pub(crate) fn release(
+    pub fn release(
         &mut self,
         owner: &ReleaseOwner,
         target: &ProjectSnapshot,

@@ -2,22 +2,23 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_admin::api::Role;
+use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_base::time::Wall;
+use maelstrom_model::Component;
+use maelstrom_model::component::Workload;
+
 use super::references::{Reference, Scope};
 use super::{Change, Denied, Principal, Token, covers};
-use crate::admin::api::Role;
-use crate::base::id::{ComponentName, ProjectName};
-use crate::base::time::Wall;
-use crate::model::Component;
-use crate::model::component::Workload;
-use crate::registry::rows::Definitions;
-use crate::registry::rows::projects::ReleaseOwner;
-use crate::registry::rows::releases::SnapshotKind;
+use crate::rows::Definitions;
+use crate::rows::projects::ReleaseOwner;
+use crate::rows::releases::SnapshotKind;
 
 const NEEDS_ROOT: &str = "host privileges need an admin, or a token that was created with --privileged; to deploy the rest with this token, move the component to a project of its own";
 
 impl Token {
     /// `what` completes the phrase "may not ...".
-    pub(crate) fn deny(&self, what: &str, hint: &str) -> Denied {
+    pub fn deny(&self, what: &str, hint: &str) -> Denied {
         let only =
             (!covers(&self.only, "")).then(|| format!(", scoped to {}", self.only.join(",")));
         Denied {
@@ -31,11 +32,7 @@ impl Token {
     }
 
     /// Checks that the token may change and run everything in a project, and so read its secrets.
-    pub(crate) fn may_change(
-        &self,
-        definitions: &Definitions,
-        project: &str,
-    ) -> Result<(), Denied> {
+    pub fn may_change(&self, definitions: &Definitions, project: &str) -> Result<(), Denied> {
         if !covers(&self.only, project) {
             let hint = "use a project within the token's scope";
             return Err(self.deny(&format!("use project {project}"), hint));
@@ -50,11 +47,7 @@ impl Token {
     }
 
     /// Checks that the token may read and replace the data of a volume and of its snapshots.
-    pub(crate) fn may_change_volume(
-        &self,
-        definitions: &Definitions,
-        volume: &str,
-    ) -> Result<(), Denied> {
+    pub fn may_change_volume(&self, definitions: &Definitions, volume: &str) -> Result<(), Denied> {
         let change = Change::new(definitions);
         let reference = Reference::Volume {
             name: volume,
@@ -98,7 +91,7 @@ impl Definitions {
 }
 
 impl Change<'_> {
-    pub(crate) fn check(&self, principal: &Principal, now: Wall) -> Result<(), Denied> {
+    pub fn check(&self, principal: &Principal, now: Wall) -> Result<(), Denied> {
         match principal {
             Principal::System => {}
             Principal::Rollback => self.check_restored_settings(now)?,

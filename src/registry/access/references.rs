@@ -2,14 +2,15 @@
 
 use std::fmt;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::cfg::{CfgKey, CfgName};
+use maelstrom_model::component::VolumeKind;
+use maelstrom_model::source::{Http, Sqs, Trigger};
+use maelstrom_model::{Component, Source};
+use maelstrom_runtime::mesh_names::CALL_PORT;
+
 use super::{Change, Denied, Token};
-use crate::base::id::ComponentName;
-use crate::model::cfg::{CfgKey, CfgName};
-use crate::model::component::VolumeKind;
-use crate::model::source::{Http, Sqs, Trigger};
-use crate::model::{Component, Source};
-use crate::registry::rows::node_bindings;
-use crate::runtime::mesh_names::CALL_PORT;
+use crate::rows::node_bindings;
 
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 

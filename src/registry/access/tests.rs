@@ -4,28 +4,28 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use maelstrom_admin::api::Role;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::WritePrecondition::Any;
+use maelstrom_crdt::{Hlc, Registry};
+use maelstrom_deploy::release::{Release, Stage};
+use maelstrom_deploy::{ChangeReason, Outcome};
+use maelstrom_model::cfg::CfgKey;
+use maelstrom_model::{Component, Source};
 use serde_json::{Value, json};
 
 use super::calls::check_invoke;
 use super::{Principal, Token};
-use crate::admin::api::Role;
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::rng::Rng;
-use crate::base::time::Wall;
-use crate::crdt::WritePrecondition::Any;
-use crate::crdt::{Hlc, Registry};
-use crate::deploy::release::{Release, Stage};
-use crate::deploy::{ChangeReason, Outcome};
-use crate::model::cfg::CfgKey;
-use crate::model::{Component, Source};
-use crate::registry::edit::{Edit, EditError};
-use crate::registry::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
-use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
-use crate::registry::rows::tokens::{self, TokenGrant};
-use crate::registry::rows::{
+use crate::edit::{Edit, EditError};
+use crate::rows::projects::{BeginRelease, ObservedRelease, ReleaseOwner};
+use crate::rows::releases::{DesiredComponent, ProjectSnapshot};
+use crate::rows::tokens::{self, TokenGrant};
+use crate::rows::{
     Definitions, ParsedRow, components, image_volumes, revisions, settings, sources,
 };
-use crate::registry::secrets;
+use crate::secrets;
 
 /// `all` is an unscoped token, and `root` an unscoped, privileged one. Any other actor is a token
 /// for the project of that name.

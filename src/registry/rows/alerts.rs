@@ -3,21 +3,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use maelstrom_base::id::AlertName;
+use maelstrom_crdt::{Kind, Register, Row, WritePrecondition};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::Subject;
+
 use super::notification_logs::NotificationLogRows;
 use super::{Definitions, Entry, Rows};
-use crate::base::id::AlertName;
-use crate::crdt::{Kind, Register, Row, WritePrecondition};
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
-use crate::registry::audit::{AuditEntry, verb};
-use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
+use crate::audit::{AuditEntry, verb};
+use crate::edit::{Edit, EditError, EditOutcome, not_found};
 
 /// Maximum number of alerts, since each runs a task on every node. Use Alertmanager for more
 /// receivers.
 const ALERTS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
-pub(crate) struct AlertRows(pub(crate) BTreeMap<AlertName, Entry<Row>>);
+pub struct AlertRows(pub BTreeMap<AlertName, Entry<Row>>);
 
 impl Rows for AlertRows {
     const KIND: Kind = Kind::ALERT;
@@ -39,7 +40,7 @@ impl Rows for AlertRows {
 }
 
 impl AlertRows {
-    pub(crate) fn require(&self, name: &AlertName) -> Result<&Entry<Row>, EditError> {
+    pub fn require(&self, name: &AlertName) -> Result<&Entry<Row>, EditError> {
         let known = self.0.keys().map(AlertName::as_str);
         self.0
             .get(name)
@@ -49,7 +50,7 @@ impl AlertRows {
 
 /// Creates or replaces an alert. Its notification log is kept, so a corrected URL receives
 /// undelivered notifications.
-pub(crate) fn put(name: AlertName, row: Row, expect: WritePrecondition) -> Edit {
+pub fn put(name: AlertName, row: Row, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let created = !definitions.alerts.0.contains_key(&name);
         if created && definitions.alerts.0.len() >= ALERTS_MAX {
@@ -65,7 +66,7 @@ pub(crate) fn put(name: AlertName, row: Row, expect: WritePrecondition) -> Edit 
     })
 }
 
-pub(crate) fn remove(name: AlertName) -> Edit {
+pub fn remove(name: AlertName) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.alerts.require(&name)?;
         let writes = [

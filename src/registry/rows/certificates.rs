@@ -3,17 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_crdt::{Kind, Register};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::Subject;
+use maelstrom_pki::certificates::{self, Certificate, CertificateRecord};
+
 use super::{Definitions, Rows, json_row};
-use crate::crdt::{Kind, Register};
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
-use crate::pki::certificates::{self, Certificate, CertificateRecord};
-use crate::registry::audit::{AuditEntry, verb};
-use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
-use crate::registry::secrets::{ClusterKey, SecretError, row_of};
+use crate::audit::{AuditEntry, verb};
+use crate::edit::{Edit, EditError, EditOutcome, not_found};
+use crate::secrets::{ClusterKey, SecretError, row_of};
 
 #[derive(Debug, Default)]
-pub(crate) struct CertificateRows(pub(crate) BTreeMap<String, CertificateRecord>);
+pub struct CertificateRows(pub BTreeMap<String, CertificateRecord>);
 
 impl Rows for CertificateRows {
     const KIND: Kind = Kind::CERTIFICATE;
@@ -32,21 +33,21 @@ impl Rows for CertificateRows {
 
 impl Definitions {
     /// Whether a host has a certificate or is eligible for an ACME certificate.
-    pub(crate) fn expects_certificate(&self, host: &str) -> bool {
+    pub fn expects_certificate(&self, host: &str) -> bool {
         let records = &self.certificates.0;
         certificates::covering(records, host).is_some()
             || !certificates::wanted(std::iter::once(host), records).is_empty()
     }
 
     /// Returns the hosts that need an ACME certificate.
-    pub(crate) fn wanted_certificates(&self) -> BTreeSet<String> {
+    pub fn wanted_certificates(&self) -> BTreeSet<String> {
         certificates::wanted(self.sources.enabled_hosts(), &self.certificates.0)
     }
 }
 
 /// An error storing or serving a certificate.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CertificateError {
+pub enum CertificateError {
     #[error("the certificate chain must consist of PEM certificates and must not exceed 64KiB")]
     InvalidChain,
     #[error(
@@ -64,28 +65,20 @@ pub(crate) enum CertificateError {
 }
 
 /// Encrypts a private key or ACME order for the record of `name`.
-pub(crate) fn seal(
-    key: &ClusterKey,
-    name: &str,
-    secret: &[u8],
-) -> Result<String, CertificateError> {
+pub fn seal(key: &ClusterKey, name: &str, secret: &[u8]) -> Result<String, CertificateError> {
     let row_key = CertificateRows::key(&name.to_owned())?;
     key.seal(&row_key, secret).map_err(CertificateError::Secret)
 }
 
 /// Decrypts a private key or ACME order that was encrypted by [`seal`].
-pub(crate) fn unseal(
-    key: &ClusterKey,
-    name: &str,
-    sealed: &str,
-) -> Result<Vec<u8>, CertificateError> {
+pub fn unseal(key: &ClusterKey, name: &str, sealed: &str) -> Result<Vec<u8>, CertificateError> {
     let row_key = CertificateRows::key(&name.to_owned())?;
     key.decrypt(&row_key, &row_of(sealed))
         .map_err(CertificateError::Secret)
 }
 
 /// Whether a holder of a previous cluster secret may have the certificate's private key.
-pub(crate) fn is_exposed(key: &ClusterKey, name: &String, record: &CertificateRecord) -> bool {
+pub fn is_exposed(key: &ClusterKey, name: &String, record: &CertificateRecord) -> bool {
     let both = CertificateRows::key(name)
         .ok()
         .zip(record.certificate.as_ref());
@@ -93,7 +86,7 @@ pub(crate) fn is_exposed(key: &ClusterKey, name: &String, record: &CertificateRe
 }
 
 /// Stores a user-supplied certificate.
-pub(crate) fn put(name: String, certificate: Certificate) -> Edit {
+pub fn put(name: String, certificate: Certificate) -> Edit {
     Edit::new(move |definitions, _| {
         let created = !definitions.certificates.0.contains_key(&name);
         let text = format!("{}, valid until {}", verb(created), certificate.not_after);
@@ -106,7 +99,7 @@ pub(crate) fn put(name: String, certificate: Certificate) -> Edit {
     })
 }
 
-pub(crate) fn remove(name: String) -> Edit {
+pub fn remove(name: String) -> Edit {
     Edit::new(move |definitions, _| {
         let all = &definitions.certificates.0;
         if !all.contains_key(&name) {
@@ -123,7 +116,7 @@ pub(crate) fn remove(name: String) -> Edit {
 
 /// Stores the result of an ACME controller step by compare-and-swap. Logs an event for a new
 /// certificate or a new failure reason.
-pub(crate) fn save(
+pub fn save(
     name: String,
     before: Option<CertificateRecord>,
     after: Option<CertificateRecord>,

@@ -6,26 +6,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
+use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
+use maelstrom_crdt::{Kind, Register, Version};
+use maelstrom_model::cfg::CfgName;
+use maelstrom_model::component::NetworkAlias;
+use maelstrom_model::constraint::Constraint;
+use maelstrom_model::{Component, ValidationErrors};
 use serde::Deserialize;
 
 use super::{Definitions, Entry, Rows, entry};
-use crate::base::id::{ComponentName, NodeId, ProjectName};
-use crate::crdt::{Kind, Register, Version};
-use crate::model::cfg::CfgName;
-use crate::model::component::NetworkAlias;
-use crate::model::constraint::Constraint;
-use crate::model::{Component, ValidationErrors};
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{EditError, not_found};
+use crate::catalog::Catalog;
+use crate::edit::{EditError, not_found};
 
 mod edits;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use edits::{PutComponent, reclassify_as_worker, record_outcome, remove, undo};
+pub use edits::{PutComponent, reclassify_as_worker, record_outcome, remove, undo};
 
 #[derive(Debug, Default)]
-pub(crate) struct ComponentRows(
+pub struct ComponentRows(
     BTreeMap<ComponentName, LazyComponent>,
     /// The members of each network.
     BTreeMap<String, BTreeSet<(ComponentName, NetworkAlias)>>,
@@ -90,7 +90,7 @@ impl ComponentRows {
 
 /// A component with a lazily parsed definition.
 #[derive(Debug)]
-pub(crate) struct LazyComponent {
+pub struct LazyComponent {
     register: Register,
     /// Whether the minimum instance count is nonzero.
     has_minimum: bool,
@@ -184,17 +184,17 @@ impl LazyComponent {
 
 impl Definitions {
     /// Returns a component's definition. `None` if it is missing or unreadable by this version.
-    pub(crate) fn component(&self, name: &ComponentName) -> Option<&Arc<Entry<Component>>> {
+    pub fn component(&self, name: &ComponentName) -> Option<&Arc<Entry<Component>>> {
         self.components.0.get(name)?.entry(name, self)
     }
 
     /// Whether a component exists, but this version cannot parse its definition.
-    pub(crate) fn is_unreadable(&self, name: &ComponentName) -> bool {
+    pub fn is_unreadable(&self, name: &ComponentName) -> bool {
         self.components.0.contains_key(name) && self.component(name).is_none()
     }
 
     /// Fails if one of the components is unreadable. Guards actions that would take it for removed.
-    pub(crate) fn require_readable<'a>(
+    pub fn require_readable<'a>(
         &self,
         names: impl IntoIterator<Item = &'a ComponentName>,
     ) -> Result<(), EditError> {
@@ -203,7 +203,7 @@ impl Definitions {
     }
 
     /// The components that have turned out to be unreadable. This parses none.
-    pub(crate) fn unreadable(&self) -> impl Iterator<Item = &ComponentName> {
+    pub fn unreadable(&self) -> impl Iterator<Item = &ComponentName> {
         let all = self.components.0.iter();
         all.filter_map(|(name, lazy)| lazy.entry.get()?.is_none().then_some(name))
     }
@@ -233,19 +233,19 @@ impl Definitions {
 
     /// The versions of a component's definition and of its revisions. `None` if there is no such
     /// component.
-    pub(crate) fn versions(&self, name: &ComponentName) -> Option<(Version, Option<Version>)> {
+    pub fn versions(&self, name: &ComponentName) -> Option<(Version, Option<Version>)> {
         let component = self.components.0.get(name)?.register.version();
         Some((component, self.revisions.version(name)))
     }
 
     /// The definitions of all components, ordered by name. This parses all of them.
-    pub(crate) fn components(&self) -> impl Iterator<Item = &Arc<Entry<Component>>> {
+    pub fn components(&self) -> impl Iterator<Item = &Arc<Entry<Component>>> {
         let all = self.components.0.iter();
         all.filter_map(|(name, lazy)| lazy.entry(name, self))
     }
 
     /// Components constrained to a named node whose binding is missing or points to a lost node.
-    pub(crate) fn unbound_components(
+    pub fn unbound_components(
         &self,
         is_lost: impl Fn(NodeId) -> bool,
     ) -> impl Iterator<Item = &ComponentName> {
@@ -260,7 +260,7 @@ impl Definitions {
     }
 
     /// The components that publish ports.
-    pub(crate) fn publishers(&self) -> impl Iterator<Item = &Component> {
+    pub fn publishers(&self) -> impl Iterator<Item = &Component> {
         let all = self
             .components
             .0
@@ -270,7 +270,7 @@ impl Definitions {
     }
 
     /// The names of all components, in order.
-    pub(crate) fn names(&self) -> impl ExactSizeIterator<Item = &ComponentName> {
+    pub fn names(&self) -> impl ExactSizeIterator<Item = &ComponentName> {
         self.components.0.keys()
     }
 
@@ -286,7 +286,7 @@ impl Definitions {
     }
 
     /// Components with a nonzero minimum instance count.
-    pub(crate) fn kept(&self) -> impl Iterator<Item = &ComponentName> {
+    pub fn kept(&self) -> impl Iterator<Item = &ComponentName> {
         self.components
             .0
             .iter()
@@ -296,7 +296,7 @@ impl Definitions {
 
     /// A hash of what a running instance depends on: the definition of its component and the
     /// settings.
-    pub(crate) fn fingerprint(&self, component: &Component) -> String {
+    pub fn fingerprint(&self, component: &Component) -> String {
         component.fingerprint(self.settings.mark(component).as_deref())
     }
 }

@@ -5,18 +5,19 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_crdt::{Kind, Register, Write};
+use maelstrom_model::Component;
+use maelstrom_model::component::{Volume, VolumeKind};
+
 use super::{Definitions, Rows, json_row};
-use crate::base::id::{ComponentName, NodeId};
-use crate::crdt::{Kind, Register, Write};
-use crate::model::Component;
-use crate::model::component::{Volume, VolumeKind};
-use crate::registry::audit::AuditEntry;
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::audit::AuditEntry;
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Image-declared volumes by component. Each row maps container paths to volume names.
 #[derive(Debug, Default)]
-pub(crate) struct ImageVolumeRows(BTreeMap<ComponentName, Vec<Volume>>);
+pub struct ImageVolumeRows(BTreeMap<ComponentName, Vec<Volume>>);
 
 impl Rows for ImageVolumeRows {
     const KIND: Kind = Kind::VOLUMES;
@@ -39,12 +40,12 @@ impl Rows for ImageVolumeRows {
 }
 
 impl ImageVolumeRows {
-    pub(crate) fn of(&self, name: &ComponentName) -> &[Volume] {
+    pub fn of(&self, name: &ComponentName) -> &[Volume] {
         self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
     /// Iterates over all declared volumes with their components.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&ComponentName, &Volume)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&ComponentName, &Volume)> {
         let all = self.0.iter();
         all.flat_map(|(name, volumes)| volumes.iter().map(move |volume| (name, volume)))
     }
@@ -52,7 +53,7 @@ impl ImageVolumeRows {
 
 /// Records image-declared volumes as a map from container path to volume name. Paths that already
 /// have a volume keep it.
-pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
+pub fn declare(name: ComponentName, volumes: BTreeMap<String, String>) -> Edit {
     Edit::new(move |definitions, _| {
         let component = definitions.require_component(&name)?;
         let paths: Vec<&str> = volumes.keys().map(String::as_str).collect();
@@ -90,7 +91,7 @@ pub(crate) fn declare(name: ComponentName, volumes: BTreeMap<String, String>) ->
 
 /// Removes a volume from image declarations and from bindings to `node`, after its last known copy
 /// was deleted there.
-pub(crate) fn forget(volume: String, node: NodeId) -> Edit {
+pub fn forget(volume: String, node: NodeId) -> Edit {
     Edit::new(move |definitions, _| {
         let mut writes = definitions.node_bindings.without(&volume, node)?;
         writes.extend(definitions.volume_moves.without(&volume)?);

@@ -4,21 +4,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Change, Kind, Register, Registry};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::Subject;
+use maelstrom_pki::keyring::{Keyring, ROW, SecretGeneration, demoted};
+use maelstrom_transport::token::Secret;
+
 use super::{Definitions, Rows, json_row};
-use crate::base::id::ComponentName;
-use crate::base::time::Wall;
-use crate::crdt::{Change, Kind, Register, Registry};
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
-use crate::pki::keyring::{Keyring, ROW, SecretGeneration, demoted};
-use crate::registry::audit::AuditEntry;
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::transport::token::Secret;
+use crate::audit::AuditEntry;
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Secret generations from all siblings of the row.
 #[derive(Debug, Default)]
-pub(crate) struct KeyringRows(pub(crate) Vec<SecretGeneration>);
+pub struct KeyringRows(pub Vec<SecretGeneration>);
 
 impl Rows for KeyringRows {
     const KIND: Kind = Kind::KEYRING;
@@ -40,7 +41,7 @@ impl Rows for KeyringRows {
 }
 
 /// Starts a rotation. Previous secrets expire after at most `grace`.
-pub(crate) fn rotate(catalog: Arc<Catalog>, secret: Secret, grace: Duration) -> Edit {
+pub fn rotate(catalog: Arc<Catalog>, secret: Secret, grace: Duration) -> Edit {
     Edit::new(move |definitions, now| {
         let keyring = catalog.cluster_key.keyring_with(&definitions.keyring.0);
         let keyring = keyring.rotated(*secret.as_bytes(), now, grace);
@@ -53,7 +54,7 @@ pub(crate) fn rotate(catalog: Arc<Catalog>, secret: Secret, grace: Duration) -> 
 }
 
 /// Expires previous secrets as determined by [`Keyring::completed`].
-pub(crate) fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> Edit {
+pub fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> Edit {
     Edit::new(move |definitions, now| {
         let keyring = catalog.cluster_key.keyring_with(&definitions.keyring.0);
         match keyring.completed(&holders, now) {
@@ -69,11 +70,7 @@ pub(crate) fn complete(catalog: Arc<Catalog>, holders: Vec<Option<String>>) -> E
 }
 
 /// Applies [`demoted`] to a registry that does not replicate yet. Returns the changes to persist.
-pub(crate) fn demote(
-    registry: &mut Registry,
-    own: &Secret,
-    now: Wall,
-) -> Result<Vec<Change>, EditError> {
+pub fn demote(registry: &mut Registry, own: &Secret, now: Wall) -> Result<Vec<Change>, EditError> {
     let stored = registry.get(Kind::KEYRING, ROW).map(generations);
     let Some(row) = stored.and_then(|stored| demoted(*own.as_bytes(), &stored)) else {
         return Ok(Vec::new());
@@ -94,7 +91,7 @@ fn save(
 }
 
 /// Collects the generations from all siblings of the keyring row.
-pub(crate) fn generations(register: &Register) -> Vec<SecretGeneration> {
+pub fn generations(register: &Register) -> Vec<SecretGeneration> {
     let siblings = super::decode_siblings::<Vec<SecretGeneration>>(register);
     siblings.flatten().collect()
 }

@@ -6,24 +6,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_crdt::{Kind, Register, Write};
+use maelstrom_model::Component;
+use maelstrom_model::component::NodeBinding;
+
 use super::{Definitions, Rows, json_row, values, volume_claims};
-use crate::base::hash::hash64;
-use crate::base::id::{ComponentName, NodeId};
-use crate::crdt::{Kind, Register, Write};
-use crate::model::Component;
-use crate::model::component::NodeBinding;
-use crate::registry::audit::AuditEntry;
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::audit::AuditEntry;
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 mod group;
 
-pub(crate) use group::VolumeGroup;
+pub use group::VolumeGroup;
 
 /// Node bindings by component, indexed by volume so that an update need not scan up to 100,000
 /// components.
 #[derive(Debug, Default)]
-pub(crate) struct NodeBindingRows {
+pub struct NodeBindingRows {
     all: BTreeMap<ComponentName, Arc<NodeBinding>>,
     /// Components by bound volume.
     having: VolumeIndex,
@@ -59,7 +60,7 @@ impl Rows for NodeBindingRows {
 }
 
 /// Binds a component to a node, provided that its currently bound node is still `from`.
-pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, binding: NodeBinding) -> Edit {
+pub fn bind(name: ComponentName, from: Option<NodeId>, binding: NodeBinding) -> Edit {
     Edit::new(move |definitions, _| {
         let component = definitions.require_component(&name)?;
         if component.home.as_ref().map(|binding| binding.node) != from {
@@ -90,7 +91,7 @@ pub(crate) fn bind(name: ComponentName, from: Option<NodeId>, binding: NodeBindi
 
 /// Builds the writes for a backup restore. Drops bindings made by node name, since another machine
 /// may reuse the name, unless the component has since claimed volumes there.
-pub(crate) fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditError> {
+pub fn restored(definitions: &Definitions) -> Result<Vec<Write>, EditError> {
     let node_bindings = definitions.node_bindings.iter();
     let writes = node_bindings
         .filter(|(_, binding)| !binding.locates_data())
@@ -118,7 +119,7 @@ const FORMER_VOLUMES_INFIX: &str = "-former-";
 const UNATTACHED_PREFIX: &str = "unattached-volume-former-";
 
 /// Whether a row belongs to no component.
-pub(crate) fn is_unattached(row: &ComponentName) -> bool {
+pub fn is_unattached(row: &ComponentName) -> bool {
     row.as_str().starts_with(UNATTACHED_PREFIX)
 }
 
@@ -138,7 +139,7 @@ pub(super) fn unattached(volume: &str, node: NodeId, name: &str) -> Result<Write
 }
 
 /// Extracts the component name from a row name.
-pub(crate) fn component_of(row: &ComponentName) -> &str {
+pub fn component_of(row: &ComponentName) -> &str {
     let name = row.as_str();
     name.rsplit_once(FORMER_VOLUMES_INFIX)
         .map_or(name, |(name, _)| name)
@@ -214,7 +215,7 @@ impl NodeBindingRows {
         super::reindex(&mut self.mounting, component, before, after);
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&ComponentName, &NodeBinding)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&ComponentName, &NodeBinding)> {
         self.all.iter().map(|(name, binding)| (name, &**binding))
     }
 
@@ -224,21 +225,18 @@ impl NodeBindingRows {
     }
 
     /// Iterates over the bindings that include `volume`, with their row names.
-    pub(crate) fn having(
-        &self,
-        volume: &str,
-    ) -> impl Iterator<Item = (ComponentName, Arc<NodeBinding>)> {
+    pub fn having(&self, volume: &str) -> impl Iterator<Item = (ComponentName, Arc<NodeBinding>)> {
         let rows = self.having.get(volume).into_iter().flatten();
         rows.filter_map(|row| Some((row.clone(), Arc::clone(self.all.get(row)?))))
     }
 
     /// Whether any component mounts `volume` or has it in its binding.
-    pub(crate) fn has_users(&self, volume: &str) -> bool {
+    pub fn has_users(&self, volume: &str) -> bool {
         self.having.contains_key(volume) || self.mounting.contains_key(volume)
     }
 
     /// Returns the nodes holding data, with their recorded names.
-    pub(crate) fn by_node(&self) -> BTreeMap<NodeId, String> {
+    pub fn by_node(&self) -> BTreeMap<NodeId, String> {
         let node_bindings = self.all.values().filter(|binding| binding.locates_data());
         node_bindings
             .map(|binding| (binding.node, binding.name.clone()))
@@ -246,7 +244,7 @@ impl NodeBindingRows {
     }
 
     /// Returns the components that may be bound to `nodes`, directly or through a shared volume.
-    pub(crate) fn on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<ComponentName> {
+    pub fn on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<ComponentName> {
         let on_node = self
             .iter()
             .filter(|(_, binding)| nodes.contains(&binding.node));
@@ -259,7 +257,7 @@ impl NodeBindingRows {
     }
 
     /// Builds the writes that move all bindings from `from` to `to`.
-    pub(crate) fn moved(&self, from: NodeId, to: NodeId) -> Result<Vec<Write>, EditError> {
+    pub fn moved(&self, from: NodeId, to: NodeId) -> Result<Vec<Write>, EditError> {
         let on_node = self.iter().filter(|(_, binding)| binding.node == from);
         let moved = on_node.map(|(name, binding)| {
             let binding = NodeBinding {
@@ -287,7 +285,7 @@ impl NodeBindingRows {
 
     /// Returns a component's effective binding: its own, or one inherited through a shared volume
     /// known to exist on only one node.
-    pub(crate) fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
+    pub fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
         let matches_binding = |binding: &&Arc<NodeBinding>| component.matches_binding(binding);
         let own = self.all.get(&component.name);
         if let Some(own) = own.filter(matches_binding) {

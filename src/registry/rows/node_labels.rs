@@ -3,18 +3,19 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_admin::api::NodeChange;
+use maelstrom_base::id::NodeId;
+use maelstrom_crdt::{Kind, Register, Registry};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::Subject;
+
 use super::{Definitions, Rows, json_row};
-use crate::admin::api::NodeChange;
-use crate::base::id::NodeId;
-use crate::crdt::{Kind, Register, Registry};
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
-use crate::registry::audit::AuditEntry;
-use crate::registry::edit::{Edit, EditOutcome};
+use crate::audit::AuditEntry;
+use crate::edit::{Edit, EditOutcome};
 
 /// Accumulated name and label overrides per node.
 #[derive(Debug, Default)]
-pub(crate) struct NodeLabelRows(pub(crate) BTreeMap<NodeId, NodeChange>);
+pub struct NodeLabelRows(pub BTreeMap<NodeId, NodeChange>);
 
 impl Rows for NodeLabelRows {
     const KIND: Kind = Kind(25);
@@ -31,12 +32,12 @@ impl Rows for NodeLabelRows {
 }
 
 /// The name and labels stored for `node`. For startup, when there is no catalog yet.
-pub(crate) fn stored(registry: &Registry, node: NodeId) -> Option<NodeChange> {
+pub fn stored(registry: &Registry, node: NodeId) -> Option<NodeChange> {
     NodeLabelRows::read(&node, registry.get(NodeLabelRows::KIND, &node.to_string())?)
 }
 
 /// Merges `change` into a node's overrides. `name` is the previous name, for the event log.
-pub(crate) fn change(node: NodeId, name: String, change: NodeChange) -> Edit {
+pub fn change(node: NodeId, name: String, change: NodeChange) -> Edit {
     Edit::new(move |definitions, _| {
         let labels = change.labels.iter().map(|(key, value)| match value {
             Some(value) => format!("label {key}={value}"),

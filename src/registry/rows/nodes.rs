@@ -2,36 +2,36 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Register, Row};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_observe::events::Subject;
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows, json_row};
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Register, Row};
-use crate::model::event_kind::EventKind;
-use crate::model::node_mode::NodeMode;
-use crate::observe::events::Subject;
-use crate::registry::audit::AuditEntry;
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::audit::AuditEntry;
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Operator-set modes of cordoned and draining nodes.
-pub(crate) type NodeModes = BTreeMap<NodeId, NodeRow>;
+pub type NodeModes = BTreeMap<NodeId, NodeRow>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(crate) struct NodeRow {
+pub struct NodeRow {
     /// Whether the node was permanently removed.
     removed: bool,
     /// Removal time. Earlier join tokens are revoked.
     removed_at: Wall,
-    pub(crate) mode: NodeMode,
+    pub mode: NodeMode,
     /// Whether a drain keeps instances that no other node can run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) keeps_bound: bool,
+    pub keeps_bound: bool,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct NodeRows(BTreeMap<NodeId, NodeRow>);
+pub struct NodeRows(BTreeMap<NodeId, NodeRow>);
 
 impl Rows for NodeRows {
     const KIND: Kind = Kind::NODE;
@@ -73,13 +73,13 @@ impl Rows for NodeRows {
 
 impl NodeRows {
     /// Returns the permanently removed nodes.
-    pub(crate) fn removed(&self) -> BTreeSet<NodeId> {
+    pub fn removed(&self) -> BTreeSet<NodeId> {
         let removed = self.0.iter().filter(|(_, row)| row.removed);
         removed.map(|(node, _)| *node).collect()
     }
 
     /// When a node was last removed.
-    pub(crate) fn last_removal(&self) -> Wall {
+    pub fn last_removal(&self) -> Wall {
         self.0
             .values()
             .map(|row| row.removed_at)
@@ -96,7 +96,7 @@ impl NodeRows {
 }
 
 /// Permanently removes a node (`maelctl node rm`). `name` is for the event log.
-pub(crate) fn remove(node: NodeId, name: String) -> Edit {
+pub fn remove(node: NodeId, name: String) -> Edit {
     Edit::new(move |_, now| {
         let text =
             "the node cannot rejoin with the same ID, and all existing join tokens are revoked";
@@ -106,7 +106,7 @@ pub(crate) fn remove(node: NodeId, name: String) -> Edit {
 }
 
 /// Sets a node's mode. With `keeps_bound`, a drain keeps instances that no other node can run.
-pub(crate) fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: bool) -> Edit {
+pub fn set_mode(node: NodeId, name: String, mode: NodeMode, keeps_bound: bool) -> Edit {
     Edit::new(move |definitions, _| {
         if definitions
             .nodes
@@ -153,10 +153,11 @@ fn mode_row(mode: NodeMode, keeps_bound: bool) -> Option<Row> {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::time::Wall;
+    use maelstrom_crdt::row::Dot;
+    use maelstrom_crdt::{Hlc, Key, MergeOutcome, Registry, WritePrecondition};
+
     use super::*;
-    use crate::base::time::Wall;
-    use crate::crdt::row::Dot;
-    use crate::crdt::{Hlc, Key, MergeOutcome, Registry, WritePrecondition};
 
     fn removed_nodes(registry: &Registry) -> BTreeSet<NodeId> {
         Definitions::of(registry).nodes.removed()

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::id::AlertName;
+use maelstrom_crdt::{Kind, Register};
+use maelstrom_observe::alerts::{NotificationLog, NotificationLogWrite};
+
 use super::{Definitions, Rows, json_row};
-use crate::base::id::AlertName;
-use crate::crdt::{Kind, Register};
-use crate::observe::alerts::{NotificationLog, NotificationLogWrite};
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Default)]
-pub(crate) struct NotificationLogRows(BTreeMap<AlertName, NotificationLog>);
+pub struct NotificationLogRows(BTreeMap<AlertName, NotificationLog>);
 
 impl Rows for NotificationLogRows {
     const KIND: Kind = Kind::NOTIFICATION_LOG;
@@ -26,13 +27,13 @@ impl Rows for NotificationLogRows {
 }
 
 impl NotificationLogRows {
-    pub(crate) fn of(&self, name: &AlertName) -> NotificationLog {
+    pub fn of(&self, name: &AlertName) -> NotificationLog {
         self.0.get(name).cloned().unwrap_or_default()
     }
 }
 
 /// Writes a notification log, unless the alert was removed or the log changed concurrently.
-pub(crate) fn save(name: AlertName, save: NotificationLogWrite) -> Edit {
+pub fn save(name: AlertName, save: NotificationLogWrite) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.alerts.require(&name)?;
         if definitions.notification_logs.of(&name) != save.before {

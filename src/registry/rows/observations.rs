@@ -2,22 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_crdt::{Kind, Register, Write};
+use maelstrom_model::Component;
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows, json_row, values};
-use crate::base::id::{ComponentName, InstanceId};
-use crate::crdt::{Kind, Register, Write};
-use crate::model::Component;
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Default)]
-pub(crate) struct ObservationRows(BTreeMap<ComponentName, Observations>);
+pub struct ObservationRows(BTreeMap<ComponentName, Observations>);
 
 /// The observations of one component. Concurrent writes merge by union.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Observations {
+pub struct Observations {
     /// The instances that have completed, with the fingerprints of their definitions.
     completed: BTreeMap<InstanceId, String>,
     /// The declared ports on which a ready instance last listened.
@@ -50,7 +50,7 @@ impl Rows for ObservationRows {
 }
 
 impl ObservationRows {
-    pub(crate) fn listening(&self, name: &ComponentName) -> BTreeSet<u16> {
+    pub fn listening(&self, name: &ComponentName) -> BTreeSet<u16> {
         self.0
             .get(name)
             .map(|row| row.listening.clone())
@@ -100,7 +100,7 @@ impl Definitions {
     }
 
     /// Whether an instance with this fingerprint counts as a completed replica if it succeeds.
-    pub(crate) fn awaits_completion(&self, name: &ComponentName, fingerprint: &str) -> bool {
+    pub fn awaits_completion(&self, name: &ComponentName, fingerprint: &str) -> bool {
         self.component(name).is_some_and(|entry| {
             let component = &entry.value;
             component.can_complete()
@@ -111,7 +111,7 @@ impl Definitions {
 }
 
 /// Records that an instance has completed, unless its definition is outdated.
-pub(crate) fn complete(id: InstanceId, fingerprint: String) -> Edit {
+pub fn complete(id: InstanceId, fingerprint: String) -> Edit {
     Edit::new(move |definitions, _| {
         let name = id.component();
         if !definitions.awaits_completion(&name, &fingerprint) {
@@ -132,7 +132,7 @@ pub(crate) fn complete(id: InstanceId, fingerprint: String) -> Edit {
 }
 
 /// Records the declared ports on which a component listens.
-pub(crate) fn set_listening(name: ComponentName, ports: BTreeSet<u16>) -> Edit {
+pub fn set_listening(name: ComponentName, ports: BTreeSet<u16>) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_component(&name)?;
         let write = definitions

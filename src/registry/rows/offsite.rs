@@ -3,28 +3,28 @@
 
 use std::time::Duration;
 
+use maelstrom_base::id::ClusterId;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Register, Write};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::snapshot::{Location, Replica};
+use maelstrom_observe::events::Subject;
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows, decode_winner, json_row, snapshots};
-use crate::base::id::ClusterId;
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Register, Write};
-use crate::model::event_kind::EventKind;
-use crate::model::snapshot::{Location, Replica};
-use crate::observe::events::Subject;
-use crate::registry::audit::AuditEntry;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::audit::AuditEntry;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Default)]
-pub(crate) struct OffsiteRows {
-    pub(crate) config: Option<OffsiteConfig>,
+pub struct OffsiteRows {
+    pub config: Option<OffsiteConfig>,
     status: Option<OffsiteStatus>,
     lineage: Option<Lineage>,
 }
 
 #[derive(Debug, Clone, Copy, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "lowercase")]
-pub(crate) enum RowName {
+pub enum RowName {
     Config,
     Status,
     Lineage,
@@ -33,56 +33,56 @@ pub(crate) enum RowName {
 /// Distinguishes a restored cluster from the original, which has the same cluster ID and may still
 /// be running. Comparable to a PostgreSQL timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Lineage(pub(crate) u64);
+pub struct Lineage(pub u64);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OffsiteConfig {
+pub struct OffsiteConfig {
     /// The address, password and credentials, encrypted with the cluster key.
-    pub(crate) sealed: String,
+    pub sealed: String,
     /// restic's ID of the repository, which is independent of its address.
-    pub(crate) repository_id: String,
+    pub repository_id: String,
     /// The lineage that may write to the repository.
-    pub(crate) lineage: Lineage,
-    pub(crate) since: Wall,
+    pub lineage: Lineage,
+    pub since: Wall,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct OffsiteStatus {
+pub struct OffsiteStatus {
     /// The [`OffsiteConfig::since`] of the configuration that this status belongs to.
     since: Wall,
-    pub(crate) saved: Option<SavedState>,
-    pub(crate) backup: TaskStatus,
-    pub(crate) prune: TaskStatus,
-    pub(crate) check: TaskStatus,
+    pub saved: Option<SavedState>,
+    pub backup: TaskStatus,
+    pub prune: TaskStatus,
+    pub check: TaskStatus,
 }
 
 /// Fingerprints of the last state backup, for change detection.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct SavedState {
-    pub(crate) rows: u64,
-    pub(crate) replicas: u64,
-    pub(crate) blobs: u64,
+pub struct SavedState {
+    pub rows: u64,
+    pub replicas: u64,
+    pub blobs: u64,
     /// The restic snapshot with the blobs, if there are any.
-    pub(crate) blobs_id: Option<String>,
+    pub blobs_id: Option<String>,
 }
 
 /// The outcome of a periodic task.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct TaskStatus {
-    pub(crate) succeeded: Option<Wall>,
+pub struct TaskStatus {
+    pub succeeded: Option<Wall>,
     /// The time and error of the last attempt, if it failed.
-    pub(crate) failed: Option<(Wall, String)>,
+    pub failed: Option<(Wall, String)>,
 }
 
 impl TaskStatus {
-    pub(crate) fn record(&mut self, error: Option<String>, now: Wall) {
+    pub fn record(&mut self, error: Option<String>, now: Wall) {
         if error.is_none() {
             self.succeeded = Some(now);
         }
         self.failed = error.map(|error| (now, error));
     }
 
-    pub(crate) fn is_due(&self, interval: Duration, retry_delay: Duration, now: Wall) -> bool {
+    pub fn is_due(&self, interval: Duration, retry_delay: Duration, now: Wall) -> bool {
         // A timestamp far in the future must not suspend the task.
         let distance = |at: Wall| now.since(at).max(at.since(now));
         match &self.failed {
@@ -112,18 +112,18 @@ impl Rows for OffsiteRows {
 }
 
 impl OffsiteRows {
-    pub(crate) fn lineage(&self, cluster: ClusterId) -> Lineage {
+    pub fn lineage(&self, cluster: ClusterId) -> Lineage {
         self.lineage.unwrap_or(Lineage(cluster.0))
     }
 
     /// The configuration, unless it was inherited from a backup.
-    pub(crate) fn writable(&self) -> Option<&OffsiteConfig> {
+    pub fn writable(&self) -> Option<&OffsiteConfig> {
         let config = self.config.as_ref();
         config.filter(|config| self.lineage.is_none_or(|own| own == config.lineage))
     }
 
     /// The status of the current configuration.
-    pub(crate) fn status(&self) -> OffsiteStatus {
+    pub fn status(&self) -> OffsiteStatus {
         let since = self.config.as_ref().map_or(Wall(0), |config| config.since);
         let current = self.status.clone().filter(|status| status.since == since);
         current.unwrap_or_else(|| OffsiteStatus {
@@ -135,7 +135,7 @@ impl OffsiteRows {
 
 /// Sets or removes the configuration. Drops the recorded off-site replicas, unless the repository
 /// stays the same.
-pub(crate) fn configure(config: Option<OffsiteConfig>) -> Edit {
+pub fn configure(config: Option<OffsiteConfig>) -> Edit {
     Edit::new(move |definitions, now| {
         let mut writes = vec![OffsiteRows::write(
             &RowName::Config,
@@ -157,7 +157,7 @@ pub(crate) fn configure(config: Option<OffsiteConfig>) -> Edit {
 }
 
 /// Changes the status, unless `config` has been replaced.
-pub(crate) fn update_status(
+pub fn update_status(
     config: &OffsiteConfig,
     change: impl FnOnce(&mut OffsiteStatus, Wall) + Send + Sync + 'static,
 ) -> Edit {
@@ -175,7 +175,7 @@ pub(crate) fn update_status(
 }
 
 /// Marks the matching replicas of all volumes as damaged.
-pub(crate) fn mark_lost(is_lost: impl Fn(&Replica) -> bool + Send + Sync + 'static) -> Edit {
+pub fn mark_lost(is_lost: impl Fn(&Replica) -> bool + Send + Sync + 'static) -> Edit {
     update_replicas(move |replicas| {
         for replica in replicas {
             replica.is_damaged |= is_lost(replica);
@@ -185,7 +185,7 @@ pub(crate) fn mark_lost(is_lost: impl Fn(&Replica) -> bool + Send + Sync + 'stat
 
 /// Builds the writes for a backup restore. `sealed` is the repository that the backup came from, if
 /// any: its address and credentials may be newer than those in the backup.
-pub(crate) fn restored(
+pub fn restored(
     definitions: &Definitions,
     lineage: Lineage,
     sealed: Option<String>,

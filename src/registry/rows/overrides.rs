@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_crdt::{Kind, Register, Write};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::overrides::OperatorOverrides;
+
 use super::{Definitions, Rows, json_row};
-use crate::base::id::ComponentName;
-use crate::crdt::{Kind, Register, Write};
-use crate::model::event_kind::EventKind;
-use crate::model::overrides::OperatorOverrides;
-use crate::registry::audit::AuditEntry;
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::audit::AuditEntry;
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Operator overrides by component, where present.
 #[derive(Debug, Default)]
-pub(crate) struct OverrideRows(BTreeMap<ComponentName, OperatorOverrides>);
+pub struct OverrideRows(BTreeMap<ComponentName, OperatorOverrides>);
 
 impl Rows for OverrideRows {
     const KIND: Kind = Kind::OVERRIDES;
@@ -45,13 +46,13 @@ impl Rows for OverrideRows {
 }
 
 impl OverrideRows {
-    pub(crate) fn of(&self, name: &ComponentName) -> OperatorOverrides {
+    pub fn of(&self, name: &ComponentName) -> OperatorOverrides {
         self.0.get(name).copied().unwrap_or_default()
     }
 }
 
 /// Stops a component until it is started again, or starts it, including its completed replicas.
-pub(crate) fn stop(name: ComponentName, is_stopped: bool) -> Edit {
+pub fn stop(name: ComponentName, is_stopped: bool) -> Edit {
     Edit::new(move |definitions, _| {
         let component = definitions.require_component(&name)?;
         let runs_again = !is_stopped && component.overrides.completed > 0;

@@ -3,35 +3,35 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Register, Write};
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows, decode_siblings, json_row};
-use crate::base::id::{ComponentName, ProjectName};
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Register, Write};
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Preview {
-    pub(crate) name: ProjectName,
-    pub(crate) expires: Wall,
+pub struct Preview {
+    pub name: ProjectName,
+    pub expires: Wall,
     /// Whether the removal has begun, after which the preview cannot be renewed.
-    pub(crate) is_terminating: bool,
+    pub is_terminating: bool,
     /// The components of all its releases.
-    pub(crate) components: BTreeSet<ComponentName>,
+    pub components: BTreeSet<ComponentName>,
     /// The named volumes of all its releases. None of them existed before the preview.
-    pub(crate) volumes: BTreeSet<String>,
+    pub volumes: BTreeSet<String>,
 }
 
 impl Preview {
     /// Whether a volume or network name has the prefix that Compose gives to this project's.
-    pub(crate) fn is_prefix_of(&self, name: &str) -> bool {
+    pub fn is_prefix_of(&self, name: &str) -> bool {
         name.strip_prefix(self.name.as_str())
             .is_some_and(|rest| rest.starts_with('_'))
     }
 
     /// Its volumes, including those that images declare.
-    pub(crate) fn all_volumes<'a>(
+    pub fn all_volumes<'a>(
         &'a self,
         definitions: &'a Definitions,
     ) -> impl Iterator<Item = &'a String> {
@@ -59,7 +59,7 @@ impl Preview {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct PreviewRows(pub(crate) BTreeMap<ProjectName, Preview>);
+pub struct PreviewRows(pub BTreeMap<ProjectName, Preview>);
 
 impl Rows for PreviewRows {
     const KIND: Kind = Kind(46);
@@ -83,7 +83,7 @@ impl Rows for PreviewRows {
 
 impl PreviewRows {
     /// The name of the preview that a component belongs to.
-    pub(crate) fn of(&self, component: &ComponentName) -> Option<&ProjectName> {
+    pub fn of(&self, component: &ComponentName) -> Option<&ProjectName> {
         self.0
             .values()
             .find(|preview| preview.components.contains(component))
@@ -91,12 +91,12 @@ impl PreviewRows {
     }
 }
 
-pub(crate) fn renew(preview: Preview) -> Edit {
+pub fn renew(preview: Preview) -> Edit {
     Edit::new(move |definitions, _| Ok(EditOutcome::of([preview.write(definitions)?])))
 }
 
 /// Begins the removal. Fails with a conflict if the preview was renewed since it was read.
-pub(crate) fn terminate(mut preview: Preview) -> Edit {
+pub fn terminate(mut preview: Preview) -> Edit {
     Edit::new(move |definitions, _| {
         if definitions.previews.0.get(&preview.name) != Some(&preview) {
             return Err(EditError::Conflict);
@@ -110,7 +110,7 @@ pub(crate) fn terminate(mut preview: Preview) -> Edit {
 }
 
 /// Deletes the row, unless it has changed since it was read.
-pub(crate) fn remove(preview: Preview) -> Edit {
+pub fn remove(preview: Preview) -> Edit {
     Edit::new(move |definitions, _| {
         let is_same = definitions.previews.0.get(&preview.name) == Some(&preview);
         let write = is_same.then(|| PreviewRows::write(&preview.name, None));

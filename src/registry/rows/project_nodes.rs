@@ -5,22 +5,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
+use maelstrom_crdt::{Kind, Register, Write};
+use maelstrom_model::Component;
+use maelstrom_model::component::NodeBinding;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_node::binding::combined_needs;
+use maelstrom_observe::events::Subject;
+use maelstrom_placement::PlacementSnapshot;
+
 use super::{Definitions, Rows, json_row};
-use crate::base::id::{ComponentName, NodeId, ProjectName};
-use crate::crdt::{Kind, Register, Write};
-use crate::model::Component;
-use crate::model::component::NodeBinding;
-use crate::model::event_kind::EventKind;
-use crate::node::binding::combined_needs;
-use crate::observe::events::Subject;
-use crate::placement::PlacementSnapshot;
-use crate::registry::audit::AuditEntry;
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::audit::AuditEntry;
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 /// A binding without data for each project that has direct services.
 #[derive(Debug, Default)]
-pub(crate) struct ProjectNodeRows(BTreeMap<ProjectName, Arc<NodeBinding>>);
+pub struct ProjectNodeRows(BTreeMap<ProjectName, Arc<NodeBinding>>);
 
 impl Rows for ProjectNodeRows {
     const KIND: Kind = Kind::PROJECT_NODE;
@@ -45,12 +46,12 @@ impl Rows for ProjectNodeRows {
 }
 
 impl ProjectNodeRows {
-    pub(crate) fn node(&self, project: &ProjectName) -> Option<NodeId> {
+    pub fn node(&self, project: &ProjectName) -> Option<NodeId> {
         Some(self.0.get(project)?.node)
     }
 
     /// The binding of a direct service that has none of its own.
-    pub(crate) fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
+    pub fn of(&self, component: &Component) -> Option<Arc<NodeBinding>> {
         let binding = self.0.get(component.direct_project()?);
         // A binding replaces the `node=NAME` constraint, so only its own may apply.
         binding
@@ -61,7 +62,7 @@ impl ProjectNodeRows {
 
 impl Definitions {
     /// The direct services of a project.
-    pub(crate) fn direct_services(&self, project: &ProjectName) -> Vec<Arc<Component>> {
+    pub fn direct_services(&self, project: &ProjectName) -> Vec<Arc<Component>> {
         let names = self.names_in(project);
         let members = names.iter().filter_map(|name| self.component(name));
         let direct = members.filter(|entry| entry.value.direct_project() == Some(project));
@@ -69,7 +70,7 @@ impl Definitions {
     }
 
     /// Whether a component is a direct service whose project can move away from `node`.
-    pub(crate) fn leaves_with_project(
+    pub fn leaves_with_project(
         &self,
         component: &Component,
         node: NodeId,
@@ -84,7 +85,7 @@ impl Definitions {
     }
 
     /// The host number of each service that has one in a release of the project that is still stored.
-    pub(crate) fn host_numbers(&self, project: &ProjectName) -> BTreeMap<ComponentName, u32> {
+    pub fn host_numbers(&self, project: &ProjectName) -> BTreeMap<ComponentName, u32> {
         let members = self
             .releases
             .snapshots_of(project)
@@ -98,7 +99,7 @@ impl Definitions {
 
     /// The direct services that depend on `old` and would be left with its cached address, if
     /// `new` gives that up.
-    pub(crate) fn stale_callers(&self, old: &Component, new: &Component) -> Vec<ComponentName> {
+    pub fn stale_callers(&self, old: &Component, new: &Component) -> Vec<ComponentName> {
         let loses_address = old.fixed_host_number().is_some() && new.fixed_host_number().is_none();
         let project = old.direct_project().filter(|_| loses_address);
         let members = project
@@ -126,12 +127,7 @@ pub(super) fn write(project: &ProjectName, node: NodeId, name: &str) -> Result<W
 }
 
 /// Moves a project's direct services to the node `to`, provided that they are still on `from`.
-pub(crate) fn relocate(
-    project: ProjectName,
-    from: Option<NodeId>,
-    to: NodeId,
-    name: String,
-) -> Edit {
+pub fn relocate(project: ProjectName, from: Option<NodeId>, to: NodeId, name: String) -> Edit {
     Edit::new(move |definitions, _| {
         let members = &definitions.require_project(&project)?.members;
         definitions.require_readable(&members.components)?;

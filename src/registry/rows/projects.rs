@@ -7,31 +7,32 @@ use std::ops::Deref;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use maelstrom_base::id::{ComponentName, NameError, ProjectName};
+use maelstrom_crdt::row::ROW_MAX;
+use maelstrom_crdt::{Kind, Register, Write, WritePrecondition};
+use maelstrom_deploy::release::{
+    Project, ProjectResources, Release, ReleaseFailure, RollbackSkipReason, Stage,
+};
+use maelstrom_deploy::{Outcome, Revision};
+use maelstrom_model::blob::Artifact;
+use maelstrom_model::cfg::CfgKey;
+use maelstrom_model::component;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::seed::DesiredSeed;
+use maelstrom_observe::events::Subject;
+
 use super::releases::{DesiredComponent, ProjectSnapshot, SnapshotKind};
 use super::{
     Definitions, ProjectNodeRows, ReleaseRows, Rows, SettingRows, components, json_row,
     project_nodes, revisions, sources, values,
 };
-use crate::base::id::{ComponentName, NameError, ProjectName};
-use crate::crdt::row::ROW_MAX;
-use crate::crdt::{Kind, Register, Write, WritePrecondition};
-use crate::deploy::release::{
-    Project, ProjectResources, Release, ReleaseFailure, RollbackSkipReason, Stage,
-};
-use crate::deploy::{Outcome, Revision};
-use crate::model::blob::Artifact;
-use crate::model::cfg::CfgKey;
-use crate::model::component;
-use crate::model::event_kind::EventKind;
-use crate::model::seed::DesiredSeed;
-use crate::observe::events::Subject;
-use crate::registry::access::Principal;
-use crate::registry::audit::AuditEntry;
-use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
+use crate::access::Principal;
+use crate::audit::AuditEntry;
+use crate::edit::{Edit, EditError, EditOutcome, not_found};
 
 /// The owner of a release: a project or a single component.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ReleaseOwner {
+pub enum ReleaseOwner {
     Project(ProjectName),
     /// A single component whose update needs a `before` job or a snapshot.
     Component(ComponentName),
@@ -61,13 +62,13 @@ impl FromStr for ReleaseOwner {
 
 /// All projects by name. Dereferences to the map.
 #[derive(Debug, Default)]
-pub(crate) struct ProjectRows {
+pub struct ProjectRows {
     projects: BTreeMap<ProjectName, Arc<Project>>,
     components: BTreeMap<ComponentName, Arc<Project>>,
 }
 
 impl ProjectRows {
-    pub(crate) fn of(&self, owner: &ReleaseOwner) -> Option<&Arc<Project>> {
+    pub fn of(&self, owner: &ReleaseOwner) -> Option<&Arc<Project>> {
         match owner {
             ReleaseOwner::Project(name) => self.projects.get(name),
             ReleaseOwner::Component(name) => self.components.get(name),
@@ -75,13 +76,13 @@ impl ProjectRows {
     }
 
     /// The project to which a component belongs.
-    pub(crate) fn containing(&self, name: &ComponentName) -> Option<(&ProjectName, &Arc<Project>)> {
+    pub fn containing(&self, name: &ComponentName) -> Option<(&ProjectName, &Arc<Project>)> {
         let mut projects = self.projects.iter();
         projects.find(|(_, project)| project.members.components.contains(name))
     }
 
     /// The rows with a release in progress.
-    pub(crate) fn open(&self) -> impl Iterator<Item = (ReleaseOwner, &Arc<Project>)> {
+    pub fn open(&self) -> impl Iterator<Item = (ReleaseOwner, &Arc<Project>)> {
         let projects = self
             .projects
             .iter()
@@ -95,7 +96,7 @@ impl ProjectRows {
             .filter(|(_, row)| row.release.is_open())
     }
 
-    pub(crate) fn lock_holder(
+    pub fn lock_holder(
         &self,
         components: &BTreeSet<ComponentName>,
     ) -> Option<(ReleaseOwner, &Project)> {
@@ -132,13 +133,13 @@ impl Rows for ProjectRows {
 
 impl Definitions {
     /// Returns the project, or an error if it does not exist.
-    pub(crate) fn require_project(&self, name: &ProjectName) -> Result<&Arc<Project>, EditError> {
+    pub fn require_project(&self, name: &ProjectName) -> Result<&Arc<Project>, EditError> {
         let names = self.projects.keys().map(ProjectName::as_str);
         (self.projects.get(name)).ok_or_else(|| not_found("project", name.as_str(), names))
     }
 
     /// Fails unless this version can read all components that the latest release may write.
-    pub(crate) fn require_readable_release(
+    pub fn require_readable_release(
         &self,
         owner: &ReleaseOwner,
         project: &Project,
@@ -154,13 +155,13 @@ impl Definitions {
     }
 
     /// Returns the target state of the project's last successful release.
-    pub(crate) fn current_content(&self, name: &ProjectName) -> Option<&Arc<ProjectSnapshot>> {
+    pub fn current_content(&self, name: &ProjectName) -> Option<&Arc<ProjectSnapshot>> {
         let id = self.projects.get(name)?.current()?.id;
         self.releases.get(name, id, SnapshotKind::Target)
     }
 
     /// The `depends_on` of a component in the last successful release of its project.
-    pub(crate) fn depends_on(&self, name: &ComponentName) -> Vec<ComponentName> {
+    pub fn depends_on(&self, name: &ComponentName) -> Vec<ComponentName> {
         let project = self.projects.containing(name);
         let content = project.and_then(|(project, _)| self.current_content(project));
         let member = content.and_then(|content| content.components.get(name));
@@ -173,7 +174,7 @@ impl Definitions {
 
     /// The services that must be ready before a component starts: its `depends_on`, with each job
     /// or mesh worker replaced by its own. A job is never run again for this.
-    pub(crate) fn required_services(&self, name: &ComponentName) -> BTreeSet<ComponentName> {
+    pub fn required_services(&self, name: &ComponentName) -> BTreeSet<ComponentName> {
         let (mut seen, mut services) = (BTreeSet::new(), BTreeSet::new());
         // A release starts its services in order itself, and may be changing that order.
         let project = self.projects.containing(name);
@@ -202,7 +203,7 @@ impl Definitions {
 
     /// Orders components for removal. Jobs come last, because a job cannot be removed while a
     /// component references it in `before`.
-    pub(crate) fn removal_order<'a>(
+    pub fn removal_order<'a>(
         &self,
         names: impl IntoIterator<Item = &'a ComponentName>,
     ) -> Vec<ComponentName> {
@@ -226,7 +227,7 @@ impl Definitions {
 
     /// Returns the seed of `volume` in the in-progress release, or else in the last successful one. The
     /// definition of a starting instance does not decide, because an outdated one would revert the files.
-    pub(crate) fn seed(&self, volume: &str) -> Option<DesiredSeed> {
+    pub fn seed(&self, volume: &str) -> Option<DesiredSeed> {
         self.projects.iter().find_map(|(name, project)| {
             let (release, current) = (&project.release, self.current_content(name));
             let rolling = (release.stage == Stage::Rolling)
@@ -248,7 +249,7 @@ impl Definitions {
 
     /// Iterates over the seeded volumes of the projects that are not rolling forward, each with the ID
     /// of the latest release.
-    pub(crate) fn settled_seeds(&self) -> impl Iterator<Item = (&String, u64)> {
+    pub fn settled_seeds(&self) -> impl Iterator<Item = (&String, u64)> {
         let all = self
             .projects
             .iter()
@@ -263,10 +264,7 @@ impl Definitions {
     }
 
     /// Returns a component's definition, or the one that an in-progress release is about to give it.
-    pub(crate) fn current_or_planned(
-        &self,
-        name: &ComponentName,
-    ) -> Option<Arc<component::Component>> {
+    pub fn current_or_planned(&self, name: &ComponentName) -> Option<Arc<component::Component>> {
         if let Some(entry) = self.component(name) {
             return Some(Arc::clone(&entry.value));
         }
@@ -277,7 +275,7 @@ impl Definitions {
     }
 
     /// Returns the binding that an in-progress release has planned for a component.
-    pub(crate) fn planned_binding(&self, name: &ComponentName) -> Option<&component::NodeBinding> {
+    pub fn planned_binding(&self, name: &ComponentName) -> Option<&component::NodeBinding> {
         self.rolling()
             .find_map(|content| content.bindings.get(name))
     }
@@ -293,12 +291,12 @@ impl Definitions {
 
 /// A release that is about to begin.
 #[derive(Debug)]
-pub(crate) struct BeginRelease {
-    pub(crate) name: ReleaseOwner,
-    pub(crate) release: Release,
-    pub(crate) target: ProjectSnapshot,
+pub struct BeginRelease {
+    pub name: ReleaseOwner,
+    pub release: Release,
+    pub target: ProjectSnapshot,
     /// The project snapshot that the plan was computed from.
-    pub(crate) base: (Option<Arc<Project>>, ProjectSnapshot),
+    pub base: (Option<Arc<Project>>, ProjectSnapshot),
 }
 
 impl From<BeginRelease> for Edit {
@@ -394,14 +392,14 @@ impl From<BeginRelease> for Edit {
 /// A release as last observed by this node. Its edits fail with a conflict if the release has since
 /// advanced.
 #[derive(Debug, Clone)]
-pub(crate) struct ObservedRelease {
-    pub(crate) name: ReleaseOwner,
-    pub(crate) project: Arc<Project>,
+pub struct ObservedRelease {
+    pub name: ReleaseOwner,
+    pub project: Arc<Project>,
 }
 
 impl ObservedRelease {
     /// Combines `edit` atomically with a project update.
-    pub(crate) fn with(
+    pub fn with(
         &self,
         edit: Option<Edit>,
         change: impl FnOnce(&Definitions, &mut Project) + Send + Sync + 'static,
@@ -435,12 +433,7 @@ impl ObservedRelease {
     }
 
     /// Writes a component and the project's settings for it in one step. `put` writes the definition.
-    pub(crate) fn put(
-        &self,
-        component: ComponentName,
-        wanted: DesiredComponent,
-        put: Edit,
-    ) -> Edit {
+    pub fn put(&self, component: ComponentName, wanted: DesiredComponent, put: Edit) -> Edit {
         let (name, members) = (component.clone(), self.project.members.clone());
         let both = Edit::new(move |definitions, now| {
             let mut edit_outcome = put.check(definitions, now)?;
@@ -467,7 +460,7 @@ impl ObservedRelease {
     }
 
     /// Transitions to `stage`. Terminal stages prune members that no longer exist.
-    pub(crate) fn enter(&self, stage: Stage) -> Edit {
+    pub fn enter(&self, stage: Stage) -> Edit {
         let number = self.project.release.number;
         let (what, text) = match &stage {
             Stage::Rolling => (EventKind::Rollout, format!("release {number} in progress")),
@@ -527,11 +520,7 @@ impl ObservedRelease {
 }
 
 /// The edits that remove a project and its members, in order. Some members may not exist.
-pub(crate) fn removal(
-    definitions: &Definitions,
-    name: &ProjectName,
-    project: &Arc<Project>,
-) -> Vec<Edit> {
+pub fn removal(definitions: &Definitions, name: &ProjectName, project: &Arc<Project>) -> Vec<Edit> {
     let (mut edits, members) = (Vec::new(), &project.members);
     if let Err(error) = definitions.require_readable(&members.components) {
         return vec![Edit::new(move |_, _| Err(error))];
@@ -609,15 +598,15 @@ fn logged(writes: Vec<Write>, what: EventKind, owner: &ReleaseOwner, text: Strin
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+    use maelstrom_base::time::Wall;
+    use maelstrom_crdt::{Hlc, Registry};
     use serde_json::json;
 
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::base::time::Wall;
-    use crate::crdt::{Hlc, Registry};
-    use crate::registry::rows::components::ComponentRows;
-    use crate::registry::rows::releases::SettingRow;
-    use crate::registry::secrets;
+    use crate::rows::components::ComponentRows;
+    use crate::rows::releases::SettingRow;
+    use crate::secrets;
 
     #[test]
     fn a_revision_that_a_new_setting_supersedes_keeps_its_definition_and_time() {

@@ -11,19 +11,19 @@ use std::num::ParseIntError;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
+use maelstrom_base::wire;
+use maelstrom_crdt::row::ROW_MAX;
+use maelstrom_crdt::{Kind, Register, Row, Write};
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows};
-use crate::base::id::ComponentName;
-use crate::base::time::Wall;
-use crate::base::wire;
-use crate::crdt::row::ROW_MAX;
-use crate::crdt::{Kind, Register, Row, Write};
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Slot {
+pub struct Slot {
     /// Random per process, so that a node with a restored disk cannot overwrite events it has lost.
     producer: u64,
     index: u32,
@@ -49,14 +49,14 @@ impl FromStr for Slot {
 
 /// Identifies one use of a slot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct EventKey {
+pub struct EventKey {
     /// Increases with each event of the producer.
-    pub(crate) sequence: u64,
-    pub(crate) slot: Slot,
+    pub sequence: u64,
+    pub slot: Slot,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum EventState {
+pub enum EventState {
     Ready,
     /// Waits for its scheduled time or for a retry.
     Delayed,
@@ -64,23 +64,23 @@ pub(crate) enum EventState {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct QueuedEvent {
-    pub(crate) key: EventKey,
-    pub(crate) id: String,
-    pub(crate) component: ComponentName,
+pub struct QueuedEvent {
+    pub key: EventKey,
+    pub id: String,
+    pub component: ComponentName,
     /// When the event was first due, from which its age counts.
-    pub(crate) enqueued_at: Wall,
-    pub(crate) state: EventState,
+    pub enqueued_at: Wall,
+    pub state: EventState,
     /// When a delayed event is due. Otherwise, when the event entered its state.
-    pub(crate) at: Wall,
-    pub(crate) attempts: u32,
-    pub(crate) last_error: String,
+    pub at: Wall,
+    pub attempts: u32,
+    pub last_error: String,
     /// The request, encrypted because it may contain credentials.
-    pub(crate) request: Row,
+    pub request: Row,
 }
 
 impl QueuedEvent {
-    pub(crate) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         self.request.bytes.len()
     }
 
@@ -109,11 +109,11 @@ impl Backlog {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct QueuedEventRows {
+pub struct QueuedEventRows {
     slots: BTreeMap<Slot, Arc<QueuedEvent>>,
     backlogs: BTreeMap<ComponentName, Backlog>,
     /// The highest sequence number seen of each producer.
-    pub(crate) producers: BTreeMap<u64, u64>,
+    pub producers: BTreeMap<u64, u64>,
 }
 
 impl Rows for QueuedEventRows {
@@ -158,19 +158,19 @@ impl Rows for QueuedEventRows {
 }
 
 impl QueuedEventRows {
-    pub(crate) fn contains(&self, key: &EventKey) -> bool {
+    pub fn contains(&self, key: &EventKey) -> bool {
         self.slots
             .get(&key.slot)
             .is_some_and(|event| event.key == *key)
     }
 
     /// The components that have events.
-    pub(crate) fn components(&self) -> impl Iterator<Item = &ComponentName> {
+    pub fn components(&self) -> impl Iterator<Item = &ComponentName> {
         self.backlogs.keys()
     }
 
     /// A component's events in one state, ordered by [`QueuedEvent::at`].
-    pub(crate) fn list<'a>(
+    pub fn list<'a>(
         &'a self,
         component: &ComponentName,
         state: EventState,
@@ -188,18 +188,18 @@ impl QueuedEventRows {
     }
 
     /// The number and the bytes of a component's events, without dead letters.
-    pub(crate) fn usage(&self, component: &ComponentName) -> (usize, usize) {
+    pub fn usage(&self, component: &ComponentName) -> (usize, usize) {
         let backlog = self.backlogs.get(component);
         backlog.map_or((0, 0), |backlog| backlog.pending)
     }
 
-    pub(crate) fn total_usage(&self) -> (usize, usize) {
+    pub fn total_usage(&self) -> (usize, usize) {
         let all = self.backlogs.values().map(|backlog| backlog.pending);
         all.fold((0, 0), |sum, usage| (sum.0 + usage.0, sum.1 + usage.1))
     }
 
     /// The components that have dead letters, each with their number and bytes.
-    pub(crate) fn dead_letters(&self) -> impl Iterator<Item = (&ComponentName, (usize, usize))> {
+    pub fn dead_letters(&self) -> impl Iterator<Item = (&ComponentName, (usize, usize))> {
         let all = self
             .backlogs
             .iter()
@@ -209,7 +209,7 @@ impl QueuedEventRows {
 
     /// The oldest dead letters of a component that exceed `own` or, if all components together exceed
     /// `total`, its equal share of that. Both limits are (events, bytes).
-    pub(crate) fn excess_dead_letters(
+    pub fn excess_dead_letters(
         &self,
         component: &ComponentName,
         own: (usize, usize),
@@ -237,7 +237,7 @@ impl QueuedEventRows {
     }
 
     /// A producer's lowest `count` free slots.
-    pub(crate) fn free_slots(&self, producer: u64, count: usize) -> Vec<Slot> {
+    pub fn free_slots(&self, producer: u64, count: usize) -> Vec<Slot> {
         let slot = |index| Slot { producer, index };
         let mut used = self
             .slots
@@ -263,7 +263,7 @@ impl QueuedEventRows {
 }
 
 /// Stores new events in free slots, unless their component was removed meanwhile.
-pub(crate) fn insert(events: Vec<QueuedEvent>) -> Edit {
+pub fn insert(events: Vec<QueuedEvent>) -> Edit {
     Edit::new(move |definitions, _| {
         let events = events
             .iter()
@@ -274,7 +274,7 @@ pub(crate) fn insert(events: Vec<QueuedEvent>) -> Edit {
 }
 
 /// Replaces or deletes the events that still exist.
-pub(crate) fn update(changes: BTreeMap<EventKey, Option<QueuedEvent>>) -> Edit {
+pub fn update(changes: BTreeMap<EventKey, Option<QueuedEvent>>) -> Edit {
     Edit::new(move |definitions, _| {
         let changes = changes
             .iter()
@@ -292,9 +292,10 @@ fn write(key: EventKey, event: Option<&QueuedEvent>) -> Result<Write, EditError>
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+    use maelstrom_crdt::{Hlc, Registry};
+
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::crdt::{Hlc, Registry};
 
     fn enqueue(registry: &mut Registry, sequence: u64) -> QueuedEvent {
         let slot = Definitions::of(registry).queued_events.free_slots(7, 1)[0];
@@ -307,7 +308,7 @@ mod tests {
             at: Wall(1),
             attempts: 0,
             last_error: String::new(),
-            request: crate::registry::secrets::plain(b"request"),
+            request: crate::secrets::plain(b"request"),
         };
         registry
             .write(vec![write(event.key, Some(&event)).unwrap()], Wall(1))

@@ -6,32 +6,32 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use maelstrom_base::id::{CallId, ComponentName, NodeId, SourceName};
+use maelstrom_crdt::{Kind, Register, Row, Write};
+use maelstrom_deploy::release::ProjectResources;
+use maelstrom_model::Source;
+use maelstrom_model::blob::Artifact;
+use maelstrom_model::cfg::CfgKey;
+use maelstrom_model::component::{NodeBinding, Volume};
+use maelstrom_model::seed::{Resolution, Seed};
+use maelstrom_model::snapshot::PolicyUpdate;
+use maelstrom_model::{Component, ValidationErrors};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::previews::Preview;
 use super::projects::ReleaseOwner;
 use super::{Definitions, Rows};
-use crate::base::id::{CallId, ComponentName, NodeId, SourceName};
-use crate::crdt::{Kind, Register, Row, Write};
-use crate::deploy::release::ProjectResources;
-use crate::model::Source;
-use crate::model::blob::Artifact;
-use crate::model::cfg::CfgKey;
-use crate::model::component::{NodeBinding, Volume};
-use crate::model::seed::{Resolution, Seed};
-use crate::model::snapshot::PolicyUpdate;
-use crate::model::{Component, ValidationErrors};
 
 mod volumes;
 
 /// Release snapshots, keyed by [`SnapshotKind::row_name`].
 #[derive(Debug, Default)]
-pub(crate) struct ReleaseRows(BTreeMap<String, Arc<ProjectSnapshot>>);
+pub struct ReleaseRows(BTreeMap<String, Arc<ProjectSnapshot>>);
 
 /// Selects a release's target or previous snapshot.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum SnapshotKind {
+pub enum SnapshotKind {
     Target,
     Before,
 }
@@ -49,63 +49,63 @@ impl SnapshotKind {
 /// Snapshot of a project's definitions.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ProjectSnapshot {
-    pub(crate) components: BTreeMap<ComponentName, DesiredComponent>,
-    pub(crate) sources: BTreeMap<SourceName, Value>,
+pub struct ProjectSnapshot {
+    pub components: BTreeMap<ComponentName, DesiredComponent>,
+    pub sources: BTreeMap<SourceName, Value>,
     /// Jobs to run while applying this snapshot.
-    pub(crate) jobs: BTreeSet<ComponentName>,
+    pub jobs: BTreeSet<ComponentName>,
     /// The `before` job of each component that gets a new version. It need not belong to the project.
-    pub(crate) migrations: BTreeMap<ComponentName, ComponentName>,
+    pub migrations: BTreeMap<ComponentName, ComponentName>,
     /// The seeds of the components' mounts, by volume name.
-    pub(crate) seeds: BTreeMap<String, Seed>,
+    pub seeds: BTreeMap<String, Seed>,
     /// The answers to conflicts between seeds and existing volumes, by volume name.
-    pub(crate) resolutions: BTreeMap<String, Resolution>,
+    pub resolutions: BTreeMap<String, Resolution>,
     /// The volumes that must already exist.
-    pub(crate) external_volumes: BTreeSet<String>,
+    pub external_volumes: BTreeSet<String>,
     /// The node bindings that the plan chose.
-    pub(crate) bindings: BTreeMap<ComponentName, NodeBinding>,
+    pub bindings: BTreeMap<ComponentName, NodeBinding>,
     /// The node that the plan chose for the direct services, and its name. It is written when the
     /// release begins.
     #[serde(skip)]
-    pub(crate) direct_node: Option<(NodeId, String)>,
+    pub direct_node: Option<(NodeId, String)>,
     /// Snapshot settings by volume name. They are written when the release begins.
-    pub(crate) policies: BTreeMap<String, PolicyUpdate>,
+    pub policies: BTreeMap<String, PolicyUpdate>,
     /// Volumes that the plan showed as unprotected, whose failed snapshot does not stop the release.
-    pub(crate) optional_snapshots: BTreeSet<String>,
+    pub optional_snapshots: BTreeSet<String>,
     /// Whether to remove project components absent from this snapshot.
-    pub(crate) prune: bool,
-    pub(crate) host: Option<String>,
+    pub prune: bool,
+    pub host: Option<String>,
     /// Set in the targets of a preview. Its row is written when the release begins.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) preview: Option<Preview>,
+    pub preview: Option<Preview>,
     /// The names of the variables and env files that the client provided.
-    pub(crate) inputs: BTreeSet<String>,
+    pub inputs: BTreeSet<String>,
     /// Hashes of the notes that the client has shown.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) notes: BTreeSet<String>,
+    pub notes: BTreeSet<String>,
     /// Call ID with which the client can interrupt the `before` job. Single-component releases
     /// only.
-    pub(crate) call: Option<CallId>,
+    pub call: Option<CallId>,
     /// Whether to terminate the running instances. Single-component releases only.
-    pub(crate) ends_instances: bool,
+    pub ends_instances: bool,
 }
 
 /// Desired state of one component.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct DesiredComponent {
-    pub(crate) service: String,
+pub struct DesiredComponent {
+    pub service: String,
     /// The canonical document; includes `kind` if set explicitly.
-    pub(crate) doc: Value,
-    pub(crate) after: BTreeSet<ComponentName>,
-    pub(crate) runs: bool,
+    pub doc: Value,
+    pub after: BTreeSet<ComponentName>,
+    pub runs: bool,
     /// Component-scoped setting rows by name.
-    pub(crate) settings: BTreeMap<String, SettingRow>,
+    pub settings: BTreeMap<String, SettingRow>,
 }
 
 /// The row of a setting, still encrypted: its format, and its bytes in base64.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SettingRow(u16, String);
+pub struct SettingRow(u16, String);
 
 impl From<&Row> for SettingRow {
     fn from(row: &Row) -> Self {
@@ -136,7 +136,7 @@ impl ProjectSnapshot {
         ))
     }
 
-    pub(crate) fn members(&self) -> ProjectResources {
+    pub fn members(&self) -> ProjectResources {
         let settings = self.components.iter().flat_map(|(component, wanted)| {
             let names = wanted.settings.keys();
             names.map(move |name| format!("{component}/{name}"))
@@ -150,7 +150,7 @@ impl ProjectSnapshot {
 
     /// Returns the project state after applying this snapshot to `before`, including resources that
     /// are not pruned.
-    pub(crate) fn applied_to(self, mut before: Self) -> Self {
+    pub fn applied_to(self, mut before: Self) -> Self {
         before
             .components
             .retain(|name, _| !self.prune && !self.components.contains_key(name));
@@ -169,13 +169,13 @@ impl ProjectSnapshot {
     }
 
     /// Iterates over the jobs that this snapshot runs but does not define.
-    pub(crate) fn external_jobs(&self) -> impl Iterator<Item = &ComponentName> {
+    pub fn external_jobs(&self) -> impl Iterator<Item = &ComponentName> {
         self.jobs
             .iter()
             .filter(|job| !self.components.contains_key(*job))
     }
 
-    pub(crate) fn mounts(&self) -> impl Iterator<Item = Volume> {
+    pub fn mounts(&self) -> impl Iterator<Item = Volume> {
         let all = self.components.iter();
         let all = all.filter_map(|(name, component)| {
             Component::parse_stored(name, &component.doc, &[]).ok()
@@ -184,7 +184,7 @@ impl ProjectSnapshot {
     }
 
     /// Iterates over the components' artifacts.
-    pub(crate) fn artifacts(&self) -> impl Iterator<Item = Artifact> {
+    pub fn artifacts(&self) -> impl Iterator<Item = Artifact> {
         let all = self.components.iter();
         let all = all.filter_map(|(name, component)| Component::parse_lossy(name, &component.doc));
         all.flat_map(|component| component.artifacts())
@@ -206,7 +206,7 @@ impl Rows for ReleaseRows {
 }
 
 impl ReleaseRows {
-    pub(crate) fn get(
+    pub fn get(
         &self,
         owner: &impl Display,
         id: u64,
@@ -228,14 +228,14 @@ impl ReleaseRows {
         self.of(owner).filter_map(|name| self.0.get(name))
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ProjectSnapshot>> {
+    pub fn all(&self) -> impl Iterator<Item = &Arc<ProjectSnapshot>> {
         self.0.values()
     }
 }
 
 impl Definitions {
     /// Returns the component that applying `wanted` would store.
-    pub(crate) fn wanted(
+    pub fn wanted(
         &self,
         name: &ComponentName,
         wanted: &DesiredComponent,
@@ -244,7 +244,7 @@ impl Definitions {
         let Some(old) = self.component(name).map(|entry| &entry.value) else {
             return Ok(new);
         };
-        let was_worker = old.kind == crate::model::component::Kind::Worker;
+        let was_worker = old.kind == maelstrom_model::component::Kind::Worker;
         let stays_worker = was_worker && wanted.doc.get("kind").is_none();
         let worker = new.as_worker().filter(|_| stays_worker);
         Ok(worker.unwrap_or(new).bound_like(old))
@@ -256,7 +256,7 @@ impl Definitions {
         component: &ComponentName,
         members: &ProjectResources,
     ) -> BTreeMap<String, SettingRow> {
-        let row = |name: &crate::model::cfg::CfgName| {
+        let row = |name: &maelstrom_model::cfg::CfgName| {
             let key = CfgKey {
                 component: Some(component.clone()),
                 name: name.clone(),
@@ -268,7 +268,7 @@ impl Definitions {
     }
 
     /// Whether a component's definition or settings differ from `wanted`.
-    pub(crate) fn differs(
+    pub fn differs(
         &self,
         name: &ComponentName,
         wanted: &DesiredComponent,
@@ -281,7 +281,7 @@ impl Definitions {
 
     /// Snapshots the current state of `members`. `known` supplies metadata absent from definitions,
     /// such as ordering.
-    pub(crate) fn snapshot(
+    pub fn snapshot(
         &self,
         members: &ProjectResources,
         known: &[&ProjectSnapshot],
@@ -326,7 +326,7 @@ impl Definitions {
 }
 
 /// The project's sources that a release removes. Sources of unpruned orphan components are kept.
-pub(crate) fn dropped_sources<'a>(
+pub fn dropped_sources<'a>(
     present: impl Iterator<Item = &'a Source>,
     target: &ProjectSnapshot,
 ) -> impl Iterator<Item = &'a Source> {

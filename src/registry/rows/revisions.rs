@@ -3,21 +3,21 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::row::ROW_MAX;
+use maelstrom_crdt::{Kind, Register, Version, Write};
+use maelstrom_deploy::release::Stage;
+use maelstrom_deploy::{ChangeReason, Outcome, Revision, Revisions};
+use maelstrom_model::Component;
 use serde_json::Value;
 
 use super::{Definitions, Rows, row, values};
-use crate::base::id::ComponentName;
-use crate::base::time::Wall;
-use crate::crdt::row::ROW_MAX;
-use crate::crdt::{Kind, Register, Version, Write};
-use crate::deploy::release::Stage;
-use crate::deploy::{ChangeReason, Outcome, Revision, Revisions};
-use crate::model::Component;
-use crate::registry::edit::EditError;
+use crate::edit::EditError;
 
 /// Lazily parsed revision histories of components modified since creation.
 #[derive(Debug, Default)]
-pub(crate) struct RevisionRows(BTreeMap<ComponentName, Register>);
+pub struct RevisionRows(BTreeMap<ComponentName, Register>);
 
 impl Rows for RevisionRows {
     const KIND: Kind = Kind::REVISIONS;
@@ -42,7 +42,7 @@ impl RevisionRows {
 impl Definitions {
     /// Returns all revisions of a component, including the current one. `None` if it has no
     /// readable definition.
-    pub(crate) fn revisions(&self, name: &ComponentName) -> Option<Revisions> {
+    pub fn revisions(&self, name: &ComponentName) -> Option<Revisions> {
         let entry = self.component(name)?;
         let siblings = self.revisions.0.get(name).into_iter().flat_map(values);
         let kept = Revisions::merge(siblings.filter_map(Revisions::parse));
@@ -56,7 +56,7 @@ impl Definitions {
     }
 
     /// Returns the documents in a component's history, and its current one if that is unreadable.
-    pub(crate) fn unparsed_documents(&self, name: &ComponentName) -> Vec<Value> {
+    pub fn unparsed_documents(&self, name: &ComponentName) -> Vec<Value> {
         let siblings = self.revisions.0.get(name).into_iter().flat_map(values);
         let kept = Revisions::merge(siblings.filter_map(Revisions::parse));
         let docs = kept.iter().filter_map(|revision| revision.doc.clone());
@@ -137,10 +137,7 @@ pub(crate) fn marked(
 }
 
 /// Returns the current revision.
-pub(crate) fn current_revision(
-    definitions: &Definitions,
-    name: &ComponentName,
-) -> Option<Revision> {
+pub fn current_revision(definitions: &Definitions, name: &ComponentName) -> Option<Revision> {
     let fingerprint = definitions.fingerprint(&definitions.component(name)?.value);
     definitions
         .revisions(name)?
@@ -164,7 +161,7 @@ pub(crate) fn release_number(
 }
 
 /// Names the latest revision, `number`, in a message.
-pub(crate) fn label(definitions: &Definitions, name: &ComponentName, number: u32) -> String {
+pub fn label(definitions: &Definitions, name: &ComponentName, number: u32) -> String {
     match release_number(definitions, name, number) {
         Some(number) => format!("release {number}"),
         None => "the latest definition".to_owned(),
@@ -187,7 +184,7 @@ pub(crate) fn describe_rollback(
 
 /// Whether `revision` differs from the current definition, whose fingerprint is `now`, in more than
 /// its settings.
-pub(crate) fn has_different_definition(
+pub fn has_different_definition(
     definitions: &Definitions,
     name: &ComponentName,
     revision: &Revision,
@@ -199,7 +196,7 @@ pub(crate) fn has_different_definition(
 }
 
 /// The number of the newest revision with this definition, whatever its settings were.
-pub(crate) fn matching(definitions: &Definitions, component: &Component) -> Option<u32> {
+pub fn matching(definitions: &Definitions, component: &Component) -> Option<u32> {
     let (name, fingerprint) = (&component.name, definitions.fingerprint(component));
     let all = definitions.revisions(name)?;
     let found = all
@@ -210,7 +207,7 @@ pub(crate) fn matching(definitions: &Definitions, component: &Component) -> Opti
 
 /// Returns the rollback target and its document: revision `to`, or else the latest earlier one that
 /// did not fail.
-pub(crate) fn rollback_target(
+pub fn rollback_target(
     definitions: &Definitions,
     name: &ComponentName,
     to: Option<u32>,

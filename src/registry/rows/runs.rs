@@ -1,31 +1,32 @@
 //! Persists run history as registry rows, and this node's grants for at-most-once runs as store
-//! metadata. See `source::cron` for the semantics.
+//! metadata. See [`maelstrom_cron`] for the semantics.
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::id::{ComponentName, SourceName};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Register, Version, Write};
+use maelstrom_cron::history::{Outcome, Status};
+use maelstrom_cron::{RunHistory, claim};
+use maelstrom_model::Source;
+use maelstrom_model::source::{Cron, DeliveryGuarantee, Trigger};
+
 use super::{Definitions, Rows, row, values};
-use crate::base::id::{ComponentName, SourceName};
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Register, Version, Write};
-use crate::model::Source;
-use crate::model::source::{Cron, DeliveryGuarantee, Trigger};
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::registry::store::{Store, StoreError};
-use crate::source::cron::history::{Outcome, Status};
-use crate::source::cron::{RunHistory, claim};
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
+use crate::store::{Store, StoreError};
 
 /// A node's request for the exclusive right to start one run of an at-most-once schedule.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
-pub(crate) struct RunClaim {
-    pub(crate) source: SourceName,
-    pub(crate) is_manual: bool,
-    pub(crate) planned: Wall,
+pub struct RunClaim {
+    pub source: SourceName,
+    pub is_manual: bool,
+    pub planned: Wall,
 }
 
 /// Run history by source. Parsed lazily, since most nodes never need it.
 #[derive(Debug, Default)]
-pub(crate) struct RunRows(BTreeMap<SourceName, Register>);
+pub struct RunRows(BTreeMap<SourceName, Register>);
 
 impl Rows for RunRows {
     const KIND: Kind = Kind::RUNS;
@@ -46,14 +47,14 @@ impl Rows for RunRows {
 }
 
 impl RunRows {
-    pub(crate) fn version(&self, name: &SourceName) -> Option<Version> {
+    pub fn version(&self, name: &SourceName) -> Option<Version> {
         self.0.get(name).map(Register::version)
     }
 }
 
 impl Definitions {
     /// The recorded runs of a schedule, if there are any.
-    pub(crate) fn run_history(&self, name: &SourceName) -> Option<RunHistory> {
+    pub fn run_history(&self, name: &SourceName) -> Option<RunHistory> {
         let siblings = values(self.runs.0.get(name)?);
         Some(RunHistory::merge(siblings.filter_map(RunHistory::parse)))
     }
@@ -103,7 +104,7 @@ pub(crate) fn reset_catch_up(
 }
 
 /// Updates a schedule's run history. Writes no audit entry.
-pub(crate) fn change(
+pub fn change(
     name: SourceName,
     change: impl FnOnce(&mut RunHistory) + Send + Sync + 'static,
 ) -> Edit {
@@ -136,7 +137,7 @@ pub(crate) fn removed(
 /// Builds the writes that resume schedules after a restore. Runs since the backup are unknown, so
 /// at-most-once schedules resume after `now`. In-progress runs are not repeated: one of them may
 /// have made the backup.
-pub(crate) fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, EditError> {
+pub fn restored(definitions: &Definitions, now: Wall) -> Result<Vec<Write>, EditError> {
     let mut writes = Vec::new();
     for (name, source) in definitions.sources.iter() {
         let Trigger::Cron(cron) = &source.value.trigger else {
@@ -207,11 +208,12 @@ pub(crate) fn forget(store: &mut Store, source: &SourceName) -> Result<(), Store
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+    use maelstrom_crdt::{Hlc, Registry, WritePrecondition};
+    use maelstrom_cron::history::{NodeIncarnation, Run, RunId, RunTrigger};
+
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::crdt::{Hlc, Registry, WritePrecondition};
-    use crate::registry::rows::json_row;
-    use crate::source::cron::history::{NodeIncarnation, Run, RunId, RunTrigger};
+    use crate::rows::json_row;
 
     #[test]
     fn scheduled_time_is_granted_once_across_restarts() {

@@ -6,39 +6,40 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::{ComponentName, SourceName};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Dot, Kind, Register, Row, Sibling, Version, WritePrecondition};
+use maelstrom_model::Component;
+use maelstrom_model::cfg::{CfgKey, CfgName, SettingRef};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::Subject;
+
 use super::{Definitions, Rows};
-use crate::base::id::{ComponentName, SourceName};
-use crate::base::time::Wall;
-use crate::crdt::{Dot, Kind, Register, Row, Sibling, Version, WritePrecondition};
-use crate::model::Component;
-use crate::model::cfg::{CfgKey, CfgName, SettingRef};
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
-use crate::registry::audit::{AuditEntry, verb};
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
-use crate::registry::secrets;
+use crate::audit::{AuditEntry, verb};
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome, not_found};
+use crate::secrets;
 
 /// A stored configuration value or secret. Deleted settings are not retained, so the register
 /// always has a value.
 #[derive(Debug, Clone)]
-pub(crate) struct Setting(Register);
+pub struct Setting(Register);
 
 impl Setting {
-    pub(crate) fn row(&self) -> Option<&Row> {
+    pub fn row(&self) -> Option<&Row> {
         self.0.winner()
     }
 
-    pub(crate) fn is_secret(&self) -> bool {
+    pub fn is_secret(&self) -> bool {
         self.row()
             .is_some_and(|row| secrets::plaintext_value(row).is_none())
     }
 
-    pub(crate) fn version(&self) -> Version {
+    pub fn version(&self) -> Version {
         self.0.version()
     }
 
-    pub(crate) fn updated(&self) -> Wall {
+    pub fn updated(&self) -> Wall {
         self.0.latest().wall()
     }
 
@@ -49,7 +50,7 @@ impl Setting {
     }
 
     /// Iterates over unresolved conflicting siblings.
-    pub(crate) fn others(&self) -> impl Iterator<Item = &Sibling> {
+    pub fn others(&self) -> impl Iterator<Item = &Sibling> {
         let is_conflict = self.0.is_conflict();
         self.0
             .siblings()
@@ -61,7 +62,7 @@ impl Setting {
 
 /// All settings, with an index of the components referencing them.
 #[derive(Debug, Default)]
-pub(crate) struct SettingRows {
+pub struct SettingRows {
     global: BTreeMap<CfgName, Setting>,
     own: BTreeMap<ComponentName, BTreeMap<CfgName, Setting>>,
     users: BTreeMap<CfgName, BTreeSet<ComponentName>>,
@@ -69,11 +70,11 @@ pub(crate) struct SettingRows {
 
 /// A setting resolved for a component.
 #[derive(Debug)]
-pub(crate) struct ResolvedSetting<'a> {
+pub struct ResolvedSetting<'a> {
     pub(crate) to: SettingRef,
     /// The matching key, or the global key if the setting is missing.
-    pub(crate) key: CfgKey,
-    pub(crate) setting: Option<&'a Setting>,
+    pub key: CfgKey,
+    pub setting: Option<&'a Setting>,
 }
 
 impl Rows for SettingRows {
@@ -115,7 +116,7 @@ impl Rows for SettingRows {
 }
 
 /// Creates or replaces a setting. The row holds the value, encrypted if it is a secret.
-pub(crate) fn put(key: CfgKey, row: Row, expect: WritePrecondition) -> Edit {
+pub fn put(key: CfgKey, row: Row, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let created = definitions.settings.get(&key).is_none();
         let users = definitions.settings.users(&key).map(ComponentName::as_str);
@@ -162,7 +163,7 @@ fn project_warning(definitions: &Definitions, key: &CfgKey) -> Option<String> {
 }
 
 /// Removes a setting. Without `force`, fails if a component or an event source requires it.
-pub(crate) fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edit {
+pub fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let settings = &definitions.settings;
         if settings.get(&key).is_none() {
@@ -190,7 +191,7 @@ pub(crate) fn remove(key: CfgKey, force: bool, expect: WritePrecondition) -> Edi
 }
 
 /// The event sources that take their credentials from a setting.
-pub(crate) fn sources_using(definitions: &Definitions, key: &CfgKey) -> Vec<SourceName> {
+pub fn sources_using(definitions: &Definitions, key: &CfgKey) -> Vec<SourceName> {
     let applies_to = |component: &ComponentName| match &key.component {
         Some(scope) => scope == component,
         None => definitions
@@ -232,7 +233,7 @@ impl SettingRows {
         }
     }
 
-    pub(crate) fn get(&self, key: &CfgKey) -> Option<&Setting> {
+    pub fn get(&self, key: &CfgKey) -> Option<&Setting> {
         match &key.component {
             None => self.global.get(&key.name),
             Some(component) => self.own.get(component)?.get(&key.name),
@@ -240,7 +241,7 @@ impl SettingRows {
     }
 
     /// The global settings, then those of each component, ordered by name.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (CfgKey, &Setting)> {
+    pub fn iter(&self) -> impl Iterator<Item = (CfgKey, &Setting)> {
         let key = |component: Option<&ComponentName>, name: &CfgName| CfgKey {
             component: component.cloned(),
             name: name.clone(),
@@ -277,7 +278,7 @@ impl SettingRows {
     }
 
     /// The components that get this setting, or would get it if it existed.
-    pub(crate) fn users<'a>(&'a self, key: &'a CfgKey) -> impl Iterator<Item = &'a ComponentName> {
+    pub fn users<'a>(&'a self, key: &'a CfgKey) -> impl Iterator<Item = &'a ComponentName> {
         let is_overridden =
             |component: &&ComponentName| self.own(component).any(|name| *name == key.name);
         let named = self
@@ -300,7 +301,7 @@ impl SettingRows {
     }
 
     /// All settings that a component gets.
-    pub(crate) fn resolve(&self, component: &Component) -> Vec<ResolvedSetting<'_>> {
+    pub fn resolve(&self, component: &Component) -> Vec<ResolvedSetting<'_>> {
         let look_up = |to: SettingRef| {
             let (key, setting) = self.effective(&component.name, &to.name);
             ResolvedSetting { to, key, setting }
@@ -333,7 +334,7 @@ impl SettingRows {
 
     /// Fingerprints a component's settings without revealing their values. Changes on every write,
     /// even of the same value. `None` if it has no settings.
-    pub(crate) fn mark(&self, component: &Component) -> Option<String> {
+    pub fn mark(&self, component: &Component) -> Option<String> {
         let resolved = self.resolve(component);
         let marks = resolved.iter().map(|resolved| {
             let dot = resolved.setting.and_then(Setting::dot);
@@ -349,11 +350,11 @@ impl SettingRows {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+    use maelstrom_crdt::Hlc;
     use serde_json::json;
 
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::crdt::Hlc;
 
     fn key(text: &str) -> CfgKey {
         CfgKey::from_row_name(text).expect("a key")

@@ -6,14 +6,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use maelstrom_crdt::{Kind, Register, Row};
+use maelstrom_transport::token::Secret;
+
 use super::{Definitions, Rows};
-use crate::crdt::{Kind, Register, Row};
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::transport::token::Secret;
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Default)]
-pub(crate) struct SnapshotKeyRows(BTreeMap<String, Row>);
+pub struct SnapshotKeyRows(BTreeMap<String, Row>);
 
 impl Rows for SnapshotKeyRows {
     const KIND: Kind = Kind(29);
@@ -31,13 +32,13 @@ impl Rows for SnapshotKeyRows {
 
 impl SnapshotKeyRows {
     /// The ID of the key for new snapshots.
-    pub(crate) fn current(&self) -> Option<String> {
+    pub fn current(&self) -> Option<String> {
         self.0.keys().next().cloned()
     }
 }
 
 /// Decrypts a key's password. `None` if the key is unknown or unreadable.
-pub(crate) fn password(catalog: &Catalog, id: &String) -> Option<String> {
+pub fn password(catalog: &Catalog, id: &String) -> Option<String> {
     let row = catalog.read().snapshot_keys.0.get(id)?.clone();
     let row_key = SnapshotKeyRows::key(id).ok()?;
     Some(hex::encode(
@@ -46,7 +47,7 @@ pub(crate) fn password(catalog: &Catalog, id: &String) -> Option<String> {
 }
 
 /// Creates a key unless one exists.
-pub(crate) fn ensure(catalog: Arc<Catalog>, id: u64, secret: Secret) -> Edit {
+pub fn ensure(catalog: Arc<Catalog>, id: u64, secret: Secret) -> Edit {
     Edit::new(move |definitions, _| {
         if definitions.snapshot_keys.current().is_some() {
             return Ok(EditOutcome::default());

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_crdt::{Kind, Register, Write};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::snapshot::{PolicyUpdate, SnapshotPolicy};
+use maelstrom_observe::events::Subject;
+
 use super::{Definitions, Rows, json_row};
-use crate::crdt::{Kind, Register, Write};
-use crate::model::event_kind::EventKind;
-use crate::model::snapshot::{PolicyUpdate, SnapshotPolicy};
-use crate::observe::events::Subject;
-use crate::registry::audit::AuditEntry;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::audit::AuditEntry;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Default)]
-pub(crate) struct SnapshotPolicyRows(BTreeMap<String, SnapshotPolicy>);
+pub struct SnapshotPolicyRows(BTreeMap<String, SnapshotPolicy>);
 
 impl Rows for SnapshotPolicyRows {
     const KIND: Kind = Kind(28);
@@ -28,7 +29,7 @@ impl Rows for SnapshotPolicyRows {
 }
 
 impl SnapshotPolicyRows {
-    pub(crate) fn get(&self, volume: &str) -> SnapshotPolicy {
+    pub fn get(&self, volume: &str) -> SnapshotPolicy {
         self.0.get(volume).cloned().unwrap_or_default()
     }
 
@@ -50,7 +51,7 @@ impl SnapshotPolicyRows {
 }
 
 /// Restores the defaults, so that a new volume does not inherit the settings of a deleted one.
-pub(crate) fn reset(volume: String) -> Edit {
+pub fn reset(volume: String) -> Edit {
     Edit::new(move |definitions, _| {
         let stored = definitions.snapshot_policies.0.get(&volume);
         let write = stored.map(|_| SnapshotPolicyRows::write(&volume, None));
@@ -58,7 +59,7 @@ pub(crate) fn reset(volume: String) -> Edit {
     })
 }
 
-pub(crate) fn put(volume: String, update: PolicyUpdate) -> Edit {
+pub fn put(volume: String, update: PolicyUpdate) -> Edit {
     Edit::new(move |definitions, _| {
         let write = definitions.snapshot_policies.updated(&volume, &update)?;
         let (subject, text) = (Subject::Volume(volume), "snapshot settings changed");

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Register};
+use maelstrom_model::snapshot::SnapshotHistory;
+
 use super::{Definitions, Rows, json_row};
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Register};
-use crate::model::snapshot::SnapshotHistory;
-use crate::registry::edit::{Edit, EditOutcome};
+use crate::edit::{Edit, EditOutcome};
 
 #[derive(Debug, Default)]
-pub(crate) struct SnapshotRows(BTreeMap<String, SnapshotHistory>);
+pub struct SnapshotRows(BTreeMap<String, SnapshotHistory>);
 
 impl Rows for SnapshotRows {
     const KIND: Kind = Kind(27);
@@ -26,11 +27,11 @@ impl Rows for SnapshotRows {
 }
 
 impl SnapshotRows {
-    pub(crate) fn get(&self, volume: &str) -> Option<&SnapshotHistory> {
+    pub fn get(&self, volume: &str) -> Option<&SnapshotHistory> {
         self.0.get(volume)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&String, &SnapshotHistory)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &SnapshotHistory)> {
         self.0.iter()
     }
 }
@@ -39,7 +40,7 @@ impl SnapshotRows {
 ///
 /// An empty history keeps its row: repositories read a missing row as "not replicated yet", and an
 /// empty one as "expired".
-pub(crate) fn update(
+pub fn update(
     volumes: impl IntoIterator<Item = String>,
     change: impl Fn(&str, &mut SnapshotHistory, Wall) + Send + Sync + 'static,
 ) -> Edit {
@@ -61,6 +62,6 @@ pub(crate) fn update(
 }
 
 /// Records that a volume's data is gone. See [`SnapshotHistory::retire`].
-pub(crate) fn retire(volume: String) -> Edit {
+pub fn retire(volume: String) -> Edit {
     update([volume], |_, history, now| history.retire(now))
 }

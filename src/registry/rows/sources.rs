@@ -5,20 +5,21 @@ use std::num::NonZeroU16;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use maelstrom_base::id::{ComponentName, SourceName};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Register, Write, WritePrecondition};
+use maelstrom_model::Source;
+use maelstrom_model::component::Kind as ComponentKind;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::source::{Http, Sqs, Tcp, Trigger};
+use maelstrom_observe::events::Subject;
+use maelstrom_router::table::conflict;
+use maelstrom_runtime::mesh_names::CALL_PORT;
+
 use super::{Definitions, Entry, Rows, entry, json_row, runs};
-use crate::base::id::{ComponentName, SourceName};
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Register, Write, WritePrecondition};
-use crate::model::Source;
-use crate::model::component::Kind as ComponentKind;
-use crate::model::event_kind::EventKind;
-use crate::model::source::{Http, Sqs, Tcp, Trigger};
-use crate::observe::events::Subject;
-use crate::proxy::router::table::conflict;
-use crate::registry::audit::{AuditEntry, changed_fields, verb};
-use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
-use crate::registry::workers;
-use crate::runtime::mesh_names::CALL_PORT;
+use crate::audit::{AuditEntry, changed_fields, verb};
+use crate::edit::{Edit, EditError, EditOutcome, not_found};
+use crate::workers;
 
 /// Maximum number of TCP sources, so that all listening sockets fit in the single message that
 /// hands them over to a new daemon.
@@ -26,7 +27,7 @@ const TCP_SOURCES_MAX: usize = 200;
 
 /// All event sources by name. Dereferences to the map.
 #[derive(Debug, Default)]
-pub(crate) struct SourceRows {
+pub struct SourceRows {
     all: BTreeMap<SourceName, Entry<Source>>,
     /// The hosts in the routes of each component.
     hosts: BTreeMap<ComponentName, BTreeMap<SourceName, String>>,
@@ -88,13 +89,13 @@ impl Rows for SourceRows {
 
 impl SourceRows {
     /// The sources of a component, ordered by name.
-    pub(crate) fn of(&self, component: &ComponentName) -> impl Iterator<Item = &SourceName> {
+    pub fn of(&self, component: &ComponentName) -> impl Iterator<Item = &SourceName> {
         let all = self.all.iter();
         all.filter_map(move |(name, entry)| (entry.value.component == *component).then_some(name))
     }
 
     /// Whether an HTTP source routes requests to a component.
-    pub(crate) fn is_routed(&self, component: &ComponentName) -> bool {
+    pub fn is_routed(&self, component: &ComponentName) -> bool {
         let mut sources = self.all.values().map(|entry| &entry.value);
         sources.any(|source| {
             source.component == *component && matches!(source.trigger, Trigger::Http(_))
@@ -104,13 +105,13 @@ impl SourceRows {
     /// A host name under which clients reach a component. `None` if it has no route, or only routes
     /// for any host. For `*.example.com` it is `example.com`, which frameworks that allow all
     /// subdomains accept too.
-    pub(crate) fn host(&self, name: &ComponentName) -> Option<&str> {
+    pub fn host(&self, name: &ComponentName) -> Option<&str> {
         let hosts = self.hosts.get(name)?;
         hosts.values().next().map(String::as_str)
     }
 
     /// The hosts of all enabled HTTP sources.
-    pub(crate) fn enabled_hosts(&self) -> impl Iterator<Item = &str> {
+    pub fn enabled_hosts(&self) -> impl Iterator<Item = &str> {
         self.all
             .values()
             .filter_map(|entry| match &entry.value.trigger {
@@ -121,7 +122,7 @@ impl SourceRows {
 
     /// Returns TCP sources by port. On a conflict from concurrent writes, the name that sorts first
     /// wins.
-    pub(crate) fn tcp(&self) -> BTreeMap<u16, Arc<Source>> {
+    pub fn tcp(&self) -> BTreeMap<u16, Arc<Source>> {
         let sources = self.tcp.values().rev();
         let by_port = sources.filter_map(|source| Some((source.tcp_port()?, Arc::clone(source))));
         by_port.collect()
@@ -140,7 +141,7 @@ impl SourceRows {
 }
 
 /// Creates or replaces an event source.
-pub(crate) fn put(source: Source, expect: WritePrecondition) -> Edit {
+pub fn put(source: Source, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, now| {
         let all = definitions.sources.all();
         Ok(EditOutcome {
@@ -153,7 +154,7 @@ pub(crate) fn put(source: Source, expect: WritePrecondition) -> Edit {
 
 /// Writes `wanted` and removes `dropped` atomically. Separate edits would expose a protected path
 /// through a broader route in between, and could not swap the hosts or ports of two sources.
-pub(crate) fn apply(wanted: Vec<Source>, dropped: Vec<SourceName>) -> Edit {
+pub fn apply(wanted: Vec<Source>, dropped: Vec<SourceName>) -> Edit {
     Edit::new(move |definitions, now| {
         let mut all = definitions.sources.all();
         all.retain(|old| {
@@ -199,7 +200,7 @@ fn flat(source: &Source) -> serde_json::Value {
 }
 
 /// Enables or disables an event source.
-pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
+pub fn enable(name: SourceName, enabled: bool) -> Edit {
     Edit::new(move |definitions, now| {
         let mut source = definitions.sources.require(&name)?.clone();
         source.enabled = enabled;
@@ -215,7 +216,7 @@ pub(crate) fn enable(name: SourceName, enabled: bool) -> Edit {
 }
 
 /// Removes an event source with its recorded runs.
-pub(crate) fn remove(name: SourceName, expect: WritePrecondition) -> Edit {
+pub fn remove(name: SourceName, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         let entry = audit(
             EventKind::Removed,

@@ -3,17 +3,17 @@
 
 use std::collections::BTreeMap;
 
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Register, Row};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows};
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Register, Row};
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Default)]
-pub(crate) struct TlsKeyRows(BTreeMap<String, Row>);
+pub struct TlsKeyRows(BTreeMap<String, Row>);
 
 impl Rows for TlsKeyRows {
     const KIND: Kind = Kind::TLS_KEY;
@@ -31,7 +31,7 @@ impl Rows for TlsKeyRows {
 
 /// Decrypted contents of a TLS key row. Implementors do not implement `Debug`, so that keys cannot
 /// leak into logs.
-pub(crate) trait TlsKey: Serialize + DeserializeOwned {
+pub trait TlsKey: Serialize + DeserializeOwned {
     const NAME: &'static str;
 
     /// Loads the key. `None` if it is missing, unreadable, or predates a rotation and must be
@@ -68,10 +68,11 @@ pub(crate) trait TlsKey: Serialize + DeserializeOwned {
 
 /// Key identifying the cluster's ACME account.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct AccountKey {
+#[expect(missing_debug_implementations, reason = "keys must not be logged")]
+pub struct AccountKey {
     /// The private key in PKCS #8 format.
-    pub(crate) key: Vec<u8>,
-    pub(crate) thumbprint: String,
+    pub key: Vec<u8>,
+    pub thumbprint: String,
 }
 
 impl TlsKey for AccountKey {
@@ -80,10 +81,11 @@ impl TlsKey for AccountKey {
 
 /// Session ticket keys. Random rather than derived from the cluster secret, for forward secrecy.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct TicketKeys {
+#[expect(missing_debug_implementations, reason = "keys must not be logged")]
+pub struct TicketKeys {
     /// The current, previous and next key. A peer may switch to the next one slightly earlier.
-    pub(crate) keys: [[u8; 32]; 3],
-    pub(crate) changed: Wall,
+    pub keys: [[u8; 32]; 3],
+    pub changed: Wall,
 }
 
 impl TlsKey for TicketKeys {

@@ -3,40 +3,40 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use maelstrom_admin::api::Role;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Register};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::Subject;
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows, json_row};
-use crate::admin::api::Role;
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Register};
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
-use crate::registry::audit::AuditEntry;
-use crate::registry::edit::{Edit, EditError, EditOutcome, not_found};
+use crate::audit::AuditEntry;
+use crate::edit::{Edit, EditError, EditOutcome, not_found};
 
 /// Maximum number of tokens, since every request scans them.
 const TOKENS_MAX: usize = 1000;
 
 /// Permissions and metadata of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct TokenGrant {
+pub struct TokenGrant {
     /// SHA-256 of the secret part of the token.
-    pub(crate) hash: Vec<u8>,
-    pub(crate) role: Role,
+    pub hash: Vec<u8>,
+    pub role: Role,
     /// Project names or `prefix*` patterns. Empty allows all.
-    pub(crate) only: Vec<String>,
+    pub only: Vec<String>,
     /// Whether a `deploy` token may use host privileges.
-    pub(crate) is_privileged: bool,
-    pub(crate) created: Wall,
-    pub(crate) expires: Wall,
+    pub is_privileged: bool,
+    pub created: Wall,
+    pub expires: Wall,
     /// The token's creator.
-    pub(crate) by: String,
+    pub by: String,
     /// Hash of the token that was used to create this token. Unlike a name, it is never reused.
-    pub(crate) parent: Option<Vec<u8>>,
+    pub parent: Option<Vec<u8>>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct TokenRows(pub(crate) BTreeMap<String, Arc<TokenGrant>>);
+pub struct TokenRows(pub BTreeMap<String, Arc<TokenGrant>>);
 
 impl Rows for TokenRows {
     const KIND: Kind = Kind(23);
@@ -53,13 +53,13 @@ impl Rows for TokenRows {
 }
 
 impl TokenRows {
-    pub(crate) fn find(&self, hash: &[u8]) -> Option<(&String, &Arc<TokenGrant>)> {
+    pub fn find(&self, hash: &[u8]) -> Option<(&String, &Arc<TokenGrant>)> {
         self.0.iter().find(|(_, grant)| grant.hash == hash)
     }
 
     /// Whether a token and all its ancestors exist and are unexpired. Checked on every use, because
     /// a revocation cannot delete a child that another node creates concurrently.
-    pub(crate) fn is_valid(&self, grant: &TokenGrant, now: Wall) -> bool {
+    pub fn is_valid(&self, grant: &TokenGrant, now: Wall) -> bool {
         let chain = std::iter::successors(self.find(&grant.hash), |(_, child)| {
             self.find(child.parent.as_ref()?)
         });
@@ -71,7 +71,7 @@ impl TokenRows {
 
     /// Returns the tokens created directly or transitively with token `name`. The holder of `name`
     /// may know their secrets.
-    pub(crate) fn created_with(&self, name: &str) -> Vec<String> {
+    pub fn created_with(&self, name: &str) -> Vec<String> {
         let (mut found, mut next) = (vec![name.to_owned()], 0);
         while let Some(parent) = found.get(next).and_then(|name| self.0.get(name)) {
             for (name, grant) in &self.0 {
@@ -86,7 +86,7 @@ impl TokenRows {
 }
 
 /// Creates a token. Fails if a valid token with the same name exists.
-pub(crate) fn create(name: String, grant: TokenGrant) -> Edit {
+pub fn create(name: String, grant: TokenGrant) -> Edit {
     Edit::new(move |definitions, now| {
         let all = &definitions.tokens.0;
         if all
@@ -121,7 +121,7 @@ pub(crate) fn create(name: String, grant: TokenGrant) -> Edit {
 }
 
 /// Revokes a token and its descendants.
-pub(crate) fn revoke(name: String) -> Edit {
+pub fn revoke(name: String) -> Edit {
     Edit::new(move |definitions, _| {
         let all = &definitions.tokens.0;
         if !all.contains_key(&name) {

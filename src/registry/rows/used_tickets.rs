@@ -3,18 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Register};
+use maelstrom_transport::join::JoinTicket;
+
 use super::{Definitions, Rows, json_row};
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Register};
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::transport::join::JoinTicket;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Row retention after token expiry, to tolerate clock skew.
 const RETENTION: Duration = Duration::from_hours(48);
 
 /// Expiry times of redeemed tokens, by ticket ID.
 #[derive(Debug, Default)]
-pub(crate) struct UsedTicketRows(BTreeMap<u64, Wall>);
+pub struct UsedTicketRows(BTreeMap<u64, Wall>);
 
 impl Rows for UsedTicketRows {
     const KIND: Kind = Kind(24);
@@ -31,7 +32,7 @@ impl Rows for UsedTicketRows {
 }
 
 /// Redeems a signed ticket. Fails with [`EditError::Rejected`] if it is no longer valid.
-pub(crate) fn redeem(ticket: JoinTicket) -> Edit {
+pub fn redeem(ticket: JoinTicket) -> Edit {
     Edit::new(move |definitions, now| {
         let used = &definitions.used_tickets.0;
         let problem = if ticket.expires <= now {

@@ -5,19 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_crdt::{Kind, Register, Write};
+use maelstrom_model::Component;
+use maelstrom_model::volume_move::VolumeAccess;
+use maelstrom_runtime::VolumeState;
 use serde::{Deserialize, Serialize};
 
 use super::{Definitions, Rows, json_row};
-use crate::base::hash::hash64;
-use crate::base::id::{ComponentName, NodeId};
-use crate::crdt::{Kind, Register, Write};
-use crate::model::Component;
-use crate::model::volume_move::VolumeAccess;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::runtime::VolumeState;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct VolumeClaim {
+pub struct VolumeClaim {
     node: NodeId,
     volume: String,
     /// Whether the last component using the volume was removed, in which case another program may
@@ -39,7 +39,7 @@ impl VolumeClaim {
 /// All volume claims, with one row per node and volume so that same-named volumes on different
 /// nodes never conflict.
 #[derive(Debug, Default)]
-pub(crate) struct VolumeClaimRows(BTreeMap<String, VolumeClaim>);
+pub struct VolumeClaimRows(BTreeMap<String, VolumeClaim>);
 
 impl Rows for VolumeClaimRows {
     const KIND: Kind = Kind(26);
@@ -61,32 +61,32 @@ impl VolumeClaimRows {
     }
 
     /// Returns the minimum state required to mount a volume.
-    pub(crate) fn expected(&self, node: NodeId, volume: &str) -> VolumeState {
+    pub fn expected(&self, node: NodeId, volume: &str) -> VolumeState {
         self.get(node, volume)
             .map_or(VolumeState::Absent, |claim| claim.expected)
     }
 
     /// Whether a claim exists and is not orphaned.
-    pub(crate) fn is_bound(&self, node: NodeId, volume: &str) -> bool {
+    pub fn is_bound(&self, node: NodeId, volume: &str) -> bool {
         self.get(node, volume)
             .is_some_and(|claim| !claim.is_orphaned)
     }
 
     /// The claimed volumes of a node.
-    pub(crate) fn on(&self, node: NodeId) -> Vec<String> {
+    pub fn on(&self, node: NodeId) -> Vec<String> {
         let claims = self.0.values().filter(|claim| claim.node == node);
         claims.map(|claim| claim.volume.clone()).collect()
     }
 
     /// The nodes that have claimed a volume of this name.
-    pub(crate) fn claimants(&self, volume: &str) -> BTreeSet<NodeId> {
+    pub fn claimants(&self, volume: &str) -> BTreeSet<NodeId> {
         let claims = self.0.values().filter(|claim| claim.volume == volume);
         claims.map(|claim| claim.node).collect()
     }
 
     /// Builds the writes that transfer the claims on `volumes` from node `from` to node `to`. Skips
     /// volumes that `to` has already claimed.
-    pub(crate) fn transfer<'a>(
+    pub fn transfer<'a>(
         &self,
         volumes: impl IntoIterator<Item = &'a String>,
         from: NodeId,
@@ -117,7 +117,7 @@ impl VolumeClaimRows {
 }
 
 /// Claims volumes that an instance has mounted on `node`.
-pub(crate) fn claim(node: NodeId, volumes: BTreeMap<String, VolumeState>) -> Edit {
+pub fn claim(node: NodeId, volumes: BTreeMap<String, VolumeState>) -> Edit {
     Edit::new(move |definitions, _| {
         let mut writes = Vec::new();
         for (volume, state) in &volumes {
@@ -135,7 +135,7 @@ pub(crate) fn claim(node: NodeId, volumes: BTreeMap<String, VolumeState>) -> Edi
 
 /// Accepts a volume's current state on a node, even if the volume is missing. The claim is kept, so
 /// that a sidecar container mounting the volume does not block the next start.
-pub(crate) fn accept(node: NodeId, volume: String) -> Edit {
+pub fn accept(node: NodeId, volume: String) -> Edit {
     Edit::new(move |definitions, _| {
         let Some(claim) = definitions.volume_claims.get(node, &volume) else {
             return Err(EditError::Conflict);
@@ -149,7 +149,7 @@ pub(crate) fn accept(node: NodeId, volume: String) -> Edit {
 }
 
 /// Releases a claim, which allows the node to create the volume again.
-pub(crate) fn release(node: NodeId, volume: String) -> Edit {
+pub fn release(node: NodeId, volume: String) -> Edit {
     Edit::new(move |definitions, _| {
         Ok(EditOutcome::of(
             definitions.volume_claims.without(node, &volume)?,

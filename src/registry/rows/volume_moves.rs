@@ -7,18 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Kind, Register, Write};
+use maelstrom_model::Component;
+use maelstrom_model::component::NodeBinding;
+use maelstrom_model::volume_move::{Stage, VolumeAccess, VolumeMove};
+use maelstrom_runtime::VolumeState;
+
 use super::node_bindings::{self, VolumeGroup};
 use super::{Definitions, Rows, json_row, project_nodes, values, volume_claims};
-use crate::base::hash::hash64;
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::Wall;
-use crate::crdt::{Kind, Register, Write};
-use crate::model::Component;
-use crate::model::component::NodeBinding;
-use crate::model::volume_move::{Stage, VolumeAccess, VolumeMove};
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::runtime::VolumeState;
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
 
 /// Time allowed for a change of a volume's owner to take effect on all nodes. The new owner's disk
 /// may still be busy after the copy.
@@ -26,10 +27,10 @@ const HANDOVER_WINDOW: Duration = Duration::from_secs(10);
 
 /// The latest move of each volume, if one was ever attempted, and the time of its last write.
 #[derive(Debug, Default)]
-pub(crate) struct VolumeMoveRows(BTreeMap<String, (Arc<VolumeMove>, Wall)>);
+pub struct VolumeMoveRows(BTreeMap<String, (Arc<VolumeMove>, Wall)>);
 
 /// Identifies one move of a volume group: maps each volume name to its move sequence number.
-pub(crate) type MoveSequenceNumbers = BTreeMap<String, u64>;
+pub type MoveSequenceNumbers = BTreeMap<String, u64>;
 
 impl Rows for VolumeMoveRows {
     const KIND: Kind = Kind::MOVE;
@@ -55,12 +56,12 @@ impl Rows for VolumeMoveRows {
 }
 
 impl VolumeMoveRows {
-    pub(crate) fn get(&self, volume: &str) -> Option<&VolumeMove> {
+    pub fn get(&self, volume: &str) -> Option<&VolumeMove> {
         self.0.get(volume).map(|(last, _)| &**last)
     }
 
     /// The last moves of the volumes that a component mounts.
-    pub(crate) fn of(&self, component: &Component) -> Vec<Arc<VolumeMove>> {
+    pub fn of(&self, component: &Component) -> Vec<Arc<VolumeMove>> {
         let volumes = component.named_volumes();
         let moves = volumes.filter_map(|volume| self.0.get(&volume.source));
         moves.map(|(last, _)| Arc::clone(last)).collect()
@@ -68,7 +69,7 @@ impl VolumeMoveRows {
 
     /// The owner of the component's volumes, if they are changing hands. Nodes learn of the change
     /// at different times, so for a moment the old and the new owner may both reject events.
-    pub(crate) fn owner_in_handover(&self, component: &Component, now: Wall) -> Option<NodeId> {
+    pub fn owner_in_handover(&self, component: &Component, now: Wall) -> Option<NodeId> {
         component.named_volumes().find_map(|volume| {
             let (last, written) = self.0.get(&volume.source)?;
             let is_in_handover = match last.stage {
@@ -82,7 +83,7 @@ impl VolumeMoveRows {
 
     /// Whether `check` holds for every volume in `numbers`. `check` receives the volume's latest
     /// move and its expected sequence number.
-    pub(crate) fn all(
+    pub fn all(
         &self,
         numbers: &MoveSequenceNumbers,
         check: impl Fn(&VolumeMove, u64) -> bool,
@@ -100,7 +101,7 @@ impl VolumeMoveRows {
 }
 
 /// A hash that is equal on nodes that agree on the owner of every volume.
-pub(crate) fn ownership_digest(definitions: &Definitions) -> u64 {
+pub fn ownership_digest(definitions: &Definitions) -> u64 {
     let moves = definitions.volume_moves.0.iter();
     let moves = Vec::from_iter(moves.map(|(name, (last, _))| (name, last.epoch, last.holder())));
     let bindings = definitions.node_bindings.iter();
@@ -109,7 +110,7 @@ pub(crate) fn ownership_digest(definitions: &Definitions) -> u64 {
 }
 
 /// Starts moving `volumes` from the local node `from` to node `to`.
-pub(crate) fn begin(volumes: BTreeSet<String>, from: NodeId, to: NodeId) -> Edit {
+pub fn begin(volumes: BTreeSet<String>, from: NodeId, to: NodeId) -> Edit {
     Edit::new(move |definitions, _| {
         let writes = volumes.iter().map(|volume| {
             let first = VolumeMove::begin(definitions.volume_moves.get(volume), from, to);
@@ -122,7 +123,7 @@ pub(crate) fn begin(volumes: BTreeSet<String>, from: NodeId, to: NodeId) -> Edit
 }
 
 /// Advances a move past `stage`. The final step rebinds the components to the node named `target`.
-pub(crate) fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String) -> Edit {
+pub fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String) -> Edit {
     Edit::new(move |definitions, _| {
         let refused = |reason: &str| EditError::Rejected(reason.to_owned());
         let moves = &definitions.volume_moves;
@@ -158,12 +159,7 @@ pub(crate) fn advance(numbers: MoveSequenceNumbers, stage: Stage, target: String
 /// Returns an edit that marks abandoned moves as failed: those started by the local node `me` (the
 /// caller ensures that none is running) and those from removed nodes. It also corrects stale
 /// bindings written concurrently with a move to `me`. Returns `None` if nothing needs repair.
-pub(crate) fn repair(
-    definitions: &Definitions,
-    me: NodeId,
-    name: &str,
-    problem: &str,
-) -> Option<Edit> {
+pub fn repair(definitions: &Definitions, me: NodeId, name: &str, problem: &str) -> Option<Edit> {
     let (name, problem) = (name.to_owned(), problem.to_owned());
     let writes = move |definitions: &Definitions| {
         let (mut writes, removed) = (BTreeMap::new(), definitions.nodes.removed());

@@ -4,20 +4,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Definitions, Rows, json_row, node_bindings, values, volume_claims, volume_moves};
-use crate::base::id::NodeId;
-use crate::crdt::{Kind, Register};
-use crate::model::volume_move::VolumeMove;
-use crate::model::volume_restore::{
+use maelstrom_base::id::NodeId;
+use maelstrom_crdt::{Kind, Register};
+use maelstrom_model::volume_move::VolumeMove;
+use maelstrom_model::volume_restore::{
     Epochs, RestoreQuorum, Superseded, VolumeEpochs, read_proposal,
 };
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::runtime::VolumeState;
+use maelstrom_runtime::VolumeState;
+
+use super::{Definitions, Rows, json_row, node_bindings, values, volume_claims, volume_moves};
+use crate::edit::{Edit, EditError, EditOutcome};
 
 /// The highest proposed epoch of each volume. A row outlives its volume, like the snapshots that
 /// refer to its epochs.
 #[derive(Debug, Default)]
-pub(crate) struct RestoreProposalRows(BTreeMap<String, u64>);
+pub struct RestoreProposalRows(BTreeMap<String, u64>);
 
 impl Rows for RestoreProposalRows {
     const KIND: Kind = Kind::RESTORE_PROPOSAL;
@@ -33,7 +34,7 @@ impl Rows for RestoreProposalRows {
     }
 }
 
-pub(crate) fn epochs(definitions: &Definitions, volumes: &BTreeSet<String>) -> VolumeEpochs {
+pub fn epochs(definitions: &Definitions, volumes: &BTreeSet<String>) -> VolumeEpochs {
     let of = |volume: &String| Epochs {
         proposed: definitions
             .volume_restores
@@ -54,7 +55,7 @@ pub(crate) fn epochs(definitions: &Definitions, volumes: &BTreeSet<String>) -> V
 
 /// The nodes that use a volume of this name. Removed nodes count only if there are no others. Empty
 /// for a new name.
-pub(crate) fn owners(definitions: &Definitions, volume: &str) -> BTreeSet<NodeId> {
+pub fn owners(definitions: &Definitions, volume: &str) -> BTreeSet<NodeId> {
     let mut nodes = definitions.group([volume.to_owned()]).nodes();
     if nodes.is_empty() {
         nodes = definitions.volume_claims.claimants(volume);
@@ -68,7 +69,7 @@ pub(crate) fn owners(definitions: &Definitions, volume: &str) -> BTreeSet<NodeId
 }
 
 /// Proposes the epoch of a restore. A higher proposal is kept, and supersedes the restore.
-pub(crate) fn propose(quorum: &RestoreQuorum) -> Edit {
+pub fn propose(quorum: &RestoreQuorum) -> Edit {
     let (volumes, epoch) = (quorum.volumes(), quorum.epoch());
     Edit::new(move |definitions, _| {
         let writes = (epochs(definitions, &volumes).into_iter())
@@ -80,7 +81,7 @@ pub(crate) fn propose(quorum: &RestoreQuorum) -> Edit {
 
 /// Stops the instances that mount `volumes` on the local node `me`, until [`commit`] or
 /// [`volume_moves::repair`].
-pub(crate) fn pause(volumes: BTreeSet<String>, me: NodeId) -> Edit {
+pub fn pause(volumes: BTreeSet<String>, me: NodeId) -> Edit {
     Edit::new(move |definitions, _| {
         let writes = volumes.iter().map(|volume| {
             let paused = VolumeMove::pause(definitions.volume_moves.get(volume), me)
@@ -93,7 +94,7 @@ pub(crate) fn pause(volumes: BTreeSet<String>, me: NodeId) -> Edit {
 
 /// Makes the local node `me`, which is called `name`, the owner of the restored volumes. Bindings
 /// keep their `node=` constraint, as after a move. Former owners outside `reachable` may diverge.
-pub(crate) fn commit(
+pub fn commit(
     quorum: &RestoreQuorum,
     me: NodeId,
     name: String,

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::registry::store::FORMAT;
+use crate::store::FORMAT;
 
 /// A data directory error. Previously committed data is unaffected.
 #[derive(Debug, thiserror::Error)]

@@ -3,20 +3,18 @@
 use std::io;
 use std::path::Path;
 
+use maelstrom_base::hash::Hash64;
+use maelstrom_base::id::{ClusterId, NodeId};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::clock::Hlc;
+use maelstrom_crdt::registry::Change;
+use maelstrom_crdt::row::{Key, Kind, Register};
+use maelstrom_crdt::row::{KeyError, RowError};
+use maelstrom_crdt::tree;
 use redb::{Builder, Database, ReadTransaction, ReadableTable, Table, TableDefinition};
 
-use crate::base::hash::Hash64;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::time::Wall;
-use crate::crdt::clock::Hlc;
-use crate::crdt::registry::Change;
-use crate::crdt::row::{Key, Kind, Register};
-use crate::crdt::row::{KeyError, RowError};
-use crate::crdt::tree;
-use crate::registry::store::error::StoreError;
-use crate::registry::store::{
-    FORMAT, LoadedState, OLD_CHECKSUM_FORMAT, QuarantinedRow, SYNC_WATERMARK_KEY,
-};
+use crate::store::error::StoreError;
+use crate::store::{FORMAT, LoadedState, OLD_CHECKSUM_FORMAT, QuarantinedRow, SYNC_WATERMARK_KEY};
 
 type Bytes = &'static [u8];
 

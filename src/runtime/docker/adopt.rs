@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use bollard::models::{ContainerInspectResponse, ContainerSummary};
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::Wall;
 
 use super::client::{CallError, SHORT_TIMEOUT};
 use super::create::{LABEL_CLUSTER, LABEL_NODE, LABEL_PORT, LABEL_VERSION};
@@ -10,9 +12,7 @@ use super::events::{instance_of, is_running, list};
 use super::instance::{FreezeState, Instance};
 use super::termination::{remove_with_retries, report};
 use super::{Shared, capture, create, parking};
-use crate::base::id::InstanceId;
-use crate::base::time::Wall;
-use crate::runtime::{AdoptedInstance, RunningInstance};
+use crate::{AdoptedInstance, RunningInstance};
 
 pub(super) async fn adopt(shared: &Arc<Shared>) -> Result<Vec<AdoptedInstance>, CallError> {
     let _no_freeze = shared.freeze_locks.for_adoption().await;
@@ -186,7 +186,7 @@ async fn find_frozen(shared: &Shared, instance: &Instance, container: &str, paus
 /// Logs the final output of a container that exited while the daemon was down, then removes it.
 fn clear(shared: &Arc<Shared>, id: InstanceId, container: String) {
     let shared = Arc::clone(shared);
-    crate::base::telemetry::spawn("docker-clear", async move {
+    maelstrom_io::telemetry::spawn("docker-clear", async move {
         // A log that cannot be read in time must not keep the container from being removed.
         drop(
             tokio::time::timeout(SHORT_TIMEOUT, capture::copy_rest(&shared, &id, &container)).await,

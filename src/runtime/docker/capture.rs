@@ -9,14 +9,14 @@ use std::time::Duration;
 use bollard::container::LogOutput;
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures_util::{StreamExt as _, TryFutureExt as _};
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::{Backoff, Wall};
+use maelstrom_io::disk::on_disk;
 
 use super::instance::Instance;
 use super::retry::RetryBackoff;
 use super::{Shared, tty_logs};
-use crate::base::disk::on_disk;
-use crate::base::id::InstanceId;
-use crate::base::time::{Backoff, Wall};
-use crate::runtime::logs::{LINE_MAX, Line, Stream};
+use crate::logs::{LINE_MAX, Line, Stream};
 
 /// Docker splits longer lines into fragments of this many bytes.
 pub(super) const FRAGMENT_BYTES: usize = 16 * 1024;

@@ -6,12 +6,12 @@ use std::time::Duration;
 use bollard::exec::StartExecResults;
 use bollard::models::ExecConfig;
 use futures_util::StreamExt as _;
+use maelstrom_base::time::Backoff;
 
 use super::Shared;
 use super::client::{CallError, SHORT_TIMEOUT};
 use super::retry::RetryBackoff;
-use crate::base::time::Backoff;
-use crate::runtime::CheckError;
+use crate::CheckError;
 
 /// Backoff for polling the command's exit status.
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));

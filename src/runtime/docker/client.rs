@@ -15,11 +15,11 @@ use bollard::models::{ContainerInspectResponse, ContainerSummary, ImageInspect, 
 use bollard::query_parameters::{ListContainersOptionsBuilder, StatsOptionsBuilder};
 use bollard::{API_DEFAULT_VERSION, BollardRequest, Docker};
 use futures_util::StreamExt as _;
+use maelstrom_model::failure::Phase;
+use maelstrom_model::instance::ResourceUsage;
 use tokio::sync::watch;
 
 use super::super::RuntimeError;
-use crate::model::failure::Phase;
-use crate::model::instance::ResourceUsage;
 
 /// Docker's default socket on Linux.
 const SOCKET: &str = "/var/run/docker.sock";
@@ -373,7 +373,7 @@ pub(super) mod engine {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::UnixListener;
 
-    pub(in crate::runtime::docker) struct Engine {
+    pub(in crate::docker) struct Engine {
         path: String,
         _dir: tempfile::TempDir,
     }
@@ -381,7 +381,7 @@ pub(super) mod engine {
     impl Engine {
         /// Starts the mock engine. The callback maps an HTTP request line to a response status and
         /// body.
-        pub(in crate::runtime::docker) fn start<F>(
+        pub(in crate::docker) fn start<F>(
             answer: impl Fn(&str) -> F + Send + Sync + 'static,
         ) -> Self
         where
@@ -391,10 +391,10 @@ pub(super) mod engine {
             let path = format!("{}/docker.sock", dir.path().display());
             let listener = UnixListener::bind(&path).expect("a socket");
             let answer = Arc::new(answer);
-            crate::base::telemetry::spawn("engine", async move {
+            maelstrom_io::telemetry::spawn("engine", async move {
                 while let Ok((mut stream, _)) = listener.accept().await {
                     let answer = Arc::clone(&answer);
-                    crate::base::telemetry::spawn("engine connection", async move {
+                    maelstrom_io::telemetry::spawn("engine connection", async move {
                         let mut head = vec![0; 4096];
                         while let Ok(read @ 1..) = stream.read(&mut head).await {
                             let request = String::from_utf8_lossy(&head[..read]).into_owned();
@@ -414,7 +414,7 @@ pub(super) mod engine {
             Self { path, _dir: dir }
         }
 
-        pub(in crate::runtime::docker) fn host(&self) -> Option<&str> {
+        pub(in crate::docker) fn host(&self) -> Option<&str> {
             Some(&self.path)
         }
     }

@@ -1,4 +1,4 @@
-//! Applies [`crate::runtime::volume`] to Docker volumes.
+//! Applies [`crate::volume`] to Docker volumes.
 //!
 //! Staging copies and imports are kept in `volumes/NAME/maelstrom/`, beside Docker's `_data`. That
 //! directory is on the volume's file system, is hidden from containers, and is removed with the volume.
@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::Stream;
+use maelstrom_model::component::{Image, PullPolicy};
 
 use super::client::CallError;
 use super::{Shared, local_image, pull};
-use crate::model::component::{Image, PullPolicy};
-use crate::runtime::ProgressCallback;
-use crate::runtime::volume::{self, CopyError, DiskSpace, Usage, archive, blocking};
+use crate::ProgressCallback;
+use crate::volume::{self, CopyError, DiskSpace, Usage, archive, blocking};
 
 mod import;
 mod merge;

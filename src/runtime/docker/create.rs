@@ -11,35 +11,35 @@ use bollard::models::{
     MountVolumeOptionsDriverConfig, NetworkingConfig, PortBinding, ResourcesUlimits, RestartPolicy,
     RestartPolicyNameEnum,
 };
+use maelstrom_base::id::InstanceId;
+use maelstrom_model::cfg::DIRECTORY_VARIABLE;
+use maelstrom_model::component::{
+    CREATE, Component, ContainerOptions, Image, Kind, NOCOPY, Volume, VolumeKind, ulimit,
+};
+use maelstrom_model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL};
+use maelstrom_model::failure::Phase;
+use maelstrom_supervisor::gate::{GATE_DIR, PARKED_ARG};
 use serde_json::Value;
 
 use super::super::files::SettingsFiles;
 use super::super::{InstanceOwner, InstanceSpec, RuntimeError, supervisor};
 use super::image::ImageMetadata;
 use super::marker;
-use crate::base::id::InstanceId;
-use crate::model::cfg::DIRECTORY_VARIABLE;
-use crate::model::component::{
-    CREATE, Component, ContainerOptions, Image, Kind, NOCOPY, Volume, VolumeKind, ulimit,
-};
-use crate::model::component::{PORT, PORT_VARIABLE, STOP_SIGNAL};
-use crate::model::failure::Phase;
-use crate::runtime::mesh_names::qualified_hostname;
-use crate::supervisor::gate::{GATE_DIR, PARKED_ARG};
+use crate::mesh_names::qualified_hostname;
 
 /// The label with the id of the node that started a container.
-pub const LABEL_NODE: &str = "maelstrom.node";
+pub(crate) const LABEL_NODE: &str = "maelstrom.node";
 /// The label with the id of the cluster.
-pub const LABEL_CLUSTER: &str = "maelstrom.cluster";
+pub(crate) const LABEL_CLUSTER: &str = "maelstrom.cluster";
 /// The label with the name of the component.
-pub const LABEL_COMPONENT: &str = "maelstrom.component";
+pub(crate) const LABEL_COMPONENT: &str = "maelstrom.component";
 /// The label with the id of the instance.
-pub const LABEL_INSTANCE: &str = "maelstrom.instance";
+pub(crate) const LABEL_INSTANCE: &str = "maelstrom.instance";
 /// The label with the version of the definition.
-pub const LABEL_VERSION: &str = "maelstrom.version";
+pub(crate) const LABEL_VERSION: &str = "maelstrom.version";
 /// The label with the port inside the container, so that an adopted container can be reached
 /// without its definition.
-pub const LABEL_PORT: &str = "maelstrom.port";
+pub(crate) const LABEL_PORT: &str = "maelstrom.port";
 /// The label of a container that was created parked. Labels are immutable, so it outlasts the claim.
 const LABEL_PARKED: &str = "maelstrom.parked";
 

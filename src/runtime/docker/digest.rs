@@ -6,21 +6,21 @@
 use std::time::Duration;
 
 use bollard::auth::DockerCredentials;
+use maelstrom_model::component::{Image, PullPolicy};
+use maelstrom_model::failure::Phase;
+use maelstrom_model::image::ImageRef;
 
 use super::client::{CallError, Client};
 use super::local_image;
 use super::login;
 use super::pull::{ImageReferenceParts, is_denied, is_unreachable};
-use crate::model::component::{Image, PullPolicy};
-use crate::model::failure::Phase;
-use crate::model::image::ImageRef;
-use crate::runtime::{ImageDigest, RuntimeError};
+use crate::{ImageDigest, RuntimeError};
 
 /// Registry request timeout. Responses take about 100 ms; kept short because a component put blocks
 /// on it even when offline.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// See [`crate::runtime::Runtime::digest`].
+/// See [`crate::Runtime::digest`].
 pub(super) async fn digest(client: &Client, image: &Image) -> Result<ImageDigest, RuntimeError> {
     let name = image.reference.as_str();
     let reference = ImageReferenceParts::of(name);
@@ -92,10 +92,11 @@ fn is_digest(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_model::component::Workload;
+
     use super::super::client::engine::Engine;
     use super::*;
-    use crate::model::component::Workload;
-    use crate::runtime::InstanceSpec;
+    use crate::InstanceSpec;
 
     const ONE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
     const TWO: &str = "sha256:2222222222222222222222222222222222222222222222222222222222222222";

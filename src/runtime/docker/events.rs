@@ -8,6 +8,9 @@ use std::time::Duration;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State, EventMessage};
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::Backoff;
+use maelstrom_io::clock::Clock;
 
 use super::client::{CallError, SHORT_TIMEOUT};
 use super::create::{LABEL_INSTANCE, LABEL_VERSION, container_name, owner_filter};
@@ -15,10 +18,7 @@ use super::instance::{FreezeState, Instance};
 use super::retry::RetryBackoff;
 use super::termination::{remove_with_retries, report};
 use super::{Shared, parking};
-use crate::base::clock::Clock;
-use crate::base::id::InstanceId;
-use crate::base::time::Backoff;
-use crate::runtime::{InstanceOwner, RuntimeEvent};
+use crate::{InstanceOwner, RuntimeEvent};
 
 /// Reconciliation interval. Docker drops events for slow readers and between subscriptions. Listing
 /// costs about 1 ms per ten containers.
@@ -115,7 +115,7 @@ async fn listen(shared: &Arc<Shared>, lost: &mut bool, retry: &mut RetryBackoff)
             },
             () = &mut reconciling => {
                 let (shared, done) = (Arc::clone(shared), done.clone());
-                crate::base::telemetry::spawn_supervised("docker-reconcile", async move {
+                maelstrom_io::telemetry::spawn_supervised("docker-reconcile", async move {
                     let result = reconcile(&shared).await;
                     // Sending fails only if the event stream has ended, in which case the result is
                     // not needed.
@@ -176,7 +176,7 @@ fn handle(shared: &Arc<Shared>, event: &EventMessage) {
         Some("destroy") => ended(shared, instance, None),
         Some("kill") if !instance.is_stopping() => {
             instance.set_signaled();
-            crate::base::telemetry::spawn("docker-thaw", thaw_for_termination(instance));
+            maelstrom_io::telemetry::spawn("docker-thaw", thaw_for_termination(instance));
         }
         Some("pause" | "unpause") => paused(shared, instance),
         _ => {}
@@ -234,7 +234,7 @@ fn oom_killed(shared: &Arc<Shared>, instance: Arc<Instance>) {
         return;
     }
     let shared = Arc::clone(shared);
-    crate::base::telemetry::spawn("docker-oom", async move {
+    maelstrom_io::telemetry::spawn("docker-oom", async move {
         tokio::time::sleep(OOM_SURVIVAL_TIME).await;
         instance.is_oom_pending.store(false, Ordering::Release);
         let Some(container) = instance.container() else {
@@ -269,7 +269,7 @@ async fn thaw_for_termination(instance: Arc<Instance>) {
 /// state, because events may be stale.
 fn paused(shared: &Arc<Shared>, instance: Arc<Instance>) {
     let shared = Arc::clone(shared);
-    crate::base::telemetry::spawn("docker-paused", async move {
+    maelstrom_io::telemetry::spawn("docker-paused", async move {
         let mut frozen = instance.frozen.lock().await;
         let Some(container) = instance.container() else {
             return;
@@ -362,7 +362,7 @@ pub(super) fn remove_stray(shared: &Arc<Shared>, stray: &ContainerSummary) {
     }
     tracing::info!(instance = %id, "removing an orphaned container");
     let shared = Arc::clone(shared);
-    crate::base::telemetry::spawn("docker-remove", async move {
+    maelstrom_io::telemetry::spawn("docker-remove", async move {
         shared.thaw_unknown(&container).await;
         remove_with_retries(&shared, &container).await;
     });
@@ -381,12 +381,12 @@ async fn exit_code(shared: &Shared, instance: &Instance) -> Option<i32> {
 mod tests {
     use std::sync::atomic::AtomicU32;
 
+    use maelstrom_base::id::{ClusterId, NodeId};
     use tokio::sync::{Notify, mpsc};
 
     use super::super::client::engine::Engine;
     use super::super::{DockerRuntime, LogStore};
     use super::*;
-    use crate::base::id::{ClusterId, NodeId};
 
     #[tokio::test]
     async fn hung_engine_is_detected_despite_open_connections() {

@@ -11,16 +11,16 @@ use bollard::exec::StartExecResults;
 use bollard::models::ExecConfig;
 use bollard::query_parameters::UploadToContainerOptionsBuilder;
 use futures_util::TryStreamExt as _;
+use maelstrom_io::disk::try_on_disk;
+use maelstrom_model::component::Workload;
+use maelstrom_session::Exec;
 use tokio_util::io::StreamReader;
 
 use super::Shared;
 use super::client::{LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::create::SUPERVISOR;
-use crate::base::disk::try_on_disk;
-use crate::model::component::Workload;
-use crate::model::session::Exec;
-use crate::runtime::exec::{Pipes, arguments, static_supervisor};
-use crate::runtime::{ExecError, InstanceSpec, RuntimeError};
+use crate::exec::{Pipes, arguments, static_supervisor};
+use crate::{ExecError, InstanceSpec, RuntimeError};
 
 /// File name of the supervisor binary, which is copied to the container's root directory because
 /// any other directory may be a mount.

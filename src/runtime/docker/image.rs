@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bollard::models::ImageInspect;
 use bollard::query_parameters::ListImagesOptions;
+use maelstrom_model::component::Image;
 use parking_lot::Mutex;
 
 use super::client::{CallError, Client, LONG_TIMEOUT};
-use crate::model::component::Image;
 
 /// Image cache capacity, sized for nodes with many components. Only immutable digest references are
 /// cached.

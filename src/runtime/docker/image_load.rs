@@ -7,16 +7,16 @@ use std::time::Duration;
 use bollard::query_parameters::ImportImageOptionsBuilder;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_model::component::Image;
+use maelstrom_model::failure::Phase;
 use serde_json::json;
 use tokio_util::io::ReaderStream;
 
 use super::client::Client;
 use super::local_image;
-use crate::base::disk::on_disk;
-use crate::model::blob::{Artifact, Digest};
-use crate::model::component::Image;
-use crate::model::failure::Phase;
-use crate::runtime::{BlobFetcher, ProgressCallback, RuntimeError};
+use crate::{BlobFetcher, ProgressCallback, RuntimeError};
 
 /// How long Docker may take to unpack an image: tens of gigabytes on a slow disk.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -6,13 +6,13 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use maelstrom_base::id::InstanceId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::super::InstanceExit;
 use super::super::freezer::Freezer;
-use crate::base::id::InstanceId;
 
 /// The mechanism that froze an instance, which must also be used to thaw it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

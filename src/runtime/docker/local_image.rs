@@ -2,10 +2,10 @@
 //! so that they survive rebuilds under the same name and remain available for rollback.
 
 use bollard::query_parameters::TagImageOptionsBuilder;
+use maelstrom_model::component::Image;
+use maelstrom_model::image::ImageRef;
 
 use super::client::{Client, SHORT_TIMEOUT};
-use crate::model::component::Image;
-use crate::model::image::ImageRef;
 
 /// Resolves a pinned image to its retention tag. `None` if this node lacks that exact image.
 pub(super) async fn find(client: &Client, image: &Image) -> Option<Image> {

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use bollard::auth::DockerCredentials;
 use docker_credential::{CredentialRetrievalError, DockerCredential};
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::component::Image;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::pull::ImageReferenceParts;
-use crate::base::disk::on_disk;
-use crate::model::component::Image;
 
 /// The name under which `docker login` stores the login for Docker Hub.
 const DOCKER_HUB_SERVER: &str = "https://index.docker.io/v1/";

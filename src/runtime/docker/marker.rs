@@ -13,10 +13,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bollard::models::{MountVolumeOptions, Volume};
+use maelstrom_io::disk::on_disk;
 
 use super::client::{CallError, Client};
-use crate::base::disk::on_disk;
-use crate::runtime::VolumeState;
+use crate::VolumeState;
 
 /// The name of both the label and the file.
 const MARKER: &str = "maelstrom.claimed";

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bollard::models::NetworkCreateRequest;
 use ipnet::Ipv4Net;
+use maelstrom_base::time::Backoff;
 use tokio::sync::Mutex;
 
 use super::client::{CallError, Client, LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::firewall;
-use crate::base::time::Backoff;
-use crate::runtime::mesh_names::{INTERNAL_NETWORK, SHARED_NETWORK};
+use crate::mesh_names::{INTERNAL_NETWORK, SHARED_NETWORK};
 
 /// The option of the bridge driver that lets containers of one network reach each other.
 const ICC: &str = "com.docker.network.bridge.enable_icc";

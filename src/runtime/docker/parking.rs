@@ -15,6 +15,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::Wall;
+use maelstrom_io::disk::{on_disk, try_on_disk};
+use maelstrom_io::telemetry;
+use maelstrom_model::Component;
+use maelstrom_model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
+use maelstrom_model::failure::Phase;
+use maelstrom_supervisor::socket_holder::{SOCKET, socket_path};
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tokio::sync::oneshot;
@@ -25,21 +33,13 @@ use super::client::{LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::instance::Instance;
 use super::termination::remove_with_retries;
 use super::{Shared, create, local_image, start};
-use crate::base::disk::{on_disk, try_on_disk};
-use crate::base::id::InstanceId;
-use crate::base::telemetry;
-use crate::base::time::Wall;
-use crate::model::Component;
-use crate::model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
-use crate::model::failure::Phase;
-use crate::runtime::mesh_names::SHARED_NETWORK;
-use crate::runtime::{InstanceSpec, ProgressCallback, RuntimeError};
-use crate::supervisor::socket_holder::{SOCKET, socket_path};
+use crate::mesh_names::SHARED_NETWORK;
+use crate::{InstanceSpec, ProgressCallback, RuntimeError};
 
 /// Number of discarded IDs to remember. An ID is safe to reuse once its cleanup has finished.
 const DISCARDED_MAX: usize = 1024;
 
-/// Handle to a node's parked containers. [`crate::runtime::Runtime::start`] claims them.
+/// Handle to a node's parked containers. [`crate::Runtime::start`] claims them.
 #[derive(Debug, Clone)]
 pub struct ParkedContainers(pub(super) Arc<Shared>);
 

@@ -13,15 +13,15 @@ use bollard::models::{
     NetworkConnectRequest, NetworkCreateRequest, NetworkingConfig,
 };
 use ipnet::Ipv4Net;
+use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_model::Component;
 
 use super::Shared;
 use super::client::{CallError, LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::create::{LABEL_CLUSTER, LABEL_NODE};
 use super::network::{BRIDGE_NAME_OPTION, BRIDGE_PREFIX};
-use crate::base::id::{NodeId, ProjectName};
-use crate::model::Component;
-use crate::runtime::InstanceSpec;
-use crate::runtime::mesh_names::{SHARED_NETWORK, host_address};
+use crate::InstanceSpec;
+use crate::mesh_names::{SHARED_NETWORK, host_address};
 
 const LABEL_PROJECT: &str = "maelstrom.project";
 const LABEL_NETWORK: &str = "maelstrom.network";

@@ -9,6 +9,9 @@ use bollard::errors::Error;
 use bollard::models::CreateImageInfo;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::StreamExt as _;
+use maelstrom_model::component::{Image, PullPolicy};
+use maelstrom_model::failure::Phase;
+use maelstrom_model::image::ImageRef;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -17,9 +20,6 @@ use super::client::Client;
 use super::image_load;
 use super::local_image;
 use super::login::{self, RegistryAuth};
-use crate::model::component::{Image, PullPolicy};
-use crate::model::failure::Phase;
-use crate::model::image::ImageRef;
 
 /// Inactivity timeout for pulls. Docker reports progress several times a second, but can be silent
 /// for 30 s while connecting or unpacking a large layer.
@@ -103,7 +103,7 @@ impl ImagePuller {
         drop(pulls);
         let (all, client, image) = (Arc::clone(&self.running), Arc::clone(client), image.clone());
         let blobs = self.blobs();
-        crate::base::telemetry::spawn("docker-pull", async move {
+        maelstrom_io::telemetry::spawn("docker-pull", async move {
             let result = match (image.pull, blobs) {
                 (PullPolicy::Cluster, Ok(blobs)) => {
                     let state = sender.clone();

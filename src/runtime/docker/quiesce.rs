@@ -13,6 +13,8 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use maelstrom_base::time::millis;
+use maelstrom_io::disk::{on_disk, try_on_disk};
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
@@ -21,9 +23,7 @@ use tokio::time::{sleep, timeout};
 
 use super::instance::{FreezeState, Instance};
 use super::{Shared, volumes};
-use crate::base::disk::{on_disk, try_on_disk};
-use crate::base::time::millis;
-use crate::runtime::freezer::Freezer;
+use crate::freezer::Freezer;
 
 /// The `maelstromd` subcommand that calls [`run_thaw_watchdog`].
 const WATCHDOG_COMMAND: &str = "thaw";

@@ -1,6 +1,6 @@
 //! Retry backoff for Docker calls.
 
-use crate::base::time::Backoff;
+use maelstrom_base::time::Backoff;
 
 /// Backoff state tracking consecutive failures.
 #[derive(Debug)]

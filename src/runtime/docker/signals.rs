@@ -10,7 +10,7 @@ use procfs::FromRead as _;
 use procfs::process::Status;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::runtime::process::tree;
+use crate::process::tree;
 
 /// Maximum processes to scan, so that a fork loop cannot delay termination.
 const PROCESSES_MAX: usize = 1000;

@@ -8,6 +8,11 @@ use std::sync::Arc;
 
 use bollard::models::{ContainerCreateBody, ContainerInspectResponse};
 use bollard::query_parameters::CreateContainerOptionsBuilder;
+use maelstrom_base::time::Wall;
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
+use maelstrom_model::failure::Phase;
 use tokio::sync::oneshot;
 
 use super::client::{CallError, LONG_TIMEOUT};
@@ -16,16 +21,9 @@ use super::instance::Instance;
 use super::project_networks::Endpoints;
 use super::termination::{find_own, remove, remove_with_retries, report};
 use super::{Shared, VolumeCopier, capture, create, local_image, parking, pull, volumes};
-use crate::base::disk::on_disk;
-use crate::base::time::Wall;
-use crate::model::blob::{Artifact, Digest};
-use crate::model::component::{Image, Kind, PullPolicy, VolumeKind, Workload};
-use crate::model::failure::Phase;
-use crate::runtime::files::{FileAccess, SettingsFiles};
-use crate::runtime::mesh_names::{CALL_PORT, MeshNames};
-use crate::runtime::{
-    InstanceSpec, Progress, ProgressCallback, RunningInstance, RuntimeError, supervisor,
-};
+use crate::files::{FileAccess, SettingsFiles};
+use crate::mesh_names::{CALL_PORT, MeshNames};
+use crate::{InstanceSpec, Progress, ProgressCallback, RunningInstance, RuntimeError, supervisor};
 
 /// Starts an instance and sends the result to `reply`. If nobody waits for the result any more, the
 /// instance is removed again.
@@ -459,7 +457,7 @@ impl Shared {
     /// Spawns a task that copies an instance's output to the log store until daemon shutdown.
     pub(super) fn capture(self: &Arc<Self>, instance: &Arc<Instance>, new: bool, at: Wall) {
         let (shared, instance) = (Arc::clone(self), Arc::clone(instance));
-        crate::base::telemetry::spawn("docker-logs", async move {
+        maelstrom_io::telemetry::spawn("docker-logs", async move {
             tokio::select! {
                 () = shared.closed.cancelled() => {}
                 () = capture::follow(&shared, &instance, new, at) => {}

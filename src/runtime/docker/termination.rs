@@ -9,6 +9,10 @@ use bollard::query_parameters::{
     KillContainerOptionsBuilder, RemoveContainerOptionsBuilder, WaitContainerOptionsBuilder,
 };
 use futures_util::StreamExt as _;
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::Backoff;
+use maelstrom_model::component::STOP_SIGNAL;
+use maelstrom_model::failure::Phase;
 
 use super::client::{CallError, LONG_TIMEOUT};
 use super::create::{LABEL_CLUSTER, LABEL_NODE, container_name};
@@ -16,11 +20,7 @@ use super::instance::Instance;
 use super::retry::RetryBackoff;
 use super::signals::{self, SignalTargets};
 use super::{Shared, parking, thaw};
-use crate::base::id::InstanceId;
-use crate::base::time::Backoff;
-use crate::model::component::STOP_SIGNAL;
-use crate::model::failure::Phase;
-use crate::runtime::{RuntimeError, RuntimeEvent};
+use crate::{RuntimeError, RuntimeEvent};
 
 /// How long the exit event and container removal wait for the final output. This takes about 10 ms,
 /// or longer under CPU or disk load.
@@ -43,7 +43,7 @@ const REMOVE_ATTEMPTS_MAX: usize = 64;
 /// [`Instance::set_started`] returned true.
 pub(super) fn report(shared: &Arc<Shared>, instance: Arc<Instance>) {
     let shared = Arc::clone(shared);
-    crate::base::telemetry::spawn("docker-end", async move {
+    maelstrom_io::telemetry::spawn("docker-end", async move {
         if instance.exit().code == Some(137)
             && !instance.is_stopping()
             && !instance.exit().out_of_memory
@@ -317,7 +317,7 @@ async fn remove_or_retry(shared: &Arc<Shared>, container: &str) -> Result<(), Ca
         Err(error) => {
             tracing::warn!(container, %error, "cannot remove the container; retrying in the background");
             let (shared, container) = (Arc::clone(shared), container.to_owned());
-            crate::base::telemetry::spawn("docker-remove", async move {
+            maelstrom_io::telemetry::spawn("docker-remove", async move {
                 remove_with_retries(&shared, &container).await
             });
             Ok(())

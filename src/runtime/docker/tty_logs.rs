@@ -37,7 +37,7 @@ pub(super) async fn open(
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
     // The connection ends when the response body is dropped, and reports its errors there.
-    crate::base::telemetry::spawn("docker-tty-logs", async move { drop(connection.await) });
+    maelstrom_io::telemetry::spawn("docker-tty-logs", async move { drop(connection.await) });
     let uri = format!(
         "/containers/{container}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}"
     );

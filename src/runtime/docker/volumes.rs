@@ -7,15 +7,15 @@ use bollard::models::ContainerSummary;
 use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptions,
 };
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::{ClusterId, ComponentName};
+use maelstrom_model::Component;
 
 use super::client::{CallError, Client, LONG_TIMEOUT};
 use super::copier::LABEL_IMPORT;
 use super::create::LABEL_CLUSTER;
 use super::events::{instance_of, is_running};
-use crate::base::hash::hash64;
-use crate::base::id::{ClusterId, ComponentName};
-use crate::model::Component;
-use crate::runtime::{ComposeMount, VolumeWriter};
+use crate::{ComposeMount, VolumeWriter};
 
 /// Length of an anonymous volume's name, in hex digits.
 const ANONYMOUS_NAME_LEN: usize = 64;
@@ -163,7 +163,7 @@ pub(super) async fn remove(client: &Client, name: &str) -> Result<(), CallError>
 }
 
 /// Returns image-declared volumes that should persist but are not yet recorded, as names by path.
-pub(crate) fn undeclared(
+pub fn undeclared(
     cluster: ClusterId,
     component: &Component,
     paths: &[String],

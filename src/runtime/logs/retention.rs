@@ -10,10 +10,11 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
+
 use super::segments::{self, SealedSegment};
 use super::{LogKind, LogStore};
-use crate::base::id::ComponentName;
-use crate::base::time::Wall;
 
 /// File storing the cumulative uptime in milliseconds.
 const UPTIME_FILE: &str = "running-time.ms";
@@ -65,7 +66,7 @@ pub struct DiskSpace {
 
 impl DiskSpace {
     /// Measures the file system that contains `path`.
-    pub fn of(path: &Path) -> Option<Self> {
+    pub(crate) fn of(path: &Path) -> Option<Self> {
         let disk = rustix::fs::statvfs(path).ok()?;
         let total = disk.f_blocks.saturating_mul(disk.f_frsize);
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);

@@ -5,6 +5,9 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_base::time::Wall;
+use maelstrom_io::clock::Clock;
 use memchr::memmem::Finder;
 use parking_lot::Mutex;
 use regex_lite::Regex;
@@ -13,9 +16,6 @@ use tokio::sync::mpsc;
 
 use super::segments::{self, RawLine};
 use super::{LINE_MAX, Line, LogKind, LogName, LogStore, Stream};
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::base::time::Wall;
 
 /// Maximum number of lines that a log follower may lag behind: about 100 KiB at 100 bytes per line.
 /// A terminal over SSH prints about 10,000 lines per second, so this covers a 100 ms stall.

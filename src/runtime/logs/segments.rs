@@ -10,8 +10,9 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use maelstrom_base::time::Wall;
+
 use super::{Line, LogName, Stream};
-use crate::base::time::Wall;
 
 /// Size in bytes at which the active segment is sealed: about 8,000 lines, which zstd compresses
 /// 6:1 in 2 ms. Larger segments compress no better, and a search reads each segment in full.

@@ -332,7 +332,7 @@ fn find(logs: &LogStore, selection: LogFilter) -> SearchResult {
 /// Writes 16 KiB lines that zstd can only compress by half.
 fn flood(logs: &LogStore, component: &ComponentName, times: std::ops::Range<u64>) {
     for n in times {
-        let mut rng = crate::base::rng::Rng::from_seed(n);
+        let mut rng = maelstrom_base::rng::Rng::from_seed(n);
         let parts = (0..1024).map(|_| format!("{:016x}", rng.next_u64()));
         let text = parts.collect::<Vec<_>>().concat();
         logs.append(

@@ -10,12 +10,12 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_io::clock::Clock;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::record::InstanceDir;
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::runtime::logs::{LINE_MAX, Line, LogStore, Stream};
+use crate::logs::{LINE_MAX, Line, LogStore, Stream};
 
 /// Bytes read at once, unless a line is longer: less than a millisecond of work.
 const CHUNK: usize = 64 * 1024;

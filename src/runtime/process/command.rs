@@ -10,17 +10,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use maelstrom_model::Component;
+use maelstrom_model::cfg::DIRECTORY_VARIABLE;
+use maelstrom_model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, Workload};
 use rustix::process::{Pid, Signal};
 
 use super::record::InstanceDir;
 use super::{failed, user};
-use crate::model::Component;
-use crate::model::cfg::DIRECTORY_VARIABLE;
-use crate::model::component::{Command as CommandSpec, Kind, PORT_VARIABLE, Workload};
-use crate::runtime::files::SettingsFiles;
-use crate::runtime::mesh_names::HOSTS;
-use crate::runtime::supervisor::SupervisorKey;
-use crate::runtime::{CheckError, InstanceOwner, InstanceSpec, RuntimeError, supervisor};
+use crate::files::SettingsFiles;
+use crate::mesh_names::HOSTS;
+use crate::supervisor::SupervisorKey;
+use crate::{CheckError, InstanceOwner, InstanceSpec, RuntimeError, supervisor};
 
 /// The variables that an instance inherits from the daemon. Others may hold secrets of the daemon
 /// (tokens, credentials of SQS) or break programs (`LD_*`, `RUST_*`).

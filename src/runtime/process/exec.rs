@@ -7,11 +7,12 @@ use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::sync::Arc;
 
+use maelstrom_io::disk::try_on_disk;
+use maelstrom_session::Exec;
+
 use super::{Inner, command, file_limit, tree};
-use crate::base::disk::try_on_disk;
-use crate::model::session::Exec;
-use crate::runtime::exec::{Pipes, arguments};
-use crate::runtime::{ExecError, InstanceSpec, supervisor};
+use crate::exec::{Pipes, arguments};
+use crate::{ExecError, InstanceSpec, supervisor};
 
 pub(super) async fn start(
     inner: &Arc<Inner>,

@@ -11,13 +11,13 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_base::time::Wall;
+use maelstrom_sys::atomic_file::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use super::tree;
-use crate::base::atomic_file::{self, Durability};
-use crate::base::id::InstanceId;
-use crate::base::time::Wall;
-use crate::runtime::InstanceOwner;
+use crate::InstanceOwner;
 
 /// Identifies the process of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

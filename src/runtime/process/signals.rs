@@ -5,13 +5,13 @@ use std::os::fd::BorrowedFd;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_model::failure::Phase;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus};
 
 use super::{Inner, tree};
-use crate::base::id::InstanceId;
-use crate::model::failure::Phase;
-use crate::runtime::{RuntimeError, freezer};
+use crate::{RuntimeError, freezer};
 
 /// How long to wait for a killed process to exit. This takes milliseconds unless it is stuck in the
 /// kernel.

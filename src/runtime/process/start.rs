@@ -6,19 +6,19 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::{fs, io};
 
+use maelstrom_io::clock::Clock;
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::Component;
+use maelstrom_model::blob::Artifact;
+use maelstrom_model::component::{Kind, Workload};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
 
 use super::command::{self, CommandRole};
 use super::record::{InstanceDir, ProcessRecord};
 use super::{Inner, capture, failed, file_limit, tree};
-use crate::base::clock::Clock;
-use crate::base::disk::on_disk;
-use crate::model::Component;
-use crate::model::blob::Artifact;
-use crate::model::component::{Kind, Workload};
-use crate::runtime::files::{FileAccess, SettingsFiles};
-use crate::runtime::mesh_names::MeshNames;
-use crate::runtime::{InstanceSpec, ProgressCallback, RunningInstance, RuntimeError, supervisor};
+use crate::files::{FileAccess, SettingsFiles};
+use crate::mesh_names::MeshNames;
+use crate::{InstanceSpec, ProgressCallback, RunningInstance, RuntimeError, supervisor};
 
 impl Inner {
     /// Fetches and unpacks a component's uploaded files, if it has any.

@@ -8,21 +8,21 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::id::InstanceId;
+use maelstrom_model::instance::ResourceUsage;
 use procfs::FromRead as _;
 use procfs::process::{LimitValue, Process, Stat};
 use rustix::process::{Pid, PidfdFlags, Resource, Rlimit, Signal, WaitId, WaitIdOptions};
 
-use crate::base::hash::hash64;
-use crate::base::id::InstanceId;
-use crate::model::instance::ResourceUsage;
-use crate::runtime::InstanceOwner;
+use crate::InstanceOwner;
 
 /// Maximum number of kill rounds. The linear backoff (1 ms steps) totals 210 ms. A tree that keeps
 /// forking is gone after two or three rounds; anything left after twenty is stuck in the kernel.
 const KILL_ROUNDS: u64 = 20;
 
 /// Reads the state of a process; `None` if it does not exist.
-pub(in crate::runtime) fn stat(pid: i32) -> Option<Stat> {
+pub(crate) fn stat(pid: i32) -> Option<Stat> {
     // Called for every process of the machine, so it avoids the extra open of `Process::new`.
     Stat::from_file(format!("/proc/{pid}/stat")).ok()
 }
@@ -58,7 +58,7 @@ fn proportional_memory(pid: i32) -> Option<u64> {
 }
 
 /// A process and all its descendants.
-pub(in crate::runtime) fn with_descendants(pid: i32) -> Vec<i32> {
+pub(crate) fn with_descendants(pid: i32) -> Vec<i32> {
     let mut found = vec![pid];
     let mut next = 0;
     while let Some(pid) = found.get(next).copied() {
@@ -69,7 +69,7 @@ pub(in crate::runtime) fn with_descendants(pid: i32) -> Vec<i32> {
 }
 
 /// The processes that a process has started.
-pub(in crate::runtime) fn children(pid: i32) -> Vec<i32> {
+pub(crate) fn children(pid: i32) -> Vec<i32> {
     // Check every thread, because `/proc` lists child processes per thread.
     let threads = Process::new(pid).and_then(|process| process.tasks());
     let threads = threads.into_iter().flatten().flatten();
@@ -220,7 +220,7 @@ pub(super) fn open(pid: Pid, start: u64) -> Option<std::os::fd::OwnedFd> {
 
 /// Parses the name of a signal, with or without `SIG`. Only accepts signals that can ask a program
 /// to stop.
-pub(in crate::runtime) fn signal(name: &str) -> Option<Signal> {
+pub(crate) fn signal(name: &str) -> Option<Signal> {
     Some(match name.strip_prefix("SIG").unwrap_or(name) {
         "HUP" => Signal::HUP,
         "INT" => Signal::INT,
@@ -253,8 +253,8 @@ mod tests {
     fn daemonized_child_without_environment_is_killed() {
         let id: InstanceId = "api-abcdefgh".parse().expect("an id");
         let owner = InstanceOwner {
-            node: crate::base::id::NodeId(1),
-            cluster: crate::base::id::ClusterId(1),
+            node: maelstrom_base::id::NodeId(1),
+            cluster: maelstrom_base::id::ClusterId(1),
         };
         let script = "sleep 0.2; setsid env -i /bin/sleep 1000 & wait";
         let mut child = std::process::Command::new("/bin/sh");

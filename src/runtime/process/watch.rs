@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use maelstrom_base::id::InstanceId;
+use maelstrom_io::disk::on_disk;
+use maelstrom_io::telemetry;
 use parking_lot::Mutex;
 use rustix::process::Pid;
 use tokio::io::unix::AsyncFd;
@@ -17,10 +20,7 @@ use super::record::{self, InstanceDir, ProcessRecord};
 use super::signals::GroupLeader;
 use super::tree::{self, ProcessTree};
 use super::{Inner, RunningProcess, failed};
-use crate::base::disk::on_disk;
-use crate::base::id::InstanceId;
-use crate::base::telemetry;
-use crate::runtime::{AdoptedInstance, InstanceExit, RunningInstance, RuntimeError, RuntimeEvent};
+use crate::{AdoptedInstance, InstanceExit, RunningInstance, RuntimeError, RuntimeEvent};
 
 /// Output poll interval while an instance is writing, short enough for near-real-time following.
 const POLL_BUSY: Duration = Duration::from_millis(10);

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::runtime::RuntimeError;
+use crate::RuntimeError;
 
 /// An error copying a volume.
 #[derive(Debug, thiserror::Error)]

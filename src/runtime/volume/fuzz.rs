@@ -5,13 +5,13 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use maelstrom_session::file_copy::Destination;
 use tokio_util::sync::CancellationToken;
 
 use super::extract::{Origin, extract};
-use crate::base::file_copy::Destination;
 
 /// Unpacking a seed, a move or a `maelctl cp` may fail, but changes nothing outside its destination.
-pub(crate) fn archive(data: &[u8]) -> io::Result<()> {
+pub fn archive(data: &[u8]) -> io::Result<()> {
     let sandbox = tempfile::tempdir()?;
     let (root, archive) = (sandbox.path(), build(data)?);
     for name in ["seed", "move", "copy", "outside"] {

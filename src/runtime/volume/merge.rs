@@ -10,6 +10,12 @@ use std::io::{self, BufReader, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_base::wire;
+use maelstrom_model::blob::{CONTENT_ENTRY, Digest, VOLUMES};
+use maelstrom_model::seed::{
+    BINARY_PROBE, Content, DesiredSeed, Entry, INDEX_MAX, Index, Merge, OnConflict, ancestors,
+};
 use rustix::fs::{self, AtFlags, CWD, FileType, OFlags, XattrFlags};
 use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
@@ -18,13 +24,7 @@ use super::extract::{Origin, extract};
 use super::reader::{Attributes, Inode, Kind, Stat, Tree, Walk, if_present};
 use super::writer::Writer;
 use super::{CopyError, check_canceled};
-use crate::base::hash::hash64;
-use crate::base::wire;
-use crate::model::blob::{CONTENT_ENTRY, Digest, VOLUMES};
-use crate::model::seed::{
-    BINARY_PROBE, Content, DesiredSeed, Entry, INDEX_MAX, Index, Merge, OnConflict, ancestors,
-};
-use crate::runtime::blobs::BlobStore;
+use crate::blobs::BlobStore;
 
 /// The index from which the volume's files derive.
 pub(crate) const BASE: &str = "trusted.maelstrom.base";
@@ -76,14 +76,14 @@ type Journal = (Option<Digest>, Digest, BTreeSet<OsString>);
 
 /// A volume compared with a seed.
 #[derive(Debug)]
-pub(crate) struct Comparison {
-    pub(crate) merge: Merge,
-    /// See [`crate::model::seed::Resolution::fingerprint`].
-    pub(crate) fingerprint: u64,
+pub struct Comparison {
+    pub merge: Merge,
+    /// See [`maelstrom_model::seed::Resolution::fingerprint`].
+    pub fingerprint: u64,
     is_undo: bool,
     base: Index,
-    pub(crate) local: Index,
-    pub(crate) live: Index,
+    pub local: Index,
+    pub live: Index,
     stats: BTreeMap<OsString, Stat>,
 }
 

@@ -22,14 +22,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use maelstrom_base::hash::hash64;
+use maelstrom_io::clock::Clock;
 use rustix::fs::{FileType, OFlags};
 use tokio_util::sync::CancellationToken;
 
 use super::reader::{self, Entry, Inode, Kind, NANOS_PER_SECOND, Walk, if_present};
 use super::writer::{Writer, create_private_dir, remove_tree};
 use super::{ByteCounter, CopyError, Usage, check_canceled, disk_space, usage};
-use crate::base::clock::Clock;
-use crate::base::hash::hash64;
 
 /// The name of the staging copy in a volume's private directory.
 pub(crate) const DIR: &str = "staging";

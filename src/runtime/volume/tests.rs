@@ -8,13 +8,13 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use maelstrom_base::hash::hash64;
 use rustix::fs::{CWD, RenameFlags, XattrFlags};
 use tar::{EntryType, Header};
 
 use super::extract::Origin;
 use super::staging::{Staging, Writers};
 use super::*;
-use crate::base::hash::hash64;
 
 /// A directory with the subdirectories `live` and `outside`.
 struct Sandbox(tempfile::TempDir);

@@ -10,11 +10,11 @@ use aws_sdk_sqs::types::{
     DeleteMessageBatchRequestEntry, MessageAttributeValue, MessageSystemAttributeName,
 };
 use bytes::Bytes;
+use maelstrom_base::time::Wall;
+use maelstrom_consumer::{Attribute, EntryResult, Message, ReceiveError};
 
 use super::error::{SqsError, SqsErrorKind};
 use super::inspect::{self, Redrive, ResolvedQueue};
-use crate::base::time::Wall;
-use crate::source::sqs::consumer::{Attribute, EntryResult, Message, ReceiveError};
 
 /// Minimum duration of an empty receive. A server that ignores the wait time would otherwise be
 /// polled in a busy loop.

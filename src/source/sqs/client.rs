@@ -19,15 +19,15 @@ use aws_sdk_sqs::config::{
 use aws_smithy_http_client::tls::Provider;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_runtime_api::client::http::{SharedHttpConnector, http_client_fn};
+use maelstrom_base::id::ComponentName;
+use maelstrom_model::Source;
+use maelstrom_model::cfg::CfgName;
+use maelstrom_model::source::{Sqs, WAIT};
+use maelstrom_proxy::components::ComponentLookup;
 
 use super::connector::ComponentConnector;
 use super::error::InvalidSecret;
-use crate::base::id::ComponentName;
-use crate::model::Source;
-use crate::model::cfg::CfgName;
-use crate::model::source::{Sqs, WAIT};
-use crate::proxy::components::ComponentLookup;
-use crate::source::event_sender::EventSender;
+use crate::event_sender::EventSender;
 
 /// The default region of SQS-compatible servers.
 const DEFAULT_REGION: &str = "us-east-1";

@@ -8,13 +8,13 @@ use aws_smithy_runtime_api::client::http::{HttpConnector, HttpConnectorFuture};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body_util::{BodyExt as _, Limited};
+use maelstrom_base::id::ComponentName;
+use maelstrom_proxy::components::ComponentLookup;
+use maelstrom_proxy::{EVENT, Forwarder, Payload};
+use maelstrom_router::RouteTarget;
+use maelstrom_runtime::mesh_names::CALL_PORT;
 
 use super::client::LONG_POLL_TIMEOUT;
-use crate::base::id::ComponentName;
-use crate::proxy::components::ComponentLookup;
-use crate::proxy::router::RouteTarget;
-use crate::proxy::{EVENT, Forwarder, Payload};
-use crate::runtime::mesh_names::CALL_PORT;
 
 /// Ten messages of the maximum size (1 MiB), with room for JSON escapes.
 const RESPONSE_MAX: usize = 32 << 20;

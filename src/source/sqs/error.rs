@@ -4,9 +4,8 @@ use std::error::Error;
 use std::fmt;
 
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
-
-use crate::model::cfg::CfgName;
-use crate::model::failure::Failure;
+use maelstrom_model::cfg::CfgName;
+use maelstrom_model::failure::Failure;
 
 #[derive(Debug, thiserror::Error)]
 #[error("secret {0} is missing, or is not of the form `ACCESS_KEY_ID:SECRET_ACCESS_KEY`")]
@@ -50,7 +49,7 @@ pub struct SqsError {
 
 impl SqsError {
     /// Creates a timeout error.
-    pub fn late(action: &'static str, queue: &str) -> Self {
+    pub(crate) fn late(action: &'static str, queue: &str) -> Self {
         let reason = format!("SQS operation {action} timed out");
         Self {
             cause: SqsErrorKind::Timeout,
@@ -61,7 +60,7 @@ impl SqsError {
     }
 
     /// Converts an error of the SDK.
-    pub fn of<E, R>(action: &'static str, queue: &str, error: &SdkError<E, R>) -> Self
+    pub(crate) fn of<E, R>(action: &'static str, queue: &str, error: &SdkError<E, R>) -> Self
     where
         E: Error + ProvideErrorMetadata + 'static,
         R: fmt::Debug + 'static,
@@ -123,7 +122,7 @@ impl SqsError {
     }
 
     /// Returns a remediation hint.
-    pub fn hint(&self) -> String {
+    pub(crate) fn hint(&self) -> String {
         let action = self.action;
         match self.cause {
             SqsErrorKind::NoCredentials => {

@@ -8,15 +8,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
+use maelstrom_base::id::SourceName;
+use maelstrom_base::time::Wall;
+use maelstrom_consumer::{Attribute, Message, Outcome, read_answer};
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_model::source::Sqs;
+use maelstrom_proxy::EVENT;
 use serde_json::{Map, Value, json};
 
-use crate::base::id::SourceName;
-use crate::base::time::Wall;
-use crate::model::failure::{Failure, Phase};
-use crate::model::source::Sqs;
-use crate::proxy::EVENT;
-use crate::source::event_sender::{Event, EventResponse};
-use crate::source::sqs::consumer::{Attribute, Message, Outcome, read_answer};
+use crate::event_sender::{Event, EventResponse};
 
 /// How many bytes of a response are read: enough for ten failed messages and whatever else a
 /// handler returns.
@@ -44,7 +44,7 @@ pub(super) struct SourceQueue {
 /// message.
 pub(super) fn event(
     source: &SourceName,
-    component: &crate::base::id::ComponentName,
+    component: &maelstrom_base::id::ComponentName,
     settings: &Sqs,
     origin: &SourceQueue,
     messages: &[Arc<Message>],
@@ -274,9 +274,10 @@ fn failed(failure: &Failure) -> (Outcome, Option<Duration>) {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_model::Source;
+    use maelstrom_model::source::Trigger;
+
     use super::*;
-    use crate::model::Source;
-    use crate::model::source::Trigger;
 
     fn settings(batch: u8) -> Sqs {
         let doc =
@@ -420,7 +421,7 @@ mod tests {
 
     #[test]
     fn undelivered_message_does_not_count_as_failed() {
-        let component: crate::base::id::ComponentName = "api".parse().expect("a name");
+        let component: maelstrom_base::id::ComponentName = "api".parse().expect("a name");
         let upstream = |sent| Failure::Upstream {
             component: component.clone(),
             sent,

@@ -5,15 +5,14 @@ use std::collections::BTreeMap;
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::QueueAttributeName;
 use futures_util::stream::{self, StreamExt as _};
+use maelstrom_model::Source;
+use maelstrom_model::source::Sqs;
 use parking_lot::Mutex;
-use serde::Deserialize;
 
 use super::client::{Clients, Location};
 use super::error::SqsError;
-use crate::model::Source;
-use crate::model::source::Sqs;
-use crate::source::event_sender::EventSender;
-pub use crate::source::sqs::consumer::{QueueAttributes, Redrive, ResolvedQueue};
+use crate::event_sender::EventSender;
+pub(crate) use maelstrom_consumer::{QueueAttributes, Redrive, ResolvedQueue};
 
 /// Client cache capacity. Clusters use only a handful of regions.
 const LOCATIONS_MAX: usize = 16;
@@ -30,29 +29,6 @@ const LISTED_MAX: usize = 1000;
 pub struct SqsClientCache {
     sender: EventSender,
     clients: Mutex<BTreeMap<Location, Clients>>,
-}
-
-impl Redrive {
-    /// Parses the queue's `RedrivePolicy`, in which the count is a number or a string.
-    fn parse(policy: &str) -> Option<Self> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "camelCase")]
-        struct Policy {
-            dead_letter_target_arn: String,
-            max_receive_count: serde_json::Value,
-        }
-        let policy: Policy = serde_json::from_str(policy).ok()?;
-        let count = &policy.max_receive_count;
-        let count = count
-            .as_str()
-            .and_then(|text| text.parse().ok())
-            .or_else(|| count.as_u64());
-        let count = count.and_then(|count: u64| u32::try_from(count).ok());
-        Some(Self {
-            target: policy.dead_letter_target_arn,
-            max_receives: count?,
-        })
-    }
 }
 
 impl SqsClientCache {
@@ -91,7 +67,7 @@ impl SqsClientCache {
 }
 
 /// The location of a source's queues.
-pub fn location(source: &Sqs) -> Location {
+pub(crate) fn location(source: &Sqs) -> Location {
     Location {
         region: source.region.clone(),
         endpoint: source.endpoint.clone(),
@@ -160,7 +136,10 @@ fn named(url: &str) -> ResolvedQueue {
 ///
 /// # Errors
 /// The service did not respond, or the queue is gone.
-pub async fn dead_letters(client: &Client, redrive: &Redrive) -> Result<ResolvedQueue, SqsError> {
+pub(crate) async fn dead_letters(
+    client: &Client,
+    redrive: &Redrive,
+) -> Result<ResolvedQueue, SqsError> {
     // The ARN has the format `arn:aws:sqs:REGION:ACCOUNT:NAME`.
     let account = redrive
         .target
@@ -210,23 +189,4 @@ pub async fn attributes(
 /// Runs futures with bounded concurrency and returns their results in order.
 pub async fn run_buffered<T, F: Future<Output = T>>(queues: impl IntoIterator<Item = F>) -> Vec<T> {
     stream::iter(queues).buffered(CONCURRENCY).collect().await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_redrive_policy_is_read_with_its_number_as_number_or_text() {
-        let arn = "arn:aws:sqs:eu-central-1:123456789012:jobs-dead";
-        for count in ["5", "\"5\""] {
-            let policy =
-                format!("{{\"deadLetterTargetArn\":\"{arn}\",\"maxReceiveCount\":{count}}}");
-            let redrive = Redrive::parse(&policy).expect("a policy");
-            assert_eq!((redrive.name(), redrive.max_receives), ("jobs-dead", 5));
-        }
-        for none in ["", "{}", "{\"deadLetterTargetArn\":\"a\"}"] {
-            assert_eq!(Redrive::parse(none), None);
-        }
-    }
 }

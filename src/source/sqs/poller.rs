@@ -6,6 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use maelstrom_base::id::{ComponentName, SourceName};
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::{Mono, millis};
+use maelstrom_consumer::poller::{Output, PolledQueue, Poller, QueueListing};
+use maelstrom_consumer::{Effect, EntryResult, Message, Outcome, QueueAttributes, ReceiveError};
+use maelstrom_model::component::Kind;
+use maelstrom_model::source::Trigger;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
@@ -16,16 +23,7 @@ use super::event::{self, SourceQueue};
 use super::inspect;
 use super::status::{QueueStatus, StatusWriter};
 use super::worker::SqsSourceWorker;
-use crate::base::id::{ComponentName, SourceName};
-use crate::base::rng::Rng;
-use crate::base::time::{Mono, millis};
-use crate::model::component::Kind;
-use crate::model::source::Trigger;
-use crate::source::sqs::consumer::poller::{Output, PolledQueue, Poller, QueueListing};
-use crate::source::sqs::consumer::{
-    Effect, EntryResult, Message, Outcome, QueueAttributes, ReceiveError,
-};
-use crate::source::worker::Partition;
+use crate::worker::Partition;
 
 /// Delay before reloading rejected credentials. Rotation takes a moment, and providers that call a
 /// service or spawn a process must not run in a tight loop.

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use maelstrom_base::id::SourceName;
+use maelstrom_consumer::Counters;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::base::id::SourceName;
-use crate::source::sqs::consumer::Counters;
 
 /// The status of one queue at one poller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -5,16 +5,16 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::time::Wall;
+use maelstrom_model::Source;
+use maelstrom_model::source::Trigger;
 use tokio_util::sync::CancellationToken;
 
 use super::inspect::SqsClientCache;
 use super::poller;
 use super::status::QueueStatuses;
-use crate::base::time::Wall;
-use crate::model::Source;
-use crate::model::source::Trigger;
-use crate::source::event_sender::EventSender;
-use crate::source::worker::{Partition, SourceWorker};
+use crate::event_sender::EventSender;
+use crate::worker::{Partition, SourceWorker};
 
 /// Maximum drain time before releasing a partition. Shorter than the forced takeover after 30 s
 /// (`placement::assignments::HANDOVER_TIMEOUT`). Slower deliveries keep running after the handover, and
@@ -71,7 +71,7 @@ impl SourceWorker for SqsSourceWorker {
             // release.
             let work = poller::run(self, partition, stopping.clone());
             let mut work =
-                crate::base::telemetry::spawn("queue poller", background.track_future(work));
+                maelstrom_io::telemetry::spawn("queue poller", background.track_future(work));
             let released = async {
                 stopping.cancelled().await;
                 tokio::time::sleep(DRAIN_TIMEOUT).await;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;
 
-use crate::supervisor::clock::Timestamp;
-use crate::supervisor::settings::FunctionSettings;
+use crate::clock::Timestamp;
+use crate::settings::FunctionSettings;
 
 use super::id;
 

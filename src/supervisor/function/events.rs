@@ -13,9 +13,9 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio_util::io::InspectReader;
 
-use crate::supervisor::body::{IncompleteBody, ResponseBody, collect, full_response, text_of};
-use crate::supervisor::clock::{self, Timestamp};
-use crate::supervisor::server;
+use crate::body::{IncompleteBody, ResponseBody, collect, full_response, text_of};
+use crate::clock::{self, Timestamp};
+use crate::server;
 
 use super::header_names::RawHead;
 use super::instance::FunctionInstance;

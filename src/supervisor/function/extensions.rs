@@ -11,8 +11,8 @@ use bytes::Bytes;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::supervisor::clock::Timestamp;
-use crate::supervisor::process::{Process, Reaper};
+use crate::clock::Timestamp;
+use crate::process::{Process, Reaper};
 
 use super::id;
 use super::instance::FunctionInstance;

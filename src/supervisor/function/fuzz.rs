@@ -5,11 +5,11 @@ use http::HeaderValue;
 
 use super::http_response::response;
 use super::invocation::{FunctionError, InvocationOutcome};
-use crate::supervisor::body::ResponseBody;
-use crate::supervisor::settings::EventFormat;
+use crate::body::ResponseBody;
+use crate::settings::EventFormat;
 
 /// Every result becomes a final HTTP response whose framing the function does not control.
-pub(crate) fn result(data: &[u8]) {
+pub fn result(data: &[u8]) {
     let data = Bytes::copy_from_slice(data);
     let stream = InvocationOutcome::Stream {
         content_type: HeaderValue::from_static("text/plain"),

@@ -8,8 +8,8 @@ use http::{HeaderMap, header, request};
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value as Json, json};
 
-use crate::supervisor::clock::Timestamp;
-use crate::supervisor::settings::EventFormat;
+use crate::clock::Timestamp;
+use crate::settings::EventFormat;
 
 use super::environment;
 use super::header_names::HeaderNames;

@@ -10,10 +10,10 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
 use serde_json::{Map, Value as Json};
 
-use crate::supervisor::body::ResponseBody;
-use crate::supervisor::log;
-use crate::supervisor::server::FIELDS_MAX;
-use crate::supervisor::settings::EventFormat;
+use crate::body::ResponseBody;
+use crate::log;
+use crate::server::FIELDS_MAX;
+use crate::settings::EventFormat;
 
 use super::invocation::InvocationOutcome;
 

@@ -12,9 +12,9 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::{Notify, oneshot};
 
-use crate::supervisor::clock::{self, Timestamp};
-use crate::supervisor::log;
-use crate::supervisor::settings::FunctionSettings;
+use crate::clock::{self, Timestamp};
+use crate::log;
+use crate::settings::FunctionSettings;
 
 use super::environment;
 use super::extensions::Extension;

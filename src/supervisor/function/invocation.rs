@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::oneshot;
 
-use crate::supervisor::body::ResponseBody;
+use crate::body::ResponseBody;
 
 #[derive(Debug)]
 pub(super) struct Invocation {

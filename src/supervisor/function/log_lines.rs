@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::supervisor::log::{self, Stream};
-use crate::supervisor::process::{CHUNK, DRAIN_CHUNKS_MAX, OutputPipes};
-use crate::supervisor::tail::TailBuffer;
+use crate::log::{self, Stream};
+use crate::process::{CHUNK, DRAIN_CHUNKS_MAX, OutputPipes};
+use crate::tail::TailBuffer;
 
 use super::telemetry::{LogSource, Telemetry};
 

@@ -11,8 +11,8 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::net::TcpStream;
 
-use crate::supervisor::body::{IncompleteBody, ResponseBody, collect, full_response, text_of};
-use crate::supervisor::server;
+use crate::body::{IncompleteBody, ResponseBody, collect, full_response, text_of};
+use crate::server;
 
 use super::extensions;
 use super::instance::{FunctionInstance, InvocationEvent};

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::supervisor::process::{Process, Reaper};
-use crate::supervisor::{clock, settings, start_failure};
+use crate::process::{Process, Reaper};
+use crate::{clock, settings, start_failure};
 
 use super::extensions;
 use super::instance::FunctionInstance;

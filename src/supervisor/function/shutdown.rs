@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::supervisor::clock::Timestamp;
+use crate::clock::Timestamp;
 
 use super::instance::FunctionInstance;
 

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-use crate::supervisor::process::ProcessGroup;
+use crate::process::ProcessGroup;
 
 use super::extensions::Extension;
 use super::invocation::{FunctionError, Invocation, InvocationResponse};

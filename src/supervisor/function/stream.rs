@@ -10,7 +10,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::sync::oneshot;
 
-use crate::supervisor::body::{BodyChunk, ResponseBody};
+use crate::body::{BodyChunk, ResponseBody};
 
 use super::instance::FunctionInstance;
 use super::invocation::{FunctionError, InvocationOutcome, InvocationResponse};

@@ -17,7 +17,7 @@ use serde_json::{Value as Json, json};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use crate::supervisor::clock::Timestamp;
+use crate::clock::Timestamp;
 
 /// Maximum buffered records per subscriber. The oldest are dropped on overflow.
 const RECORDS_MAX: usize = 1000;

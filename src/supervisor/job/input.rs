@@ -10,8 +10,8 @@ use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 
-use crate::supervisor::log;
-use crate::supervisor::process::ProcessGroup;
+use crate::log;
+use crate::process::ProcessGroup;
 
 /// Pipes the body to the job's stdin. If the body is truncated, kills the job and sets
 /// `incomplete`.

@@ -10,9 +10,9 @@ use http::header::{ACCEPT, CONTENT_TYPE, TE, TRAILER};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::supervisor::body::{BodyChunk, ResponseBody};
-use crate::supervisor::log::Stream;
-use crate::supervisor::tail::TailBuffer;
+use crate::body::{BodyChunk, ResponseBody};
+use crate::log::Stream;
+use crate::tail::TailBuffer;
 
 const EXIT_CODE: HeaderName = HeaderName::from_static("maelstrom-exit-code");
 

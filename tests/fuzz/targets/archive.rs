@@ -1,5 +1,7 @@
-//! The libFuzzer entry point of [`maelstrom::fuzz::archive`].
+//! Archives from containers: volume seeds, volume moves and `maelctl cp`.
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| maelstrom::fuzz::archive(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| {
+    maelstrom_runtime::volume::fuzz::archive(data).expect("the temporary directory is writable");
+});

@@ -1,5 +1,5 @@
-//! The libFuzzer entry point of [`maelstrom::fuzz::gossip`].
+//! Sequences of membership datagrams.
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| maelstrom::fuzz::gossip(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| maelstrom_gossip::fuzz::datagrams(data));

@@ -1,5 +1,10 @@
-//! The libFuzzer entry point of [`maelstrom::fuzz::ingress`].
+//! Bytes from HTTP clients: the PROXY protocol, request heads, forwarding headers and cookies.
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| maelstrom::fuzz::ingress(data));
+use maelstrom_proxy::ingress::fuzz;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| {
+    fuzz::preamble(data);
+    fuzz::head(data);
+});

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-use maelstrom::base::time::Wall;
-use maelstrom::crdt::Kind;
-use maelstrom::proxy::ingress::HEALTH;
-use maelstrom::registry::store::Store;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::Kind;
+use maelstrom_proxy::ingress::HEALTH;
+use maelstrom_registry::store::Store;
 use serde_json::json;
 
 use crate::support::cluster::{Cluster, dir};
@@ -23,7 +23,7 @@ fn has_tls_keys(node: &Daemon) -> bool {
         0
     );
     let restored = temp.path().join("restored");
-    maelstrom::daemon::restore(Path::new(&backup), &restored).expect("restored");
+    maelstrom_daemon::restore(Path::new(&backup), &restored).expect("restored");
     let (_, loaded) = Store::open(&restored, 0, Wall(0)).expect("a store");
     loaded
         .registers

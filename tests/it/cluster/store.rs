@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use maelstrom::base::id::ClusterId;
-use maelstrom::base::rng::Rng;
-use maelstrom::base::time::Wall;
-use maelstrom::crdt::clock::Hlc;
-use maelstrom::crdt::{Change, Key, Kind, Registry, Row, WritePrecondition};
-use maelstrom::registry::store::{LoadedState, SYNC_WATERMARK_KEY, Store, StoreError};
+use maelstrom_base::id::ClusterId;
+use maelstrom_base::rng::Rng;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::clock::Hlc;
+use maelstrom_crdt::{Change, Key, Kind, Registry, Row, WritePrecondition};
+use maelstrom_registry::store::{LoadedState, SYNC_WATERMARK_KEY, Store, StoreError};
 use redb::{Database, ReadableTable as _, TableDefinition};
 
 use crate::support::disk::SmallDisk;
@@ -464,7 +464,7 @@ fn put_in_memory(
     registry: &mut Registry,
     name: &str,
     bytes: &[u8],
-) -> (Vec<Change>, maelstrom::crdt::WriteReceipt) {
+) -> (Vec<Change>, maelstrom_crdt::WriteReceipt) {
     let row = Row {
         format: 1,
         bytes: bytes.to_vec().into(),
@@ -568,7 +568,7 @@ fn a_successor_sees_whether_it_could_read_the_database_of_the_running_node() {
 
 /// Writes the format number with its checksum.
 fn set_format(change: &redb::WriteTransaction, format: u64) {
-    let mut hash = maelstrom::base::hash::Hash64::default();
+    let mut hash = maelstrom_base::hash::Hash64::default();
     hash.bytes(b"format");
     hash.bytes(&format.to_le_bytes());
     let sealed = [hash.finish().to_le_bytes(), format.to_le_bytes()].concat();

@@ -16,11 +16,11 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use maelstrom::base::id::{ClusterId, NodeId};
-use maelstrom::base::time::Wall;
-use maelstrom::transport::token::Secret;
-use maelstrom::transport::trust::TlsIdentity;
-use maelstrom::transport::{
+use maelstrom_base::id::{ClusterId, NodeId};
+use maelstrom_base::time::Wall;
+use maelstrom_transport::token::Secret;
+use maelstrom_transport::trust::TlsIdentity;
+use maelstrom_transport::{
     CallError, CloseReason, ConnectionKind, DialError, Hello, MESSAGE_MAX, PushError, Transport,
     TransportEvent,
 };

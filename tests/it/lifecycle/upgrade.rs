@@ -251,8 +251,8 @@ fn serve_with_failing_listener(flags: &str) {
     use std::time::Duration;
 
     use clap::{Args as _, FromArgMatches as _};
-    use maelstrom::base::connections::{Connections, Limits, Server};
-    use maelstrom::daemon::config::RawConfig;
+    use maelstrom_daemon::config::RawConfig;
+    use maelstrom_io::connections::{Connections, Limits, Server};
 
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let limits = Limits {
@@ -269,7 +269,7 @@ fn serve_with_failing_listener(flags: &str) {
     drop(entered);
     let matches = RawConfig::augment_args(clap::Command::default()).get_matches_from(flags.lines());
     let config = RawConfig::from_arg_matches(&matches).and_then(|raw| raw.resolve(None));
-    maelstrom::daemon::serve(config.expect("valid flags")).expect("it serves");
+    maelstrom_daemon::serve(config.expect("valid flags")).expect("it serves");
 }
 
 #[test]

@@ -16,20 +16,20 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Empty, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use maelstrom::activation::endpoints::{Endpoint, EndpointSet};
-use maelstrom::base::id::{ClusterId, ComponentName, InstanceId, NodeId};
-use maelstrom::base::telemetry;
-use maelstrom::base::time::{Mono, Wall};
-use maelstrom::model::Component;
-use maelstrom::model::failure::{Failure, Phase};
-use maelstrom::model::source::{Http, Source, Trigger};
-use maelstrom::proxy::admission::{Admission, Destination, PermitRequest, WaitResult};
-use maelstrom::proxy::ingress::{HttpSource, ListenerRole, Options, Stream, Tls, TlsKeys};
-use maelstrom::proxy::router::Table;
-use maelstrom::proxy::{self, Forwarder, OpenStreamFuture, PeerStream, PeerStreamOpener};
-use maelstrom::transport::token::Secret;
-use maelstrom::transport::trust::TlsIdentity;
-use maelstrom::transport::{Hello, Transport};
+use maelstrom_activation::endpoints::{Endpoint, EndpointSet};
+use maelstrom_base::id::{ClusterId, ComponentName, InstanceId, NodeId};
+use maelstrom_base::time::{Mono, Wall};
+use maelstrom_io::telemetry;
+use maelstrom_model::Component;
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_model::source::{Http, Source, Trigger};
+use maelstrom_proxy::admission::{Admission, Destination, PermitRequest, WaitResult};
+use maelstrom_proxy::ingress::{HttpSource, ListenerRole, Options, Stream, Tls, TlsKeys};
+use maelstrom_proxy::{Forwarder, OpenStreamFuture, PeerStream, PeerStreamOpener};
+use maelstrom_router::Table;
+use maelstrom_transport::token::Secret;
+use maelstrom_transport::trust::TlsIdentity;
+use maelstrom_transport::{Hello, Transport};
 use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -135,7 +135,7 @@ impl StaticAdmission {
         let forwarder = Arc::new(Forwarder::new(
             admission,
             Arc::new(peers),
-            proxy::Options::default(),
+            maelstrom_proxy::Options::default(),
         ));
         telemetry::spawn(
             "pool",
@@ -381,7 +381,7 @@ impl ProxyHarness {
             listeners.push((ListenerRole::Https, listener));
             options.tls = Some(server);
         }
-        maelstrom::base::workers::start(2).expect("threads");
+        maelstrom_io::workers::start(2).expect("threads");
         let source = HttpSource::serve(
             listeners,
             Arc::clone(&table),

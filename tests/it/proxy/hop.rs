@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use maelstrom::base::id::NodeId;
-use maelstrom::proxy::ingress::Options;
+use maelstrom_base::id::NodeId;
+use maelstrom_proxy::ingress::Options;
 use tokio::io::AsyncWriteExt as _;
 
 use super::harness::{self, ProxyHarness, component, eventually, scripted, well_behaved};

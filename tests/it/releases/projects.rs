@@ -520,7 +520,7 @@ fn apply_fails_if_the_release_fails_every_request_of_a_busy_site() {
         let apply = scope.spawn(|| laptop.expect(1, node, "deploy --prune"));
         while !apply.is_finished() {
             node.ask("api.localhost", "/release");
-            std::thread::sleep(maelstrom::deploy::release::MIN_READY_TIME / 30);
+            std::thread::sleep(maelstrom_deploy::release::MIN_READY_TIME / 30);
         }
         assert_has(&apply.join().expect("it fails"), &["failed (5xx"]);
     });

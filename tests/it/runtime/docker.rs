@@ -7,14 +7,14 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use maelstrom::base::id::{InstanceId, NodeId};
-use maelstrom::model::cfg::{InjectionMode, SettingValue};
-use maelstrom::model::component::{
+use maelstrom_base::id::{InstanceId, NodeId};
+use maelstrom_model::cfg::{InjectionMode, SettingValue};
+use maelstrom_model::component::{
     Component, ContainerOptions, Image, PullPolicy, Volume, VolumeKind, Workload,
 };
-use maelstrom::model::failure::Phase;
-use maelstrom::runtime::docker::DockerRuntime;
-use maelstrom::runtime::{
+use maelstrom_model::failure::Phase;
+use maelstrom_runtime::docker::DockerRuntime;
+use maelstrom_runtime::{
     BoxFuture, InstanceExit, InstanceOwner, InstanceSpec, LogStore, RunningInstance, Runtime,
     RuntimeError, RuntimeEvent,
 };

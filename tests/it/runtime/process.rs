@@ -4,11 +4,11 @@ use std::num::NonZeroU16;
 use std::path::Path;
 use std::sync::Arc;
 
-use maelstrom::base::id::InstanceId;
-use maelstrom::model::component::{Command, ContainerOptions, Image, PullPolicy, Workload};
-use maelstrom::model::failure::Phase;
-use maelstrom::runtime::process::ProcessRuntime;
-use maelstrom::runtime::{
+use maelstrom_base::id::InstanceId;
+use maelstrom_model::component::{Command, ContainerOptions, Image, PullPolicy, Workload};
+use maelstrom_model::failure::Phase;
+use maelstrom_runtime::process::ProcessRuntime;
+use maelstrom_runtime::{
     BoxFuture, InstanceOwner, InstanceSpec, LogStore, RunningInstance, Runtime, RuntimeEvent,
 };
 use tokio::sync::mpsc;

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use maelstrom::model::image::ImageRef;
+use maelstrom_model::image::ImageRef;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use maelstrom::admin::client::BodyStream;
-use maelstrom::base::atomic_file::{self, Durability};
-use maelstrom::model::blob::Digest;
+use maelstrom_admin::client::BodyStream;
+use maelstrom_model::blob::Digest;
+use maelstrom_sys::atomic_file::{self, Durability};
 
 use crate::context::Context;
 use crate::exit::Failure;

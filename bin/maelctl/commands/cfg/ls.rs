@@ -1,6 +1,6 @@
 //! `maelctl cfg ls`: lists settings.
 
-use maelstrom::admin::api::SettingView;
+use maelstrom_admin::api::SettingView;
 
 use super::ScopeArgs;
 use crate::context::Context;

@@ -2,9 +2,9 @@
 //!
 //! Never prints the value, not even in an error.
 
-use maelstrom::admin::api::BODY_MAX;
-use maelstrom::compose::{Diagnostics, read_env_file};
-use maelstrom::model::cfg::{CfgName, VALUE_MAX};
+use maelstrom_admin::api::BODY_MAX;
+use maelstrom_compose::{Diagnostics, read_env_file};
+use maelstrom_model::cfg::{CfgName, VALUE_MAX};
 
 use super::ScopeArgs;
 use crate::cli::Precondition;

@@ -1,6 +1,6 @@
 //! `maelctl cfg rm`: removes settings.
 
-use maelstrom::model::cfg::CfgName;
+use maelstrom_model::cfg::CfgName;
 
 use super::ScopeArgs;
 use crate::cli::{Confirmation, RmPrecondition};

@@ -1,6 +1,6 @@
 //! `maelctl cfg show`: one setting in full, except for the value of a secret.
 
-use maelstrom::model::cfg::CfgName;
+use maelstrom_model::cfg::CfgName;
 
 use super::{ScopeArgs, ls};
 use crate::context::Context;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use clap::builder::{StringValueParser, TypedValueParser as _, ValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use maelstrom::model::Component;
-use maelstrom::model::schema::{FieldSpec, FieldType, Flag};
+use maelstrom_model::Component;
+use maelstrom_model::schema::{FieldSpec, FieldType, Flag};
 use serde_json::{Value, json};
 
 use crate::{cli, names};

@@ -1,6 +1,6 @@
 //! `maelctl comp ls`: lists components.
 
-use maelstrom::admin::api::{ComponentView, RecentRates, RequestRates};
+use maelstrom_admin::api::{ComponentView, RecentRates, RequestRates};
 use serde_json::Value;
 
 use super::metrics::latency;
@@ -113,7 +113,7 @@ impl RecentMetrics {
 
 /// The state of a component in one word.
 pub(super) fn state(component: &ComponentView) -> &'static str {
-    use maelstrom::model::instance::InstanceState as State;
+    use maelstrom_model::instance::InstanceState as State;
     let some = |state| {
         component
             .instances

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use maelstrom::admin::api::{HistoryPoint, HistoryQuery, MetricsHistory, PathMetrics, TopPaths};
-use maelstrom::model::units::round_bytes;
+use maelstrom_admin::api::{HistoryPoint, HistoryQuery, MetricsHistory, PathMetrics, TopPaths};
+use maelstrom_model::units::round_bytes;
 
 use crate::context::Context;
 use crate::output::{DetailView, Style, Table, age};

@@ -5,9 +5,9 @@
 use std::io::Read as _;
 use std::time::Duration;
 
-use maelstrom::admin::ErrorCode;
-use maelstrom::admin::api::{PutQuery, PutResponse, VersionPrecondition};
-use maelstrom::admin::client::{ClientError, DefinitionKind};
+use maelstrom_admin::ErrorCode;
+use maelstrom_admin::api::{PutQuery, PutResponse, VersionPrecondition};
+use maelstrom_admin::client::{ClientError, DefinitionKind};
 use serde_json::Value;
 
 use crate::cli::{self, Format};
@@ -262,8 +262,8 @@ fn password() -> Result<String, Failure> {
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
-    use maelstrom::base::id::ComponentName;
-    use maelstrom::model::Component;
+    use maelstrom_base::id::ComponentName;
+    use maelstrom_model::Component;
     use serde_json::json;
 
     use super::*;

@@ -1,6 +1,6 @@
 //! `maelctl comp rm`: removes components with their event sources and settings.
 
-use maelstrom::admin::client::DefinitionKind;
+use maelstrom_admin::client::DefinitionKind;
 
 use crate::cli::{self, Confirmation, RmPrecondition};
 use crate::context::Context;

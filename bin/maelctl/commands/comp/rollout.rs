@@ -1,6 +1,6 @@
 //! Follows the rollout of a component, for the commands that take `--wait`.
 
-use maelstrom::admin::api::{RolloutState, RolloutView, restore_advice};
+use maelstrom_admin::api::{RolloutState, RolloutView, restore_advice};
 
 use crate::context::Context;
 use crate::exit::Failure;

@@ -1,7 +1,7 @@
 //! `maelctl comp show`: prints the details of a component.
 
-use maelstrom::admin::api::{ComponentView, NodeBindingView, RolloutState, RolloutView};
-use maelstrom::model::Component;
+use maelstrom_admin::api::{ComponentView, NodeBindingView, RolloutState, RolloutView};
+use maelstrom_model::Component;
 use serde_json::Value;
 
 use crate::cli;

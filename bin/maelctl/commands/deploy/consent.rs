@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use maelstrom::admin::ErrorCode;
-use maelstrom::admin::client::ClientError;
-use maelstrom::compose::{Consent, Permission};
-use maelstrom::model::Component;
+use maelstrom_admin::ErrorCode;
+use maelstrom_admin::client::ClientError;
+use maelstrom_compose::{Consent, Permission};
+use maelstrom_model::Component;
 
 use crate::context::Context;
 use crate::exit::Failure;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use maelstrom::base::hash::hash64;
-use maelstrom::compose::Diagnostics;
+use maelstrom_base::hash::hash64;
+use maelstrom_compose::Diagnostics;
 
 use super::report_diagnostics;
 use crate::context::Context;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use maelstrom::admin::ErrorCode;
-use maelstrom::admin::api::BlobList;
-use maelstrom::admin::client::ClientError;
-use maelstrom::compose::{LOCAL_SUFFIX, Project};
-use maelstrom::model::component::SINGLE_FILE;
-use maelstrom::model::seed::Seed;
+use maelstrom_admin::ErrorCode;
+use maelstrom_admin::api::BlobList;
+use maelstrom_admin::client::ClientError;
+use maelstrom_compose::{LOCAL_SUFFIX, Project};
+use maelstrom_model::component::SINGLE_FILE;
+use maelstrom_model::seed::Seed;
 
 use crate::context::Context;
 use crate::exit::Failure;

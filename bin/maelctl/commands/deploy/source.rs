@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use maelstrom::compose::{
+use maelstrom_compose::{
     AllowRule, ComposeFiles, Diagnostics, FILE_NAMES, Options, PermissionKind,
 };
-use maelstrom::model::component::merge;
-use maelstrom::model::shell_words;
+use maelstrom_model::component::merge;
+use maelstrom_model::shell_words;
 use serde_json::{Value, json};
 
 use super::DeployArgs;

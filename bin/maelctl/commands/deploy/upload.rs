@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 
-use maelstrom::admin::ErrorCode;
-use maelstrom::admin::api::{BlobList, ComponentSpec, ProjectSpec, PutResponse};
-use maelstrom::admin::client::ClientError;
-use maelstrom::compose::{Blob, Docker, LocalImage, Permission, Project};
-use maelstrom::model::blob::Digest;
-use maelstrom::model::image::ImageRef;
-use maelstrom::model::units::round_bytes;
+use maelstrom_admin::ErrorCode;
+use maelstrom_admin::api::{BlobList, ComponentSpec, ProjectSpec, PutResponse};
+use maelstrom_admin::client::ClientError;
+use maelstrom_compose::{Blob, Docker, LocalImage, Permission, Project};
+use maelstrom_model::blob::Digest;
+use maelstrom_model::image::ImageRef;
+use maelstrom_model::units::round_bytes;
 use serde_json::Value;
 
 use crate::context::Context;

@@ -1,6 +1,6 @@
 //! `maelctl es ls`: lists event sources.
 
-use maelstrom::admin::api::SourceView;
+use maelstrom_admin::api::SourceView;
 use serde_json::Value;
 
 use crate::context::Context;

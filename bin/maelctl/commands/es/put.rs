@@ -2,8 +2,8 @@
 //!
 //! Converts flags into the document for the API; the node checks the values.
 
-use maelstrom::admin::client::DefinitionKind;
-use maelstrom::model::source::Trigger;
+use maelstrom_admin::client::DefinitionKind;
+use maelstrom_model::source::Trigger;
 use serde::Serialize;
 
 use crate::cli;
@@ -358,8 +358,8 @@ fn document(mut args: Args) -> Result<Document, Failure> {
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
-    use maelstrom::base::id::SourceName;
-    use maelstrom::model::Source;
+    use maelstrom_base::id::SourceName;
+    use maelstrom_model::Source;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! `maelctl es rm`: removes event sources.
 
-use maelstrom::admin::client::DefinitionKind;
+use maelstrom_admin::client::DefinitionKind;
 
 use crate::cli::{self, Confirmation, RmPrecondition};
 use crate::context::Context;

@@ -1,8 +1,8 @@
 //! `maelctl es show`: prints the details of an event source, and the runs of a schedule.
 
-use maelstrom::admin::api::{RunView, SourceView};
-use maelstrom::base::time::Wall;
-use maelstrom::model::terminal::sanitized;
+use maelstrom_admin::api::{RunView, SourceView};
+use maelstrom_base::time::Wall;
+use maelstrom_model::terminal::sanitized;
 use serde::Serialize;
 
 use crate::cli;

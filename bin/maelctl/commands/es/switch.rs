@@ -1,7 +1,7 @@
 //! `maelctl es pause` and `maelctl es resume`.
 
-use maelstrom::admin::api::{PutOutcome, PutResponse, SourceView, VersionPrecondition};
-use maelstrom::admin::client::DefinitionKind;
+use maelstrom_admin::api::{PutOutcome, PutResponse, SourceView, VersionPrecondition};
+use maelstrom_admin::client::DefinitionKind;
 
 use crate::cli;
 use crate::context::Context;

@@ -36,7 +36,7 @@ fn find(name: &str) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use maelstrom::model::alert::ProblemKind;
+    use maelstrom_model::alert::ProblemKind;
     use strum::VariantArray as _;
 
     use super::*;

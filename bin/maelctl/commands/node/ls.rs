@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use maelstrom::admin::api::{ByteUsage, NodeState, NodeView};
+use maelstrom_admin::api::{ByteUsage, NodeState, NodeView};
 
 use crate::context::Context;
 use crate::exit::Failure;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use maelstrom::admin::api::{ComponentView, NodeView};
-use maelstrom::model::node_mode::NodeMode;
-use maelstrom::model::terminal::sanitized;
+use maelstrom_admin::api::{ComponentView, NodeView};
+use maelstrom_model::node_mode::NodeMode;
+use maelstrom_model::terminal::sanitized;
 
 use crate::cli;
 use crate::commands::comp::repin_advice;

@@ -1,6 +1,6 @@
 //! `maelctl node rm`: removes nodes that will not come back.
 
-use maelstrom::admin::api::NodeView;
+use maelstrom_admin::api::NodeView;
 
 use crate::cli::{self, Confirmation};
 use crate::commands::comp::repin_advice;

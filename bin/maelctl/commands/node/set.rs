@@ -1,6 +1,6 @@
 //! `maelctl node set`: changes the labels or the name of a node.
 
-use maelstrom::admin::api::NodeChange;
+use maelstrom_admin::api::NodeChange;
 
 use super::ls;
 use crate::context::Context;

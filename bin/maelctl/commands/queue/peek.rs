@@ -1,6 +1,6 @@
 //! `maelctl queue peek`: shows messages.
 
-use maelstrom::admin::api::{MessageView, PEEK_MAX, PeekQuery};
+use maelstrom_admin::api::{MessageView, PEEK_MAX, PeekQuery};
 
 use crate::context::Context;
 use crate::exit::Failure;

@@ -1,6 +1,6 @@
 //! `maelctl queue purge`: deletes all messages of a queue.
 
-use maelstrom::admin::api::PurgeQuery;
+use maelstrom_admin::api::PurgeQuery;
 
 use super::messages;
 use crate::cli::Confirmation;

@@ -1,6 +1,6 @@
 //! `maelctl queue redrive`: moves dead letters back to their queue.
 
-use maelstrom::admin::api::{RedriveQuery, RedriveResponse};
+use maelstrom_admin::api::{RedriveQuery, RedriveResponse};
 
 use super::messages;
 use crate::cli::Confirmation;

@@ -1,7 +1,7 @@
 //! Formats the plan of a release.
 
-use maelstrom::admin::api::{PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
-use maelstrom::model::terminal::sanitized;
+use maelstrom_admin::api::{PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
+use maelstrom_model::terminal::sanitized;
 
 /// Maximum number of changed fields that a summary names for each resource.
 const FIELDS_MAX: usize = 5;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use maelstrom::admin::api::{PlannedChange, ProjectView, ReleaseState};
+use maelstrom_admin::api::{PlannedChange, ProjectView, ReleaseState};
 
 /// Number of polls (about ten seconds) after which a step is slow.
 const SLOW_POLLS: u32 = 50;

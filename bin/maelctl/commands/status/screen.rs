@@ -1,8 +1,8 @@
 //! Renders an overview as the lines of `maelctl status`, for a given terminal width.
 
-use maelstrom::admin::api::{Overview, ProblemView, Verdict};
-use maelstrom::model::alert::ProblemKind;
-use maelstrom::model::terminal::sanitized;
+use maelstrom_admin::api::{Overview, ProblemView, Verdict};
+use maelstrom_model::alert::ProblemKind;
+use maelstrom_model::terminal::sanitized;
 
 use crate::output::{Style, age};
 
@@ -130,7 +130,7 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use maelstrom::admin::api::HealthView;
+    use maelstrom_admin::api::HealthView;
     use serde_json::json;
 
     use super::*;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use maelstrom::admin::api::{ErrorCode, MoveState, VolumeMoveView};
-use maelstrom::admin::client::ClientError;
-use maelstrom::model::terminal::sanitized;
-use maelstrom::model::units::round_bytes;
+use maelstrom_admin::api::{ErrorCode, MoveState, VolumeMoveView};
+use maelstrom_admin::client::ClientError;
+use maelstrom_model::terminal::sanitized;
+use maelstrom_model::units::round_bytes;
 
 use crate::cli::Confirmation;
 use crate::context::Context;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use maelstrom::admin::api::{ErrorCode, OperationState, OperationView};
-use maelstrom::admin::client::ClientError;
+use maelstrom_admin::api::{ErrorCode, OperationState, OperationView};
+use maelstrom_admin::client::ClientError;
 
 use crate::context::Context;
 use crate::exit::{Exit, Failure};

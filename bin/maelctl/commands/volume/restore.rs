@@ -1,10 +1,10 @@
 //! `maelctl volume restore`: shows a restore plan, asks for confirmation, and executes the plan.
 
-use maelstrom::admin::api::{
+use maelstrom_admin::api::{
     InstanceView, OperationView, RestorePlan, RestoreQuery, RestoreSelector, RestoreStep,
     RestoredVolume, VolumeContent, rfc3339,
 };
-use maelstrom::model::instance::InstanceState;
+use maelstrom_model::instance::InstanceState;
 
 use super::operation;
 use crate::cli::Confirmation;

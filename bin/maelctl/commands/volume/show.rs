@@ -1,6 +1,6 @@
 //! `maelctl volume show`: prints the details of a volume, and its snapshots.
 
-use maelstrom::admin::api::{SnapshotView, VolumeView};
+use maelstrom_admin::api::{SnapshotView, VolumeView};
 use serde::Serialize;
 
 use super::snapshot;

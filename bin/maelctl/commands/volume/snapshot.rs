@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use maelstrom::admin::api::{SnapshotPolicyView, SnapshotView};
-use maelstrom::model::snapshot::{PolicyUpdate, RETIRED_RETENTION, SnapshotPolicy};
-use maelstrom::model::units::format_duration;
+use maelstrom_admin::api::{SnapshotPolicyView, SnapshotView};
+use maelstrom_model::snapshot::{PolicyUpdate, RETIRED_RETENTION, SnapshotPolicy};
+use maelstrom_model::units::format_duration;
 
 use super::operation;
 use crate::context::Context;

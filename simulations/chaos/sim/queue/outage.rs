@@ -1,8 +1,8 @@
 //! One poller with default settings works through a backlog while its handler is down, or while
 //! some messages are poison. The queue allows three receives, as the guide advises.
 
-use maelstrom::model::Source;
-use maelstrom::model::source::Trigger;
+use maelstrom_model::Source;
+use maelstrom_model::source::Trigger;
 
 use super::*;
 

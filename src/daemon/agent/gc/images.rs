@@ -7,17 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Mono;
+use maelstrom_model::component::Workload;
+use maelstrom_model::image::ImageRef;
+use maelstrom_node::status::image_hash;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::base::id::ComponentName;
-use crate::base::time::Mono;
-use crate::daemon::agent::Agent;
-use crate::daemon::context::controller::{BoxError, LocalController};
-use crate::model::component::Workload;
-use crate::model::image::ImageRef;
-use crate::node::status::image_hash;
-use crate::registry::catalog::Catalog;
-use crate::runtime::Runtime;
+use crate::agent::Agent;
+use crate::context::controller::{BoxError, LocalController};
 
 /// Image listing interval while definitions are unchanged. Docker takes about 100 ms for hundreds
 /// of images.

@@ -4,15 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::disk::on_disk;
-use crate::base::time::Mono;
-use crate::daemon::agent::Agent;
-use crate::daemon::config::Config;
-use crate::daemon::context::controller::{BoxError, LocalController};
-use crate::model::event_kind::EventKind;
-use crate::model::units::round_bytes;
-use crate::runtime::ballast::BallastFile;
-use crate::runtime::logs::PruneSummary;
+use maelstrom_base::time::Mono;
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::units::round_bytes;
+use maelstrom_runtime::ballast::BallastFile;
+use maelstrom_runtime::logs::PruneSummary;
+
+use crate::agent::Agent;
+use crate::config::Config;
+use crate::context::controller::{BoxError, LocalController};
 
 /// Poll interval for free disk space. Only a log flood could fill the last gigabyte between two
 /// polls.

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use maelstrom_base::id::NodeId;
 use tokio::sync::watch;
 
-use crate::base::id::NodeId;
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, LocalController};
+use crate::context::Context;
+use crate::context::controller::{BoxError, LocalController};
 
 pub(crate) struct OrphanController {
     context: Arc<Context>,

@@ -5,19 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_activation::{ActivationInput, EffectError};
+use maelstrom_base::id::InstanceId;
+use maelstrom_deploy::ChangeReason;
+use maelstrom_io::telemetry;
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_registry::catalog::SettingError;
+use maelstrom_registry::rows::{observations, revisions};
+use maelstrom_runtime::probe::ProbeTarget;
+use maelstrom_runtime::{CheckError, InstanceSpec, probe};
+
 use super::PORT_POLL_INTERVAL;
-use crate::activation::{ActivationInput, EffectError};
-use crate::base::id::InstanceId;
-use crate::base::telemetry;
-use crate::daemon::agent::Agent;
-use crate::daemon::context::Context;
-use crate::deploy::ChangeReason;
-use crate::model::Component;
-use crate::model::component::Kind;
-use crate::registry::catalog::SettingError;
-use crate::registry::rows::{observations, revisions};
-use crate::runtime::probe::ProbeTarget;
-use crate::runtime::{CheckError, InstanceSpec, probe};
+use crate::agent::Agent;
+use crate::context::Context;
 
 /// Retries of a health check that overlapped with a snapshot's freeze. The limit keeps frequent
 /// snapshots from hiding a hung instance.

@@ -4,24 +4,24 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_activation::ActivationInput;
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::{Backoff, Mono};
+use maelstrom_io::clock::Clock;
+use maelstrom_io::telemetry;
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, PORT_VARIABLE, Workload};
+use maelstrom_model::failure::Phase;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::components;
+use maelstrom_runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
+use maelstrom_runtime::probe;
 use tokio::net::TcpStream;
 
 use super::health::HealthError;
 use super::{InstanceTask, PORT_POLL_INTERVAL, SHORT_GRACE, STOP_RETRY};
-use crate::activation::ActivationInput;
-use crate::base::clock::Clock;
-use crate::base::id::ComponentName;
-use crate::base::telemetry;
-use crate::base::time::{Backoff, Mono};
-use crate::daemon::agent::task::Message;
-use crate::daemon::agent::{Agent, host_ports};
-use crate::model::Component;
-use crate::model::component::{Kind, PORT_VARIABLE, Workload};
-use crate::model::failure::Phase;
-use crate::registry::edit::EditError;
-use crate::registry::rows::components;
-use crate::runtime::listening::{PortDiagnosis, advise, first_port, port_hint};
-use crate::runtime::probe;
+use crate::agent::task::Message;
+use crate::agent::{Agent, host_ports};
 
 /// Uptime after which a worker counts as ready. Most broken workers exit within seconds, once they
 /// have loaded their code and tried their dependencies.

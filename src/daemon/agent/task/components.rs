@@ -3,19 +3,19 @@
 
 use std::sync::Arc;
 
+use maelstrom_activation::endpoints::Endpoint;
+use maelstrom_activation::{ActivationInput, Effect, WaiterId};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_model::component::Singleton;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::Subject;
+use maelstrom_placement::assignments::Output as Assignment;
+use maelstrom_proxy::admission::WaitResult;
 use tokio::sync::oneshot;
 
 use super::{NodeTask, StopScope};
-use crate::activation::endpoints::Endpoint;
-use crate::activation::{ActivationInput, Effect, WaiterId};
-use crate::base::id::{ComponentName, InstanceId};
-use crate::daemon::agent::instance_worker::{InstanceWorker, WorkerCommand};
-use crate::daemon::agent::source_workers::WorkerReport;
-use crate::model::component::Singleton;
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
-use crate::placement::assignments::Output as Assignment;
-use crate::proxy::admission::WaitResult;
+use crate::agent::instance_worker::{InstanceWorker, WorkerCommand};
+use crate::agent::source_workers::WorkerReport;
 
 impl NodeTask {
     pub(super) fn execute_effect(&mut self, component: &ComponentName, effect: Effect) {

@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_io::telemetry;
+use maelstrom_node::KnownNodes;
 use tokio::sync::watch;
 
 use super::Message;
-use crate::base::id::NodeId;
-use crate::base::telemetry;
-use crate::daemon::agent::Agent;
-use crate::daemon::cluster::{KNOWN_NODES_KEY, NODE_NAMES_KEY, PEERS_KEY, join_token};
-use crate::node::KnownNodes;
+use crate::agent::Agent;
+use crate::cluster::{KNOWN_NODES_KEY, NODE_NAMES_KEY, PEERS_KEY, join_token};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PeerMetadata {

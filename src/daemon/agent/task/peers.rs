@@ -5,22 +5,24 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::{Mono, Now, Wall};
+use maelstrom_base::wire;
+use maelstrom_crdt::PeerChange;
+use maelstrom_gossip::{DisconnectReason, Event, Member, Peer, State};
+use maelstrom_io::clock::Clock;
+use maelstrom_io::telemetry;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_node::{Output, Request};
+use maelstrom_pki::keyring::LockoutVerdict;
+use maelstrom_transport::{CloseReason, TransportEvent};
+
 use super::{Message, NodeTask};
-use crate::base::clock::Clock;
-use crate::base::id::NodeId;
-use crate::base::time::{Mono, Now, Wall};
-use crate::base::{telemetry, wire};
-use crate::crdt::PeerChange;
-use crate::daemon::cluster::rpc::codec::{self, Envelope};
-use crate::daemon::cluster::rpc::server::Responder;
-use crate::daemon::cluster::{Members, NODE_REMOVED_MESSAGE};
-use crate::daemon::context::event_log::PublishMode;
-use crate::daemon::error::DaemonError;
-use crate::gossip::{DisconnectReason, Event, Member, Peer, State};
-use crate::model::event_kind::EventKind;
-use crate::node::{Output, Request};
-use crate::pki::keyring::LockoutVerdict;
-use crate::transport::{CloseReason, TransportEvent};
+use crate::cluster::rpc::codec::{self, Envelope};
+use crate::cluster::rpc::server::Responder;
+use crate::cluster::{Members, NODE_REMOVED_MESSAGE};
+use crate::context::event_log::PublishMode;
+use crate::error::DaemonError;
 
 /// Timeout for delivering the leave notification. One round trip, plus margin for slow peers.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);

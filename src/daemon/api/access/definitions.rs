@@ -4,21 +4,22 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use maelstrom_admin::api::{ApiError, Role};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::Component;
+use maelstrom_model::component::{ENGINE_SOCKET_PATHS, Workload};
+use maelstrom_registry::access::{Change, Principal, Token};
+use maelstrom_registry::rows::projects::ReleaseOwner;
+use maelstrom_registry::rows::releases::ProjectSnapshot;
+
 use super::Caller;
-use crate::admin::api::{ApiError, Role};
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, InstanceId};
-use crate::daemon::api::ApiContext;
-use crate::model::Component;
-use crate::model::component::{ENGINE_SOCKET_PATHS, Workload};
-use crate::registry::access::{Change, Principal, Token};
-use crate::registry::rows::projects::ReleaseOwner;
-use crate::registry::rows::releases::ProjectSnapshot;
+use crate::api::ApiContext;
 
 impl ApiContext {
     /// Finalizes a submitted definition: checks its host mounts and encrypts the image registry
     /// password.
-    pub(in crate::daemon::api) fn complete(&self, new: &mut Component) -> Result<(), ApiError> {
+    pub(in crate::api) fn complete(&self, new: &mut Component) -> Result<(), ApiError> {
         let old = self.catalog.read().component(&new.name).cloned();
         let old = old.as_ref().map(|old| &*old.value);
         self.check_host_access(new, old)?;
@@ -82,7 +83,7 @@ impl ApiContext {
     }
 
     /// The principal for the edits of the current request.
-    pub(in crate::daemon::api) fn principal(&self) -> Result<Principal, ApiError> {
+    pub(in crate::api) fn principal(&self) -> Result<Principal, ApiError> {
         let caller = Caller::current()?;
         match caller.role() {
             Role::Admin => Ok(Principal::Admin),
@@ -93,7 +94,7 @@ impl ApiContext {
 
     /// Checks that the caller may run code in a component. The middleware's check is not enough,
     /// because the client decides how long after it the request body arrives.
-    pub(in crate::daemon::api) fn may_run(&self, name: &ComponentName) -> Result<(), ApiError> {
+    pub(in crate::api) fn may_run(&self, name: &ComponentName) -> Result<(), ApiError> {
         let Principal::Token(token) = self.principal()? else {
             return Ok(());
         };
@@ -103,7 +104,7 @@ impl ApiContext {
 
     /// Checks that the caller may exec into an instance. An instance of an earlier revision may
     /// have privileges that the current definition lacks.
-    pub(in crate::daemon::api) fn may_enter(
+    pub(in crate::api) fn may_enter(
         &self,
         component: &Component,
         id: &InstanceId,
@@ -124,7 +125,7 @@ impl ApiContext {
     }
 
     /// Checks that the registry writer would accept the change that `describe` builds.
-    pub(in crate::daemon::api) fn preflight(
+    pub(in crate::api) fn preflight(
         &self,
         describe: impl FnOnce(&mut Change<'_>),
     ) -> Result<(), ApiError> {
@@ -135,7 +136,7 @@ impl ApiContext {
     }
 
     /// Checks that the caller may write this definition outside a release.
-    pub(in crate::daemon::api) async fn may_put(&self, new: &Component) -> Result<(), ApiError> {
+    pub(in crate::api) async fn may_put(&self, new: &Component) -> Result<(), ApiError> {
         self.preflight(|change| {
             _ = change
                 .components
@@ -146,7 +147,7 @@ impl ApiContext {
     }
 
     /// Checks that the registry writer would let this release begin.
-    pub(in crate::daemon::api) fn may_release(
+    pub(in crate::api) fn may_release(
         &self,
         owner: &ReleaseOwner,
         target: &ProjectSnapshot,

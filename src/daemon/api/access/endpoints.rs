@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 
 use axum::routing::MethodFilter;
 use http::{Method, Uri};
+use maelstrom_admin::api::ApiError;
+use maelstrom_admin::api::Role::{Admin, Certificates, Deploy, View};
+use maelstrom_base::id::{ComponentName, InstanceId};
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_observe::events::Subject;
+use maelstrom_registry::catalog::Catalog;
 use percent_encoding::percent_decode_str;
 
 use super::Caller;
 use super::filter::ScopeFilter;
-use crate::admin::api::ApiError;
-use crate::admin::api::Role::{Admin, Certificates, Deploy, View};
-use crate::base::id::{ComponentName, InstanceId};
-use crate::daemon::api::{ApiContext, Endpoint, ResourceScope};
-use crate::daemon::context::event_log::EventLog;
-use crate::model::event_kind::EventKind;
-use crate::observe::events::Subject;
-use crate::registry::catalog::Catalog;
+use crate::api::{ApiContext, Endpoint, ResourceScope};
+use crate::context::event_log::EventLog;
 use ResourceScope::{
     Cluster, Component, Instance, Logs, Metrics, Project, Session, Setting, Source,
 };

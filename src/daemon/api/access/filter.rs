@@ -9,13 +9,13 @@ use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::TryStreamExt as _;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use maelstrom_admin::api::{ApiError, Role};
+use maelstrom_admin::server::Json;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::Definitions;
 use serde_json::Value;
 
 use super::Caller;
-use crate::admin::api::{ApiError, Role};
-use crate::admin::server::Json;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::Definitions;
 
 const REDACTED: &str = "(redacted)";
 

@@ -6,13 +6,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_transport::token::Secret;
+use maelstrom_transport::trust::api_certificate;
 use parking_lot::Mutex;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-
-use crate::registry::catalog::Catalog;
-use crate::transport::token::Secret;
-use crate::transport::trust::api_certificate;
 
 /// A certificate and its SNI name.
 type NamedCertificate = (String, Arc<CertifiedKey>);
@@ -50,7 +49,7 @@ impl ResolvesServerCert for CertResolver {
     }
 }
 
-pub(in crate::daemon::api) fn server_config(catalog: Arc<Catalog>) -> Arc<rustls::ServerConfig> {
+pub(in crate::api) fn server_config(catalog: Arc<Catalog>) -> Arc<rustls::ServerConfig> {
     let provider = rustls::crypto::ring::default_provider().into();
     let builder = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13]);

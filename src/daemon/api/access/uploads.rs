@@ -6,14 +6,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::admin::api::{ApiError, ErrorCode};
-use crate::base::disk::on_disk;
-use crate::daemon::api::ApiContext;
-use crate::model::blob::{Artifact, Digest};
-use crate::registry::access::{Principal, Token};
-use crate::registry::catalog::Catalog;
-use crate::runtime::BlobFetcher as _;
-use crate::runtime::blobs::BlobStore;
+use maelstrom_admin::api::{ApiError, ErrorCode};
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_registry::access::{Principal, Token};
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_runtime::BlobFetcher as _;
+use maelstrom_runtime::blobs::BlobStore;
+
+use crate::api::ApiContext;
 
 /// Uploads belong to a scope rather than a token, so that they survive token rotation.
 fn uploader(token: &Token) -> String {
@@ -46,7 +47,7 @@ fn is_usable(
 impl ApiContext {
     /// Checks that the caller may put these artifacts in a definition. An image counts too, because
     /// its manifest could name another project's archive as a layer.
-    pub(in crate::daemon::api) async fn check_uploads(
+    pub(in crate::api) async fn check_uploads(
         &self,
         artifacts: BTreeSet<Artifact>,
     ) -> Result<(), ApiError> {
@@ -76,10 +77,7 @@ impl ApiContext {
     }
 
     /// Records that the caller has proven possession of a blob by uploading it.
-    pub(in crate::daemon::api) async fn record_upload(
-        &self,
-        digest: Digest,
-    ) -> Result<(), ApiError> {
+    pub(in crate::api) async fn record_upload(&self, digest: Digest) -> Result<(), ApiError> {
         let Principal::Token(token) = self.principal()? else {
             return Ok(());
         };
@@ -89,7 +87,7 @@ impl ApiContext {
     }
 
     /// The subset of `digests` that the caller may use without uploading them.
-    pub(in crate::daemon::api) async fn usable_blobs(
+    pub(in crate::api) async fn usable_blobs(
         &self,
         mut digests: Vec<Digest>,
     ) -> Result<Vec<Digest>, ApiError> {

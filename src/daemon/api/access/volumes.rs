@@ -2,18 +2,19 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_admin::api::{ApiError, ErrorCode, Role};
+use maelstrom_base::id::NodeId;
+use maelstrom_model::Component;
+use maelstrom_model::snapshot::SnapshotPolicy;
+use maelstrom_registry::access::Principal;
+
 use super::Caller;
-use crate::admin::api::{ApiError, ErrorCode, Role};
-use crate::base::id::NodeId;
-use crate::daemon::api::ApiContext;
-use crate::daemon::volumes::fencing::FindForeignVolume;
-use crate::model::Component;
-use crate::model::snapshot::SnapshotPolicy;
-use crate::registry::access::Principal;
+use crate::api::ApiContext;
+use crate::volumes::fencing::FindForeignVolume;
 
 impl Caller {
     /// Requires the admin role. `what` completes the phrase "may not ...".
-    pub(in crate::daemon::api) fn require_admin(&self, what: &str) -> Result<(), ApiError> {
+    pub(in crate::api) fn require_admin(&self, what: &str) -> Result<(), ApiError> {
         if self.role() == Role::Admin {
             return Ok(());
         }
@@ -25,7 +26,7 @@ impl Caller {
 
 impl ApiContext {
     /// Checks that the caller may read and replace the data of a volume and of its snapshots.
-    pub(in crate::daemon::api) fn may_change_volume(&self, volume: &str) -> Result<(), ApiError> {
+    pub(in crate::api) fn may_change_volume(&self, volume: &str) -> Result<(), ApiError> {
         let Principal::Token(token) = self.principal()? else {
             return Ok(());
         };
@@ -34,7 +35,7 @@ impl ApiContext {
 
     /// Checks that a token mounts no Docker volume that Maelstrom did not create, which could be
     /// any directory of the node. `home` is the node to which the component will be bound.
-    pub(in crate::daemon::api) async fn may_mount(
+    pub(in crate::api) async fn may_mount(
         &self,
         new: &Component,
         home: Option<NodeId>,
@@ -83,7 +84,7 @@ impl ApiContext {
 
     /// Checks that the caller may change the snapshot settings of its volume. A token that can damage
     /// the data must not be able to expire its snapshots too.
-    pub(in crate::daemon::api) fn may_set_policy(
+    pub(in crate::api) fn may_set_policy(
         &self,
         volume: &str,
         old: &SnapshotPolicy,

@@ -1,23 +1,24 @@
 //! Submits a change that needs a `before` job or a snapshot as a release, and waits for its outcome.
 //! The release continues if the client or this node goes away.
 
-use crate::admin::api::{ApiError, ErrorCode, restore_advice};
-use crate::base::clock::Clock;
-use crate::base::id::ComponentName;
-use crate::daemon::api::ApiContext;
-use crate::daemon::api::projects::snapshot_outcomes;
-use crate::daemon::context::event_log::AUTHOR;
-use crate::daemon::releases::locks::check_unlocked;
-use crate::daemon::releases::planner::ComponentRelease;
-use crate::deploy::release::{Release, ReleaseFailure, Stage};
-use crate::model::Component;
-use crate::registry::edit::{EditError, EditOutcome};
-use crate::registry::rows::Entry;
-use crate::registry::rows::projects::{BeginRelease, ReleaseOwner};
+use maelstrom_admin::api::{ApiError, ErrorCode, restore_advice};
+use maelstrom_base::id::ComponentName;
+use maelstrom_deploy::release::{Release, ReleaseFailure, Stage};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::Component;
+use maelstrom_registry::edit::{EditError, EditOutcome};
+use maelstrom_registry::rows::Entry;
+use maelstrom_registry::rows::projects::{BeginRelease, ReleaseOwner};
+
+use crate::api::ApiContext;
+use crate::api::projects::snapshot_outcomes;
+use crate::context::event_log::AUTHOR;
+use crate::releases::locks::check_unlocked;
+use crate::releases::planner::ComponentRelease;
 
 impl ApiContext {
     /// Replaces `old`, and reports the snapshots in `notes`.
-    pub(in crate::daemon::api) async fn run_release(
+    pub(in crate::api) async fn run_release(
         &self,
         release: ComponentRelease<'_>,
         old: Option<&Entry<Component>>,

@@ -1,20 +1,21 @@
 //! Presents a component outside any project as a project of its own, whose releases are the
 //! component's revisions.
 
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, PlannedAction, PlannedChange, ProjectPlan, ProjectView, ReleaseQuery, RolloutState,
     RolloutView,
 };
-use crate::base::id::{ComponentName, ProjectName};
-use crate::daemon::api::ApiContext;
-use crate::daemon::releases::locks::check_not_releasing;
-use crate::daemon::releases::planner::{self, ComponentRelease};
-use crate::deploy::release::{Project, ProjectResources, Release, ReleaseFailure, Stage};
-use crate::deploy::{ChangeReason, Outcome, Revision};
-use crate::model::Component;
-use crate::registry::edit::EditError;
-use crate::registry::rollout_view;
-use crate::registry::rows::{Definitions, components, revisions};
+use maelstrom_base::id::{ComponentName, ProjectName};
+use maelstrom_deploy::release::{Project, ProjectResources, Release, ReleaseFailure, Stage};
+use maelstrom_deploy::{ChangeReason, Outcome, Revision};
+use maelstrom_model::Component;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rollout_view;
+use maelstrom_registry::rows::{Definitions, components, revisions};
+
+use crate::api::ApiContext;
+use crate::releases::locks::check_not_releasing;
+use crate::releases::planner::{self, ComponentRelease};
 
 impl ApiContext {
     /// The component of this name, if it is outside any project. A project of the same name takes

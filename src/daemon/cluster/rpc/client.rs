@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use maelstrom_base::id::NodeId;
+use maelstrom_base::wire;
+use maelstrom_gossip::Peer;
 
 use super::codec::{self, Envelope, MESSAGE_MAX, Request};
 use super::{Rpc, RpcError, RpcResult};
-use crate::base::id::NodeId;
-use crate::base::wire;
-use crate::daemon::cluster::Cluster;
-use crate::gossip::Peer;
-use crate::node;
+use crate::cluster::Cluster;
 
 /// The responses to a cluster-wide query, in which some nodes may have failed to respond.
 #[derive(Debug)]
@@ -92,9 +91,9 @@ impl Cluster {
     pub(crate) async fn call_state_machine(
         &self,
         peer: Peer,
-        request: node::Request,
+        request: maelstrom_node::Request,
         timeout: Duration,
-    ) -> Result<Option<node::NodeResponse>, RpcError> {
+    ) -> Result<Option<maelstrom_node::NodeResponse>, RpcError> {
         let response = self
             .exchange(peer, Envelope::Node(request), timeout)
             .await?;

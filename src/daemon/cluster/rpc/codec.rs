@@ -5,12 +5,11 @@
 //! binary, so that the node state machine's frequent status deltas and lease votes stay compact.
 
 use bytes::Bytes;
+use maelstrom_base::wire;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{Rpc, RpcError};
-use crate::base::wire;
-use crate::node;
 
 /// Maximum message size in bytes. Fits a status delta including row overhead, or lease votes for
 /// ten thousand components.
@@ -19,8 +18,8 @@ pub(super) const MESSAGE_MAX: usize = 2 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Envelope {
     /// Served inline by the node task, so that RPC load cannot delay leases. The response is a binary
-    /// `Option<node::NodeResponse>`.
-    Node(node::Request),
+    /// `Option<maelstrom_node::NodeResponse>`.
+    Node(maelstrom_node::Request),
     /// The response is a JSON `Result<Rpc::Response, RpcError>`.
     Rpc(Request),
 }

@@ -4,11 +4,10 @@ use std::io;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::TryStreamExt as _;
+use maelstrom_proxy::PeerStream;
+use maelstrom_transport::DataReader;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio_util::codec::{Encoder as _, FramedRead, LengthDelimitedCodec};
-
-use crate::proxy::PeerStream;
-use crate::transport::DataReader;
 
 /// The largest frame in bytes.
 pub(crate) const FRAME_MAX: usize = 1 << 20;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use maelstrom_io::telemetry;
+use maelstrom_transport::Reply;
 use tokio::sync::{mpsc, oneshot};
 
 use super::codec::{self, Request};
 use super::{Rpc, RpcError};
-use crate::base::telemetry;
-use crate::transport::Reply;
 
 /// Capacity of the RPC queue. Requests wait only until their task is spawned, which takes
 /// microseconds.
@@ -103,7 +103,7 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     use super::*;
-    use crate::daemon::cluster::rpc::RpcResult;
+    use crate::cluster::rpc::RpcResult;
 
     #[derive(Serialize, Deserialize)]
     struct Subtract(String);

@@ -9,21 +9,21 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_base::wire;
+use maelstrom_gossip::Peer;
+use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_proxy::tcp::TunnelId;
+use maelstrom_proxy::{
+    OpenStreamFuture, PeerStream, PeerStreamOpener, RPC_REQUEST_MAX, put_rpc_request,
+};
+use maelstrom_runtime::logs::LogFilter;
+use maelstrom_session::Exec;
+use maelstrom_transport::Transport;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::base::wire;
-use crate::daemon::cluster::Cluster;
-use crate::gossip::Peer;
-use crate::model::blob::{Artifact, Digest};
-use crate::model::session::Exec;
-use crate::proxy::tcp::TunnelId;
-use crate::proxy::{
-    OpenStreamFuture, PeerStream, PeerStreamOpener, RPC_REQUEST_MAX, put_rpc_request,
-};
-use crate::runtime::logs::LogFilter;
-use crate::transport::Transport;
+use crate::cluster::Cluster;
 
 /// Timeout for opening a stream, including connection setup: a few round trips.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);

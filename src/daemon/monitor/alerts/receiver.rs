@@ -9,14 +9,14 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use maelstrom_base::id::AlertName;
+use maelstrom_model::alert::AlertFormat;
+use maelstrom_model::terminal::sanitized;
+use maelstrom_observe::alerts::{AlertMessage, NotificationError, SEND_TIMEOUT};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use url::Url;
 
-use crate::base::id::AlertName;
-use crate::daemon::context::http_client::{self, cause};
-use crate::model::alert::AlertFormat;
-use crate::model::terminal::sanitized;
-use crate::observe::alerts::{AlertMessage, NotificationError, SEND_TIMEOUT};
+use crate::context::http_client::{self, cause};
 
 /// The longest URL in bytes, as in most browsers and servers.
 const URL_MAX: usize = 2048;

@@ -1,13 +1,14 @@
 //! The checks of `maelctl doctor` that cover the whole cluster: its nodes, certificates and problems.
 
-use super::{Diagnose, Finding};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     CertificateState, CertificateView, CheckKind, CheckResult, CheckState, NodeState, NodeView,
     Overview, Verdict,
 };
-use crate::base::id::NodeId;
-use crate::daemon::context::Context;
-use crate::model::alert::ProblemKind;
+use maelstrom_base::id::NodeId;
+use maelstrom_model::alert::ProblemKind;
+
+use super::{Diagnose, Finding};
+use crate::context::Context;
 
 pub(crate) async fn check_nodes(context: &Context, nodes: &[NodeView]) -> Vec<CheckResult> {
     const RESTART: &str = "run `systemctl status maelstrom` on the node, and check that the cluster UDP port (8374 by default) is open";

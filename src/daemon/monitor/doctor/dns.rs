@@ -11,17 +11,17 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use http::header::HOST;
 use http_body_util::{BodyExt as _, Limited};
+use maelstrom_admin::api::{CheckKind, CheckResult, NodeView};
+use maelstrom_pki::certificates;
+use maelstrom_proxy::ingress::{HEALTH, node_tag};
+use maelstrom_registry::catalog::Catalog;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use url::Url;
 
 use super::{Finding, PROBE_TIMEOUT};
-use crate::admin::api::{CheckKind, CheckResult, NodeView};
-use crate::daemon::context::http_client;
-use crate::daemon::pki::acme::precheck::{self, PrecheckError};
-use crate::pki::certificates;
-use crate::proxy::ingress::{HEALTH, node_tag};
-use crate::registry::catalog::Catalog;
+use crate::context::http_client;
+use crate::pki::acme::precheck::{self, PrecheckError};
 
 /// The time for all hosts, within the admin API's request deadline.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::net::UnixStream;
 
-use crate::daemon::error::DaemonError;
+use crate::error::DaemonError;
 
 pub(super) fn bind_tcp(address: SocketAddr) -> io::Result<OwnedFd> {
     let family = match address {

@@ -12,6 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use maelstrom_base::id::InstanceId;
+use maelstrom_io::telemetry;
+use maelstrom_model::component::{PORT, Workload};
+use maelstrom_proxy::components::ComponentLookup as _;
+use maelstrom_runtime::mesh_names::{
+    CALL_PORT, Callee, MeshNames, REDIRECT_TARGET, write_dns_table,
+};
+use maelstrom_supervisor::dns::DnsTable;
 use rustix::net::{self, Shutdown, sockopt};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -22,12 +30,6 @@ use super::discovery::Directory;
 use super::redirect::{self, Namespace};
 use super::socket_holder::{self, SocketHolderClient};
 use super::{INSTANCE_CONNECTIONS_MAX, MeshClient, MeshState};
-use crate::base::id::InstanceId;
-use crate::base::telemetry;
-use crate::model::component::{PORT, Workload};
-use crate::proxy::components::ComponentLookup as _;
-use crate::runtime::mesh_names::{CALL_PORT, Callee, MeshNames, REDIRECT_TARGET, write_dns_table};
-use crate::supervisor::dns::DnsTable;
 
 /// Interval for polling instance exit and replicas, and for retrying failures.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,14 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use maelstrom_base::id::{ComponentName, InstanceId, NodeId};
+use maelstrom_model::instance::InstanceState;
+use maelstrom_registry::access::visible_names;
+use maelstrom_registry::rows::Definitions;
+use maelstrom_runtime::mesh_names::{MeshNames, dynamic_address, host_address};
+use maelstrom_supervisor::dns::{DnsTable, OWN_ADDRESS};
+
 use super::MeshDestination;
-use crate::base::id::{ComponentName, InstanceId, NodeId};
-use crate::daemon::context::Context;
-use crate::model::instance::InstanceState;
-use crate::registry::access::visible_names;
-use crate::registry::rows::Definitions;
-use crate::runtime::mesh_names::{MeshNames, dynamic_address, host_address};
-use crate::supervisor::dns::{DnsTable, OWN_ADDRESS};
+use crate::context::Context;
 
 /// Maximum addressable replicas per component.
 const REPLICAS_MAX: usize = 256;

@@ -11,7 +11,7 @@ use super::socket_holder::SocketHolderClient;
 
 /// The daemon leaks none of the descriptors that it receives. Each pair of bytes is a message and
 /// the number of attached descriptors.
-pub(crate) fn socket_holder(data: &[u8]) {
+pub fn socket_holder(data: &[u8]) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build();

@@ -10,10 +10,9 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::process::{Command, Stdio};
 
+use maelstrom_runtime::mesh_names::{CONTAINER_RANGE, REDIRECT_TARGET};
+use maelstrom_supervisor::dns::{DOCKER_RESOLVER, RESPONDER};
 use rustix::thread::move_into_link_name_space;
-
-use crate::runtime::mesh_names::{CONTAINER_RANGE, REDIRECT_TARGET};
-use crate::supervisor::dns::{DOCKER_RESOLVER, RESPONDER};
 
 /// A namespace of a container.
 #[derive(Debug)]

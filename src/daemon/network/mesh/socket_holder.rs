@@ -10,11 +10,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use maelstrom_supervisor::socket_holder::{Message, SOCKETS_MAX, socket_path};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use tokio::io::{AsyncWriteExt as _, Interest};
 use tokio::net::{UnixListener, UnixStream};
-
-use crate::supervisor::socket_holder::{Message, SOCKETS_MAX, socket_path};
 
 /// Listens for the socket holder in the instance directory, replacing a previous daemon's socket.
 pub(super) fn listen(dir: &Path) -> io::Result<UnixListener> {

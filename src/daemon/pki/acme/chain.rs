@@ -1,16 +1,15 @@
 //! Validates certificate chains, whether issued by a CA or uploaded by an operator.
 
+use maelstrom_base::time::Wall;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::terminal::sanitized;
+use maelstrom_pki::certificates::{CaId, Certificate};
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::certificates::{self, CertificateError};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use x509_parser::extensions::GeneralName;
-
-use crate::base::clock::Clock;
-use crate::base::time::Wall;
-use crate::model::terminal::sanitized;
-use crate::pki::certificates::{CaId, Certificate};
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::certificates::{self, CertificateError};
 
 /// Maximum PEM chain size in bytes. A three-certificate chain is about 6 KiB.
 const CHAIN_MAX: usize = 64 << 10;

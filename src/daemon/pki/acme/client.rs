@@ -11,22 +11,22 @@ use instant_acme::{
     Account, BodyWrapper, BytesResponse, ChallengeStatus, ChallengeType, Error, HttpClient,
     Identifier, Key, NewOrder, Order, OrderStatus, Problem,
 };
+use maelstrom_base::time::Backoff;
+use maelstrom_model::terminal::sanitized;
+use maelstrom_pki::certificates::OrderErrorKind::{ForcedRejected, OrderLost, Rejected, Transient};
+use maelstrom_pki::certificates::{AcmeOutcome, OrderErrorKind};
+use maelstrom_proxy::ingress::CHALLENGE;
+use maelstrom_registry::rows::certificates::{seal, unseal};
+use maelstrom_registry::rows::tls_keys::{AccountKey, TlsKey as _};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
 use super::precheck::{self, SelfCheck};
-use crate::base::time::Backoff;
-use crate::daemon::config::AcmeConfig;
-use crate::daemon::context::Context;
-use crate::daemon::context::http_client::{self, cause};
-use crate::model::terminal::sanitized;
-use crate::pki::certificates::OrderErrorKind::{ForcedRejected, OrderLost, Rejected, Transient};
-use crate::pki::certificates::{AcmeOutcome, OrderErrorKind};
-use crate::proxy::ingress::CHALLENGE;
-use crate::registry::rows::certificates::{seal, unseal};
-use crate::registry::rows::tls_keys::{AccountKey, TlsKey as _};
+use crate::config::AcmeConfig;
+use crate::context::Context;
+use crate::context::http_client::{self, cause};
 
 /// Timeout for one request to the CA.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);

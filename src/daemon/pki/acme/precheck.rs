@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use http::header::HOST;
 use http_body_util::{BodyExt as _, Limited};
+use maelstrom_proxy::ingress::CHALLENGE;
 use serde::{Deserialize, Serialize};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use crate::daemon::context::http_client::{self, ClientError};
-use crate::proxy::ingress::CHALLENGE;
+use crate::context::http_client::{self, ClientError};
 
 /// Timeout for the DNS lookup and for each probe.
 const TIMEOUT: Duration = Duration::from_secs(5);

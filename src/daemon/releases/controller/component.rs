@@ -3,20 +3,20 @@
 
 use std::collections::BTreeSet;
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_crdt::WritePrecondition;
+use maelstrom_deploy::ChangeReason;
+use maelstrom_deploy::release::Stage;
+use maelstrom_model::Component;
+use maelstrom_registry::edit::{EditError, EditOutcome};
+use maelstrom_registry::rollout_view;
+use maelstrom_registry::rows::projects::ObservedRelease;
+use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_registry::rows::{Definitions, components, revisions};
 use serde_json::Value;
 
-use crate::base::id::ComponentName;
-use crate::crdt::WritePrecondition;
-use crate::daemon::context::Context;
-use crate::daemon::context::event_log::AUTHOR;
-use crate::deploy::ChangeReason;
-use crate::deploy::release::Stage;
-use crate::model::Component;
-use crate::registry::edit::{EditError, EditOutcome};
-use crate::registry::rollout_view;
-use crate::registry::rows::projects::ObservedRelease;
-use crate::registry::rows::releases::ProjectSnapshot;
-use crate::registry::rows::{Definitions, components, revisions};
+use crate::context::Context;
+use crate::context::event_log::AUTHOR;
 
 pub(super) async fn commit(
     context: &Context,
@@ -109,13 +109,13 @@ fn merge(base: &Value, ours: &Value, theirs: &Value) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+    use maelstrom_base::time::Wall;
+    use maelstrom_crdt::{Hlc, Registry};
+    use maelstrom_registry::rows::{Rows as _, json_row};
     use serde_json::json;
 
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::base::time::Wall;
-    use crate::crdt::{Hlc, Registry};
-    use crate::registry::rows::{Rows as _, json_row};
 
     #[test]
     fn release_keeps_a_concurrent_change_of_another_field() {

@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::telemetry;
-use crate::base::time::Mono;
-use crate::daemon::agent::Agent;
-use crate::daemon::agent::warm_up::PREWARM_TIMEOUT;
-use crate::deploy::release::{Health, Release};
-use crate::deploy::{ChangeReason, Outcome, Revision, progress};
-use crate::model::Component;
-use crate::model::component::Kind;
-use crate::model::instance::InstanceState;
-use crate::model::units::format_duration;
-use crate::placement::scheduler::needs;
-use crate::registry::rows::revisions;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::Mono;
+use maelstrom_deploy::release::{Health, Release};
+use maelstrom_deploy::{ChangeReason, Outcome, Revision, progress};
+use maelstrom_io::telemetry;
+use maelstrom_model::Component;
+use maelstrom_model::component::Kind;
+use maelstrom_model::instance::InstanceState;
+use maelstrom_model::units::format_duration;
+use maelstrom_placement::scheduler::needs;
+use maelstrom_registry::rows::revisions;
+
+use crate::agent::Agent;
+use crate::agent::warm_up::PREWARM_TIMEOUT;
 
 /// Timeout for a component that no node can run. Long enough to ride out a node restart.
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(20);

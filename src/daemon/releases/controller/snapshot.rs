@@ -3,19 +3,20 @@
 
 use std::time::Duration;
 
+use maelstrom_admin::api::OperationState;
+use maelstrom_deploy::release::{ReleaseFailure, SnapshotFailure, SnapshotState, Stage};
+use maelstrom_io::clock::Clock;
+use maelstrom_model::snapshot::Trigger;
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::projects::ObservedRelease;
+use maelstrom_registry::rows::releases::ProjectSnapshot;
+
 use super::{ROW_TIMEOUT, ReleaseProgress};
-use crate::admin::api::OperationState;
-use crate::base::clock::Clock;
-use crate::daemon::cluster::rpc::RpcError;
-use crate::daemon::context::Context;
-use crate::daemon::releases::rpc::GetLockHolder;
-use crate::daemon::volumes::snapshots;
-use crate::daemon::volumes::snapshots::rpc::{GetOperation, StartSnapshot};
-use crate::deploy::release::{ReleaseFailure, SnapshotFailure, SnapshotState, Stage};
-use crate::model::snapshot::Trigger;
-use crate::registry::edit::EditError;
-use crate::registry::rows::projects::ObservedRelease;
-use crate::registry::rows::releases::ProjectSnapshot;
+use crate::cluster::rpc::RpcError;
+use crate::context::Context;
+use crate::releases::rpc::GetLockHolder;
+use crate::volumes::snapshots;
+use crate::volumes::snapshots::rpc::{GetOperation, StartSnapshot};
 
 /// How long transient errors are retried. Covers a restart or upgrade of the volume's node.
 const RETRY_TIMEOUT: Duration = ROW_TIMEOUT;

@@ -3,22 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_admin::api::ApiError;
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_deploy::release::SnapshotState;
+use maelstrom_model::Component;
+use maelstrom_model::component::{Kind, NodeBinding, ServiceDependency};
+use maelstrom_model::units::format_duration;
+use maelstrom_placement::scheduler;
+use maelstrom_registry::rows::Entry;
+use maelstrom_registry::rows::projects::ReleaseOwner;
+use maelstrom_registry::rows::releases::{DesiredComponent, ProjectSnapshot};
+use maelstrom_registry::workers;
 use serde_json::Value;
 
 use super::ReleasePlanner;
-use crate::admin::api::ApiError;
-use crate::base::id::{ComponentName, NodeId};
-use crate::daemon::context::Context;
-use crate::daemon::releases::volume_checks::check_volume_nodes;
-use crate::deploy::release::SnapshotState;
-use crate::model::Component;
-use crate::model::component::{Kind, NodeBinding, ServiceDependency};
-use crate::model::units::format_duration;
-use crate::placement::scheduler;
-use crate::registry::rows::Entry;
-use crate::registry::rows::projects::ReleaseOwner;
-use crate::registry::rows::releases::{DesiredComponent, ProjectSnapshot};
-use crate::registry::workers;
+use crate::context::Context;
+use crate::releases::volume_checks::check_volume_nodes;
 
 /// The release of a single component, for a change that needs a `before` job or a snapshot.
 pub(crate) struct ComponentRelease<'a> {

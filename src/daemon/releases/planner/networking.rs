@@ -5,17 +5,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use maelstrom_admin::api::{ApiError, ErrorCode, PlannedAction, ProjectPlan, rfc3339};
+use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_model::component::{
+    HOST_NUMBERS, Kind, PortMapping, RESTART_LABEL, UpdateOrder, merge,
+};
+use maelstrom_model::source::Trigger;
+use maelstrom_model::{Component, Source};
+use maelstrom_placement::scheduler::needs;
+use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_runtime::mesh_names::CALL_PORT;
 use serde_json::json;
 
 use super::ReleasePlanner;
-use crate::admin::api::{ApiError, ErrorCode, PlannedAction, ProjectPlan, rfc3339};
-use crate::base::id::{NodeId, ProjectName};
-use crate::model::component::{HOST_NUMBERS, Kind, PortMapping, RESTART_LABEL, UpdateOrder, merge};
-use crate::model::source::Trigger;
-use crate::model::{Component, Source};
-use crate::placement::scheduler::needs;
-use crate::registry::rows::releases::ProjectSnapshot;
-use crate::runtime::mesh_names::CALL_PORT;
 
 impl ReleasePlanner<'_> {
     /// Gives a fixed address to each direct service, except to one that can roll without downtime:

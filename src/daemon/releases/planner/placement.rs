@@ -3,14 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_admin::api::{ApiError, PlannedVolume, ProjectPlan};
+use maelstrom_base::id::{NodeId, ProjectName};
+use maelstrom_model::Component;
+use maelstrom_model::units::format_bytes;
+use maelstrom_node::binding::{
+    DataLocations, ProjectPlacement, VolumeNodeConflict, combined_needs,
+};
+use maelstrom_placement::scheduler::needs;
+use maelstrom_registry::rows::releases::ProjectSnapshot;
+
 use super::{ReleasePlanner, is_affected, json_hash};
-use crate::admin::api::{ApiError, PlannedVolume, ProjectPlan};
-use crate::base::id::{NodeId, ProjectName};
-use crate::model::Component;
-use crate::model::units::format_bytes;
-use crate::node::binding::{DataLocations, ProjectPlacement, VolumeNodeConflict, combined_needs};
-use crate::placement::scheduler::needs;
-use crate::registry::rows::releases::ProjectSnapshot;
 
 /// Separates the plan's hash from its default node in [`ProjectPlan::base`]. Carrying the node keeps
 /// a change in load from invalidating a plan while the user confirms it.

@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_admin::api::{ApiError, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
+use maelstrom_base::id::NodeId;
+use maelstrom_deploy::release::SnapshotState;
+use maelstrom_model::Component;
+use maelstrom_model::snapshot::SnapshotPolicy;
+use maelstrom_registry::rows::projects::ReleaseOwner;
+use maelstrom_registry::rows::releases::ProjectSnapshot;
+use maelstrom_runtime::VolumeState;
+
 use super::{ReleasePlanner, json_hash, planned};
-use crate::admin::api::{ApiError, PlannedAction, PlannedChange, PlannedVolume, ProjectPlan};
-use crate::base::id::NodeId;
-use crate::daemon::volumes::snapshots;
-use crate::deploy::release::SnapshotState;
-use crate::model::Component;
-use crate::model::snapshot::SnapshotPolicy;
-use crate::registry::rows::projects::ReleaseOwner;
-use crate::registry::rows::releases::ProjectSnapshot;
-use crate::runtime::VolumeState;
+use crate::volumes::snapshots;
 
 impl ReleasePlanner<'_> {
     /// Authorizes the changes to snapshot settings and adds them to the plan.

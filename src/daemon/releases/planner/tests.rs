@@ -1,17 +1,17 @@
 use arc_swap::ArcSwap;
+use maelstrom_base::id::{ClusterId, NodeId};
+use maelstrom_crdt::{Hlc, Registry, Write};
+use maelstrom_deploy::release::{Release, Stage};
+use maelstrom_node::binding::DataLocations;
+use maelstrom_node::status::NodeInfo;
+use maelstrom_registry::rows::components::ComponentRows;
+use maelstrom_registry::rows::projects::{ProjectRows, ReleaseOwner};
+use maelstrom_registry::rows::{Rows as _, json_row};
+use maelstrom_registry::secrets::ClusterKey;
+use maelstrom_transport::token::Secret;
 use serde_json::json;
 
 use super::*;
-use crate::base::id::{ClusterId, NodeId};
-use crate::crdt::{Hlc, Registry, Write};
-use crate::deploy::release::{Release, Stage};
-use crate::node::binding::DataLocations;
-use crate::node::status::NodeInfo;
-use crate::registry::rows::components::ComponentRows;
-use crate::registry::rows::projects::{ProjectRows, ReleaseOwner};
-use crate::registry::rows::{Rows as _, json_row};
-use crate::registry::secrets::ClusterKey;
-use crate::transport::token::Secret;
 
 fn shop() -> ProjectName {
     "shop".parse().unwrap()

@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
-
-use super::{BATCH_MAX, CountDeliveries, EventQueue, QUEUE_SUFFIX};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     MessageView, PEEK_BODY_MAX, PeekResponse, PurgeResponse, QueueView, RedriveResponse, rfc3339,
 };
-use crate::base::clock::Clock;
-use crate::base::id::{ComponentName, NodeId};
-use crate::base::time::millis;
-use crate::model::source::Trigger;
-use crate::proxy::deferred::EnqueueError;
-use crate::registry::rows::queued_events::{EventState, QueuedEvent};
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_base::time::millis;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::source::Trigger;
+use maelstrom_proxy::deferred::EnqueueError;
+use maelstrom_registry::rows::queued_events::{EventState, QueuedEvent};
+
+use super::{BATCH_MAX, CountDeliveries, EventQueue, QUEUE_SUFFIX};
 
 pub(crate) const DLQ_SUFFIX: &str = "-dlq";
 

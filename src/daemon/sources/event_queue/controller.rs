@@ -5,27 +5,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderValue, header};
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::{Backoff, Mono, Now, Wall};
+use maelstrom_io::clock::Clock;
+use maelstrom_io::telemetry;
+use maelstrom_model::component::Kind;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::failure::{Failure, Phase};
+use maelstrom_observe::events::Subject;
+use maelstrom_placement::assignments::HANDOVER_TIMEOUT;
+use maelstrom_placement::controller::Scope;
+use maelstrom_placement::rendezvous::Key;
+use maelstrom_proxy::deferred::DeferredRequest;
+use maelstrom_proxy::{EVENT, RUN_ID};
+use maelstrom_registry::rows::queued_events::{EventState, QueuedEvent};
+use maelstrom_source::dead_letter::{DeadLetter, RESPONSE_MAX, last_response};
+use maelstrom_source::event_sender::{Event, EventResponse};
 use serde_json::{Value, json};
 
 use super::{BACKLOG_MAX, COMPONENT_BACKLOG_MAX, Claim, CountDeliveries, QUEUE_SUFFIX};
-use crate::base::clock::Clock;
-use crate::base::id::ComponentName;
-use crate::base::telemetry;
-use crate::base::time::{Backoff, Mono, Now, Wall};
-use crate::daemon::context::controller::{BoxError, Controller};
-use crate::daemon::sources::Sources;
-use crate::model::component::Kind;
-use crate::model::event_kind::EventKind;
-use crate::model::failure::{Failure, Phase};
-use crate::observe::events::Subject;
-use crate::placement::assignments::HANDOVER_TIMEOUT;
-use crate::placement::controller::Scope;
-use crate::placement::rendezvous::Key;
-use crate::proxy::deferred::DeferredRequest;
-use crate::proxy::{EVENT, RUN_ID};
-use crate::registry::rows::queued_events::{EventState, QueuedEvent};
-use crate::source::dead_letter::{DeadLetter, RESPONSE_MAX, last_response};
-use crate::source::event_sender::{Event, EventResponse};
+use crate::context::controller::{BoxError, Controller};
+use crate::sources::Sources;
 
 /// With [`RETRY_BACKOFF`], outlasts a handler outage of an hour.
 const DEFAULT_RETRIES: u32 = 10;

@@ -3,21 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_admin::api::{ApiError, MoveState, VolumeMoveView};
+use maelstrom_base::id::{ComponentName, NodeId};
+use maelstrom_model::Component;
+use maelstrom_model::component::NodeBinding;
+use maelstrom_model::volume_move::Stage;
+use maelstrom_node::binding::overlaps;
+use maelstrom_placement::{PlacementSnapshot, scheduler};
+use maelstrom_registry::rows::node_bindings::VolumeGroup;
 use serde::{Deserialize, Serialize};
 
 use super::source;
-use crate::admin::api::{ApiError, MoveState, VolumeMoveView};
-use crate::base::id::{ComponentName, NodeId};
-use crate::daemon::cluster::rpc::{Rpc, RpcError, RpcResult};
-use crate::daemon::context::Context;
-use crate::daemon::volumes::rpc::{FindData, volume_users};
-use crate::daemon::volumes::{VolumeManager, conflict};
-use crate::model::Component;
-use crate::model::component::NodeBinding;
-use crate::model::volume_move::Stage;
-use crate::node::binding::overlaps;
-use crate::placement::{PlacementSnapshot, scheduler};
-use crate::registry::rows::node_bindings::VolumeGroup;
+use crate::cluster::rpc::{Rpc, RpcError, RpcResult};
+use crate::context::Context;
+use crate::volumes::rpc::{FindData, volume_users};
+use crate::volumes::{VolumeManager, conflict};
 
 /// Starts moving a volume to another node. A rejection is passed on to the API client.
 #[derive(Debug, Serialize, Deserialize)]

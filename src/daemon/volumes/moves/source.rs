@@ -7,26 +7,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
+use maelstrom_base::id::ComponentName;
+use maelstrom_gossip::Peer;
+use maelstrom_io::telemetry;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::volume_move::{Stage, VolumeMove};
+use maelstrom_observe::events::Subject;
+use maelstrom_registry::rows::node_bindings::VolumeGroup;
+use maelstrom_registry::rows::volume_moves::{self, MoveSequenceNumbers};
+use maelstrom_runtime::VolumeWriter;
+use maelstrom_runtime::docker::CopyError;
 use tokio::io::AsyncWrite;
 use tokio::sync::oneshot;
 
 use super::{MoveError, POLL_INTERVAL, read_frame, repair, write_frame};
-use crate::base::id::ComponentName;
-use crate::base::telemetry;
-use crate::daemon::agent::Agent;
-use crate::daemon::cluster::rpc::frames::{FRAME_MAX, FrameReader, FrameStream};
-use crate::daemon::cluster::rpc::stream::{StreamRequest, VolumeOffer};
-use crate::daemon::context::Context;
-use crate::daemon::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
-use crate::daemon::volumes::VolumeManager;
-use crate::gossip::Peer;
-use crate::model::event_kind::EventKind;
-use crate::model::volume_move::{Stage, VolumeMove};
-use crate::observe::events::Subject;
-use crate::registry::rows::node_bindings::VolumeGroup;
-use crate::registry::rows::volume_moves::{self, MoveSequenceNumbers};
-use crate::runtime::VolumeWriter;
-use crate::runtime::docker::CopyError;
+use crate::agent::Agent;
+use crate::cluster::rpc::frames::{FRAME_MAX, FrameReader, FrameStream};
+use crate::cluster::rpc::stream::{StreamRequest, VolumeOffer};
+use crate::context::Context;
+use crate::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
+use crate::volumes::VolumeManager;
 
 /// Timeout for Docker to remove the containers of stopped instances.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryFutureExt as _};
+use maelstrom_model::component::Workload;
+use maelstrom_model::snapshot::Trigger;
+use maelstrom_model::volume_move::VolumeMove;
+use maelstrom_proxy::PeerStream;
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
 use super::source::check_no_foreign_writer;
 use super::{MoveError, POLL_INTERVAL, read_frame, write_frame};
-use crate::daemon::cluster::rpc::frames::{FrameReader, FrameStream};
-use crate::daemon::cluster::rpc::stream::VolumeOffer;
-use crate::daemon::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
-use crate::daemon::volumes::snapshots::operation::Progress;
-use crate::daemon::volumes::{VolumeManager, is_stale, snapshots};
-use crate::model::component::Workload;
-use crate::model::snapshot::Trigger;
-use crate::model::volume_move::VolumeMove;
-use crate::proxy::PeerStream;
+use crate::cluster::rpc::frames::{FrameReader, FrameStream};
+use crate::cluster::rpc::stream::VolumeOffer;
+use crate::deadline::{STALL_TIMEOUT, STEP_TIMEOUT, within};
+use crate::volumes::snapshots::operation::Progress;
+use crate::volumes::{VolumeManager, is_stale, snapshots};
 
 /// Timeout for the source's move row to replicate here. Usually milliseconds, or one anti-entropy
 /// round if the push was lost.

@@ -6,27 +6,28 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_admin::api::{OperationState, OperationView};
+use maelstrom_base::hash::Hash64;
+use maelstrom_base::id::NodeId;
+use maelstrom_io::disk::try_on_disk;
+use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_model::snapshot::{Location, Trigger};
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::Rows as _;
+use maelstrom_registry::rows::offsite::{OffsiteRows, SavedState, update_status};
+use maelstrom_registry::store::Snapshot;
+use maelstrom_runtime::BlobFetcher as _;
+
 use super::{
     BLOBS_DIR, MANIFEST_FILE, Manifest, Offsite, OffsiteError, STATE_FILE, STATE_TAG,
     recorded_replicas,
 };
-use crate::admin::api::{OperationState, OperationView};
-use crate::base::disk::try_on_disk;
-use crate::base::hash::Hash64;
-use crate::base::id::NodeId;
-use crate::daemon::cluster::rpc::RpcError;
-use crate::daemon::volumes::backup;
-use crate::daemon::volumes::rpc::ListVolumes;
-use crate::daemon::volumes::snapshots::operation::Progress;
-use crate::daemon::volumes::snapshots::owners;
-use crate::daemon::volumes::snapshots::rpc::{GetOperation, StartSnapshot};
-use crate::model::blob::{Artifact, Digest};
-use crate::model::snapshot::{Location, Trigger};
-use crate::registry::edit::EditError;
-use crate::registry::rows::Rows as _;
-use crate::registry::rows::offsite::{OffsiteRows, SavedState, update_status};
-use crate::registry::store::Snapshot;
-use crate::runtime::BlobFetcher as _;
+use crate::cluster::rpc::RpcError;
+use crate::volumes::backup;
+use crate::volumes::rpc::ListVolumes;
+use crate::volumes::snapshots::operation::Progress;
+use crate::volumes::snapshots::owners;
+use crate::volumes::snapshots::rpc::{GetOperation, StartSnapshot};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

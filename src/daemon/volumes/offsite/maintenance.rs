@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use maelstrom_base::time::Wall;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::snapshot::Location;
+use maelstrom_registry::rows::offsite::{Lineage, mark_lost, update_status};
+
 use super::{
     DAY, MANIFEST_FILE, Manifest, Offsite, OffsiteError, ResticSnapshot, list, recorded_replicas,
     retry_locked,
 };
-use crate::base::clock::Clock;
-use crate::base::time::Wall;
-use crate::model::snapshot::Location;
-use crate::registry::rows::offsite::{Lineage, mark_lost, update_status};
 
 /// The retention of state backups, with the meaning of restic's `--keep-last` and `--keep-daily`.
 const KEEP_LAST: usize = 3;

@@ -5,6 +5,12 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
+use maelstrom_admin::api::RecoveryFile;
+use maelstrom_base::time::Wall;
+use maelstrom_model::blob::Digest;
+use maelstrom_registry::store::{Store, StoreError};
+use maelstrom_runtime::blobs::BlobStore;
+use maelstrom_runtime::volume::ByteCounter;
 use tempfile::TempDir;
 
 use super::maintenance::retained_states;
@@ -12,15 +18,9 @@ use super::{
     BLOBS_DIR, CREDENTIALS, MANIFEST_FILE, Manifest, OffsiteError, ResticSnapshot, STATE_FILE,
     list, probe,
 };
-use crate::admin::api::RecoveryFile;
-use crate::base::time::Wall;
-use crate::daemon::error::DaemonError;
-use crate::daemon::volumes::backup::{self, RestoreSummary};
-use crate::daemon::volumes::snapshots::restic::{Repository, Restic};
-use crate::model::blob::Digest;
-use crate::registry::store::{Store, StoreError};
-use crate::runtime::blobs::BlobStore;
-use crate::runtime::volume::ByteCounter;
+use crate::error::DaemonError;
+use crate::volumes::backup::{self, RestoreSummary};
+use crate::volumes::snapshots::restic::{Repository, Restic};
 
 /// Restores the cluster state and the blobs into an empty data directory, and returns the time of the
 /// backup. `at` is the ID of a backup; the default is the latest. Takes the storage credentials from

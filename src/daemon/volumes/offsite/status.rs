@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use maelstrom_admin::api::{OffsiteTaskView, OffsiteView, rfc3339};
+use maelstrom_base::time::Wall;
+use maelstrom_model::snapshot::Location;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_registry::rows::Definitions;
+use maelstrom_registry::rows::offsite::TaskStatus;
+
 use super::{DAY, OffsiteError, unseal};
-use crate::admin::api::{OffsiteTaskView, OffsiteView, rfc3339};
-use crate::base::time::Wall;
-use crate::daemon::volumes::snapshots::owners;
-use crate::model::snapshot::Location;
-use crate::registry::catalog::Catalog;
-use crate::registry::rows::Definitions;
-use crate::registry::rows::offsite::TaskStatus;
+use crate::volumes::snapshots::owners;
 
 /// The interval of state backups while nothing changes. They prove that the repository is writable.
 pub(crate) const BACKUP_INTERVAL: Duration = Duration::from_secs(6 * 3600);
@@ -139,8 +140,9 @@ fn redact(url: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_registry::rows::offsite::{Lineage, OffsiteConfig};
+
     use super::*;
-    use crate::registry::rows::offsite::{Lineage, OffsiteConfig};
 
     #[test]
     fn a_backup_that_never_runs_becomes_overdue() {

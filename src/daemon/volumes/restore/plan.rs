@@ -2,22 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Nodes;
-use super::takeover::{self, TakeoverError};
-use crate::admin::api::{
+use maelstrom_admin::api::{
     ApiError, ErrorCode, RestorePlan, RestoreSelector, RestoreStep, RestoredVolume, VolumeContent,
     VolumeView, rfc3339,
 };
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::daemon::cluster::rpc::RpcResult;
-use crate::daemon::context::Context;
-use crate::daemon::volumes::fencing::FindForeignVolume;
-use crate::daemon::volumes::rpc::ListVolumes;
-use crate::daemon::volumes::{conflict, snapshots};
-use crate::model::component::Kind;
-use crate::model::snapshot::{Location, Replica, Snapshot, Trigger};
-use crate::registry::rows::{Definitions, volume_restores};
+use maelstrom_base::id::NodeId;
+use maelstrom_base::time::Wall;
+use maelstrom_model::component::Kind;
+use maelstrom_model::snapshot::{Location, Replica, Snapshot, Trigger};
+use maelstrom_registry::rows::{Definitions, volume_restores};
+
+use super::Nodes;
+use super::takeover::{self, TakeoverError};
+use crate::cluster::rpc::RpcResult;
+use crate::context::Context;
+use crate::volumes::fencing::FindForeignVolume;
+use crate::volumes::rpc::ListVolumes;
+use crate::volumes::{conflict, snapshots};
 
 #[cfg(test)]
 mod tests;

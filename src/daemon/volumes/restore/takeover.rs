@@ -1,22 +1,23 @@
 //! Transfers the ownership of restored volumes to this node, and fences their former owners.
 //!
-//! Drives the protocol of [`crate::model::volume_restore`]. The caller restores the data.
+//! Drives the protocol of [`maelstrom_model::volume_restore`]. The caller restores the data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_model::volume_restore::{RestoreQuorum, Superseded, is_majority};
+use maelstrom_registry::edit::EditError;
+use maelstrom_registry::rows::{Definitions, volume_restores};
+
 use super::Nodes;
-use crate::base::id::NodeId;
-use crate::daemon::agent::Agent;
-use crate::daemon::cluster::rpc::{RpcError, RpcResult};
-use crate::daemon::context::Context;
-use crate::daemon::volumes::fencing::{FindForeignVolume, GetEpochs};
-use crate::daemon::volumes::is_stale;
-use crate::daemon::volumes::moves::MoveError;
-use crate::daemon::volumes::moves::source::{move_numbers, until_unused};
-use crate::model::volume_restore::{RestoreQuorum, Superseded, is_majority};
-use crate::registry::edit::EditError;
-use crate::registry::rows::{Definitions, volume_restores};
+use crate::agent::Agent;
+use crate::cluster::rpc::{RpcError, RpcResult};
+use crate::context::Context;
+use crate::volumes::fencing::{FindForeignVolume, GetEpochs};
+use crate::volumes::is_stale;
+use crate::volumes::moves::MoveError;
+use crate::volumes::moves::source::{move_numbers, until_unused};
 
 /// Timeout for a row to reach a majority. Usually milliseconds, or a few anti-entropy rounds if the
 /// push was lost.

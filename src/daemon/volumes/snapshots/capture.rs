@@ -5,20 +5,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::operation::Progress;
-use super::{SnapshotError, VolumeLock, replicas};
-use crate::base::clock::Clock;
-use crate::base::time::millis;
-use crate::daemon::context::Context;
-use crate::daemon::volumes::{self, VolumeManager, is_stale, offsite};
-use crate::model::event_kind::EventKind;
-use crate::model::snapshot::{
+use maelstrom_base::time::millis;
+use maelstrom_io::clock::Clock;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::snapshot::{
     FREEZE_WARNING, Location, REPLICAS, ScheduleStatus, Snapshot, Trigger,
 };
-use crate::registry::rows::{snapshot_keys, snapshots};
-use crate::runtime::docker::CopyError;
-use crate::runtime::volume::{Staged, StagingMethod};
-use crate::transport::token::Secret;
+use maelstrom_registry::rows::{snapshot_keys, snapshots};
+use maelstrom_runtime::docker::CopyError;
+use maelstrom_runtime::volume::{Staged, StagingMethod};
+use maelstrom_transport::token::Secret;
+
+use super::operation::Progress;
+use super::{SnapshotError, VolumeLock, replicas};
+use crate::context::Context;
+use crate::volumes::{self, VolumeManager, is_stale, offsite};
 
 /// Number of nodes tried per snapshot, which bounds the time lost if the fault is local.
 const NODES_TRIED_MAX: usize = REPLICAS + 3;

@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_base::time::{Backoff, Mono};
+use maelstrom_io::clock::Clock;
+use maelstrom_io::telemetry;
+use maelstrom_model::snapshot::{SnapshotPolicy, SnapshotSupport, Trigger};
+use maelstrom_registry::rows;
+use maelstrom_runtime::docker::{CopyError, VolumeCopier};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::operation::Progress;
 use super::{SnapshotError, capture, owners, replicas, with_group};
-use crate::base::clock::Clock;
-use crate::base::telemetry;
-use crate::base::time::{Backoff, Mono};
-use crate::daemon::context::controller::{BoxError, Controller, SingletonKey};
-use crate::daemon::volumes::{VolumeManager, fencing};
-use crate::model::snapshot::{SnapshotPolicy, SnapshotSupport, Trigger};
-use crate::registry::rows;
-use crate::runtime::docker::{CopyError, VolumeCopier};
+use crate::context::controller::{BoxError, Controller, SingletonKey};
+use crate::volumes::{VolumeManager, fencing};
 
 /// A pass only reads in-memory state, unless work is due.
 const INTERVAL: Duration = Duration::from_secs(2);

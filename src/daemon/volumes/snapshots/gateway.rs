@@ -15,6 +15,12 @@ use http::{HeaderValue, Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use maelstrom_base::id::NodeId;
+use maelstrom_io::telemetry;
+use maelstrom_model::snapshot::Snapshot;
+use maelstrom_proxy::PeerStream;
+use maelstrom_registry::rows::snapshot_keys;
+use maelstrom_transport::token::Secret;
 use ring::digest::{Digest, SHA256, digest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
@@ -23,15 +29,9 @@ use tokio::task::JoinSet;
 use super::SnapshotError;
 use super::restic::Repository;
 use super::session::{self, FileRequest, PAYLOAD_MAX, RepositoryFile, StoreError};
-use crate::base::id::NodeId;
-use crate::base::telemetry;
-use crate::daemon::cluster::rpc::frames::FrameStream;
-use crate::daemon::cluster::rpc::stream::{Mode, SessionRequest, StreamRequest};
-use crate::daemon::volumes::VolumeManager;
-use crate::model::snapshot::Snapshot;
-use crate::proxy::PeerStream;
-use crate::registry::rows::snapshot_keys;
-use crate::transport::token::Secret;
+use crate::cluster::rpc::frames::FrameStream;
+use crate::cluster::rpc::stream::{Mode, SessionRequest, StreamRequest};
+use crate::volumes::VolumeManager;
 
 /// Maximum number of connections. restic opens five.
 const CONNECTIONS_MAX: usize = 64;
@@ -271,7 +271,7 @@ fn translate(method: &Method, path: &str, range: Option<&str>) -> Option<FileReq
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::volumes::snapshots::session::FileKind;
+    use crate::volumes::snapshots::session::FileKind;
 
     #[test]
     fn only_reads_and_appends_inside_the_repository_are_forwarded() {

@@ -12,21 +12,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use maelstrom_base::time::{Backoff, Mono, Wall};
+use maelstrom_io::clock::Clock;
+use maelstrom_io::disk::try_on_disk;
+use maelstrom_model::event_kind::EventKind;
+use maelstrom_model::snapshot::Location;
+use maelstrom_observe::events::Subject;
+use maelstrom_registry::rows::{snapshot_keys, snapshots};
+use maelstrom_runtime::volume::disk_space;
+
 use super::SnapshotError;
 use super::restic::{Repository, ResticError};
 use super::session::StoreError;
 use super::store::{Requested, TEMP_DIR, files};
-use crate::base::clock::Clock;
-use crate::base::disk::try_on_disk;
-use crate::base::time::{Backoff, Mono, Wall};
-use crate::daemon::context::Context;
-use crate::daemon::context::controller::{BoxError, Controller};
-use crate::daemon::volumes::VolumeManager;
-use crate::model::event_kind::EventKind;
-use crate::model::snapshot::Location;
-use crate::observe::events::Subject;
-use crate::registry::rows::{snapshot_keys, snapshots};
-use crate::runtime::volume::disk_space;
+use crate::context::Context;
+use crate::context::controller::{BoxError, Controller};
+use crate::volumes::VolumeManager;
 
 const VERIFY_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 

@@ -5,13 +5,12 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use maelstrom_admin::api::{ApiError, ErrorCode, OperationState, OperationView};
+use maelstrom_base::id::NodeId;
+use maelstrom_io::telemetry;
+use maelstrom_runtime::volume::ByteCounter;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-
-use crate::admin::api::{ApiError, ErrorCode, OperationState, OperationView};
-use crate::base::id::NodeId;
-use crate::base::telemetry;
-use crate::runtime::volume::ByteCounter;
 
 /// Maximum number of running operations per node.
 const RUNNING_MAX: usize = 32;

@@ -4,18 +4,19 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use maelstrom_base::id::NodeId;
+use maelstrom_io::disk::try_on_disk;
+use maelstrom_model::snapshot::{Location, REPLICAS, Replica, Snapshot};
+use maelstrom_placement::rendezvous::{Key, ranked};
+use maelstrom_runtime::volume::{disk_space, punch_holes};
+
 use super::SnapshotError;
 use super::gateway::Gateway;
 use super::operation::Progress;
 use super::restic::{Repository, ResticError};
-use crate::base::disk::try_on_disk;
-use crate::base::id::NodeId;
-use crate::daemon::cluster::rpc::stream::Mode;
-use crate::daemon::context::Context;
-use crate::daemon::volumes::{VolumeManager, offsite};
-use crate::model::snapshot::{Location, REPLICAS, Replica, Snapshot};
-use crate::placement::rendezvous::{Key, ranked};
-use crate::runtime::volume::{disk_space, punch_holes};
+use crate::cluster::rpc::stream::Mode;
+use crate::context::Context;
+use crate::volumes::{VolumeManager, offsite};
 
 /// The node label that names a failure domain.
 const ZONE_LABEL: &str = "zone";

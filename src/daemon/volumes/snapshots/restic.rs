@@ -7,15 +7,14 @@ use std::process::Stdio;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use maelstrom_model::snapshot::Snapshot;
+use maelstrom_runtime::volume::ByteCounter;
 use parking_lot::Mutex;
 use rustix::process::{Pid, setpriority_pgrp};
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
-
-use crate::model::snapshot::Snapshot;
-use crate::runtime::volume::ByteCounter;
 
 /// The first version with compression.
 const MIN_VERSION: (u32, u32) = (0, 14);

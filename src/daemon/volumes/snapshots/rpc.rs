@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_admin::api::{ApiError, OperationView, RestoreStep};
+use maelstrom_model::snapshot::Trigger;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::api::{ApiError, OperationView, RestoreStep};
-use crate::daemon::cluster::rpc::{Rpc, RpcResult};
-use crate::daemon::volumes::{VolumeManager, restore, snapshots};
-use crate::model::snapshot::Trigger;
+use crate::cluster::rpc::{Rpc, RpcResult};
+use crate::volumes::{VolumeManager, restore, snapshots};
 
 /// Starts one snapshot of volumes on the receiving node. Volumes that are mounted together with
 /// them are included, unless their snapshots are turned off.
@@ -47,7 +47,7 @@ pub(crate) struct StartRestore {
     pub(crate) options: RestoreOptions,
 }
 
-/// The flags of a [`crate::admin::api::RestoreQuery`].
+/// The flags of a [`maelstrom_admin::api::RestoreQuery`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RestoreOptions {

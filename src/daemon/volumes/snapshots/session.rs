@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::restic::STALL_TIMEOUT;
-use crate::daemon::cluster::rpc::frames::{self, FrameStream};
+use crate::cluster::rpc::frames::{self, FrameStream};
 
 /// Maximum payload in bytes: restic's largest pack size. Ours are about 8 MiB.
 pub(super) const PAYLOAD_MAX: usize = 128 << 20;

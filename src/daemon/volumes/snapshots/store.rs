@@ -12,17 +12,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use maelstrom_io::disk::try_on_disk;
+use maelstrom_proxy::PeerStream;
+use maelstrom_registry::catalog::Catalog;
+use maelstrom_runtime::volume::disk_space;
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::Notify;
 
 use super::session::{self, FileKind, FileRequest, PAYLOAD_MAX, RepositoryFile, StoreError};
-use crate::base::disk::try_on_disk;
-use crate::daemon::cluster::rpc::frames::FrameStream;
-use crate::daemon::cluster::rpc::stream::{Mode, SessionRequest};
-use crate::proxy::PeerStream;
-use crate::registry::catalog::Catalog;
-use crate::runtime::volume::disk_space;
+use crate::cluster::rpc::frames::FrameStream;
+use crate::cluster::rpc::stream::{Mode, SessionRequest};
 
 /// How long a session waits for a prune. Below the client's stall timeout.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(50);

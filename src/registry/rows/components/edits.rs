@@ -1,37 +1,38 @@
 //! Component edits: put, undo, record a rollout outcome, and remove.
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Write, WritePrecondition};
+use maelstrom_deploy::{ChangeReason, Outcome};
+use maelstrom_model::Component;
+use maelstrom_model::cfg::CfgKey;
+use maelstrom_model::component::NodeBinding;
+use maelstrom_model::event_kind::EventKind;
+
 use super::ComponentRows;
-use crate::base::id::ComponentName;
-use crate::base::time::Wall;
-use crate::crdt::{Write, WritePrecondition};
-use crate::deploy::{ChangeReason, Outcome};
-use crate::model::Component;
-use crate::model::cfg::CfgKey;
-use crate::model::component::NodeBinding;
-use crate::model::event_kind::EventKind;
-use crate::registry::access::{Change, Principal};
-use crate::registry::audit::{AuditEntry, changed_fields, verb};
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::registry::rows::{
+use crate::access::{Change, Principal};
+use crate::audit::{AuditEntry, changed_fields, verb};
+use crate::edit::{Edit, EditError, EditOutcome};
+use crate::rows::{
     Definitions, ObservationRows, OverrideRows, RevisionRows, Rows as _, SettingRows, json_row,
     node_bindings, overrides, projects, revisions, sources, volume_claims, volume_moves,
 };
-use crate::registry::workers;
+use crate::workers;
 
 /// A new definition of a component.
 #[derive(Debug)]
-pub(crate) struct PutComponent {
-    pub(crate) component: Component,
+pub struct PutComponent {
+    pub component: Component,
     /// Whether `kind` was set explicitly.
-    pub(crate) has_explicit_kind: bool,
-    pub(crate) precondition: WritePrecondition,
+    pub has_explicit_kind: bool,
+    pub precondition: WritePrecondition,
     /// Whether to terminate the running instances.
-    pub(crate) ends_instances: bool,
+    pub ends_instances: bool,
     /// The new node binding, if the definition requires one.
-    pub(crate) node_binding: Option<NodeBinding>,
+    pub node_binding: Option<NodeBinding>,
     /// Whether instances of the current definition are serving.
-    pub(crate) is_serving: bool,
-    pub(crate) reason: ChangeReason,
+    pub is_serving: bool,
+    pub reason: ChangeReason,
 }
 
 impl From<PutComponent> for Edit {
@@ -91,7 +92,7 @@ impl From<PutComponent> for Edit {
 }
 
 /// Restores the definition of revision `to` of a component outside any project.
-pub(crate) fn undo(name: ComponentName, to: u32) -> Edit {
+pub fn undo(name: ComponentName, to: u32) -> Edit {
     Edit::new(move |definitions, now| {
         let outcome = roll_back(definitions, &name, to, ChangeReason::Undo { to }, now)?;
         let text = format!("rolled back to release {to}");
@@ -100,7 +101,7 @@ pub(crate) fn undo(name: ComponentName, to: u32) -> Edit {
 }
 
 /// Records a revision's outcome and, on failure, rolls back to `rollback_to` if given.
-pub(crate) fn record_outcome(
+pub fn record_outcome(
     name: ComponentName,
     number: u32,
     outcome: Outcome,
@@ -166,7 +167,7 @@ fn outcome_event(
 
 /// Reclassifies a service that never listened on a port as a worker, unless there is evidence that
 /// it is a server.
-pub(crate) fn reclassify_as_worker(name: ComponentName) -> Edit {
+pub fn reclassify_as_worker(name: ComponentName) -> Edit {
     Edit::new(move |definitions, _| {
         let Some(worker) =
             workers::infer_worker(definitions, definitions.require_component(&name)?)
@@ -180,7 +181,7 @@ pub(crate) fn reclassify_as_worker(name: ComponentName) -> Edit {
 }
 
 /// Removes a component with its sources, revisions and own settings.
-pub(crate) fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
+pub fn remove(name: ComponentName, expect: WritePrecondition) -> Edit {
     Edit::new(move |definitions, _| {
         definitions.require_component(&name)?;
         let users = definitions.components().map(|entry| &entry.value);
@@ -320,12 +321,12 @@ fn put(
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+    use maelstrom_crdt::{Hlc, Registry};
     use serde_json::json;
 
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::crdt::{Hlc, Registry};
-    use crate::registry::rows::image_volumes;
+    use crate::rows::image_volumes;
 
     fn make(registry: &mut Registry, edit: Edit) -> Vec<String> {
         let edit_outcome = edit

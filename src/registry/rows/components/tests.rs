@@ -1,21 +1,21 @@
 //! How this version treats components that a newer one wrote.
 
+use maelstrom_base::id::{ClusterId, ComponentName, NodeId};
+use maelstrom_base::time::Wall;
+use maelstrom_crdt::{Hlc, Registry, Write, WritePrecondition};
+use maelstrom_deploy::release::{Project, ProjectResources, Release};
+use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_transport::token::Secret;
 use serde_json::{Value, json};
 
 use super::{ComponentRows, remove};
-use crate::base::id::{ClusterId, ComponentName, NodeId};
-use crate::base::time::Wall;
-use crate::crdt::{Hlc, Registry, Write, WritePrecondition};
-use crate::deploy::release::{Project, ProjectResources, Release};
-use crate::model::blob::{Artifact, Digest};
-use crate::registry::catalog::Catalog;
-use crate::registry::edit::{Edit, EditError, EditOutcome};
-use crate::registry::rows::projects::{self, ProjectRows, ReleaseOwner};
-use crate::registry::rows::releases::{ReleaseRows, SnapshotKind};
-use crate::registry::rows::revisions::RevisionRows;
-use crate::registry::rows::{Definitions, Rows as _, json_row};
-use crate::registry::secrets::ClusterKey;
-use crate::transport::token::Secret;
+use crate::catalog::Catalog;
+use crate::edit::{Edit, EditError, EditOutcome};
+use crate::rows::projects::{self, ProjectRows, ReleaseOwner};
+use crate::rows::releases::{ReleaseRows, SnapshotKind};
+use crate::rows::revisions::RevisionRows;
+use crate::rows::{Definitions, Rows as _, json_row};
+use crate::secrets::ClusterKey;
 
 const RELEASE: u64 = 7;
 

@@ -3,26 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::base::id::{ComponentName, NodeId, ProjectName};
-use crate::model::Component;
-use crate::model::component::NodeBinding;
-use crate::node::binding::SharedVolumeUsers;
-use crate::registry::rows::Definitions;
+use maelstrom_base::id::{ComponentName, NodeId, ProjectName};
+use maelstrom_model::Component;
+use maelstrom_model::component::NodeBinding;
+use maelstrom_node::binding::SharedVolumeUsers;
+
+use crate::rows::Definitions;
 
 /// Volumes and components that can only move together.
 #[derive(Debug, Default)]
-pub(crate) struct VolumeGroup {
-    pub(crate) volumes: BTreeSet<String>,
-    pub(crate) components: BTreeMap<ComponentName, Arc<Component>>,
+pub struct VolumeGroup {
+    pub volumes: BTreeSet<String>,
+    pub components: BTreeMap<ComponentName, Arc<Component>>,
     /// Node bindings by row name, including those of removed components.
-    pub(crate) node_bindings: BTreeMap<ComponentName, Arc<NodeBinding>>,
+    pub node_bindings: BTreeMap<ComponentName, Arc<NodeBinding>>,
     /// The projects whose direct services are included; see [`Definitions::moving_group`].
     pub(crate) projects: BTreeSet<ProjectName>,
 }
 
 impl VolumeGroup {
     /// Returns the host paths that pin the components. Moves and snapshots do not copy them.
-    pub(crate) fn host_paths(&self) -> BTreeSet<String> {
+    pub fn host_paths(&self) -> BTreeSet<String> {
         let is_bound = |path| {
             self.node_bindings
                 .values()
@@ -37,7 +38,7 @@ impl VolumeGroup {
     }
 
     /// Returns the bound nodes: one, unless several nodes have volumes of the same name.
-    pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
+    pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.node_bindings
             .values()
             .map(|binding| binding.node)
@@ -47,19 +48,19 @@ impl VolumeGroup {
 
 impl Definitions {
     /// Whether a volume has a custom driver, so that its data is not in a directory of the node.
-    pub(crate) fn has_volume_driver(&self, volume: &str) -> bool {
+    pub fn has_volume_driver(&self, volume: &str) -> bool {
         self.mounting(volume)
             .iter()
             .any(|component| component.volume_driver(volume).is_some())
     }
 
     /// Whether a volume gets scheduled snapshots.
-    pub(crate) fn wants_snapshots(&self, volume: &str) -> bool {
+    pub fn wants_snapshots(&self, volume: &str) -> bool {
         self.snapshot_policies.get(volume).every.is_some() && !self.has_volume_driver(volume)
     }
 
     /// Computes the transitive closure of `volumes` and the components that mount them.
-    pub(crate) fn group(&self, volumes: impl IntoIterator<Item = String>) -> VolumeGroup {
+    pub fn group(&self, volumes: impl IntoIterator<Item = String>) -> VolumeGroup {
         let (mut group, mut open) = (VolumeGroup::default(), Vec::from_iter(volumes));
         while let Some(volume) = open.pop() {
             if !group.volumes.insert(volume.clone()) {
@@ -83,7 +84,7 @@ impl Definitions {
 
     /// Like [`Self::group`], but with all that goes along to another node: the direct services of the
     /// components' projects, and their volumes.
-    pub(crate) fn moving_group(&self, volumes: impl IntoIterator<Item = String>) -> VolumeGroup {
+    pub fn moving_group(&self, volumes: impl IntoIterator<Item = String>) -> VolumeGroup {
         let mut group = self.group(volumes);
         loop {
             let members = group.components.values();
@@ -121,7 +122,7 @@ impl Definitions {
     }
 
     /// Returns the components that share a volume not yet in `component`'s binding.
-    pub(crate) fn sharers(&self, component: &Component) -> SharedVolumeUsers {
+    pub fn sharers(&self, component: &Component) -> SharedVolumeUsers {
         let mut sharers = SharedVolumeUsers::default();
         let binding = component.home.as_ref();
         for volume in component.named_volumes().map(|volume| &volume.source) {
@@ -145,7 +146,7 @@ impl Definitions {
 
     /// Like `sharers`, but also considers components that are about to be stored. Volume sharing is
     /// transitive, so the first component stored determines the node of the whole group.
-    pub(crate) fn future_sharers(
+    pub fn future_sharers(
         &self,
         component: &Component,
         pending: &[Component],
@@ -177,7 +178,7 @@ impl Definitions {
     }
 
     /// The components that may mount a volume: their definition names it, or their image declares it.
-    pub(crate) fn users(&self, volume: &str) -> BTreeSet<ComponentName> {
+    pub fn users(&self, volume: &str) -> BTreeSet<ComponentName> {
         let declared = self.image_volumes.iter();
         let declared =
             declared.filter_map(|(name, mount)| (mount.source == volume).then_some(name));

@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use maelstrom_base::id::ComponentName;
+use maelstrom_deploy::release::{Release, Stage, restore_points};
+use maelstrom_model::Component;
+
 use super::ProjectSnapshot;
-use crate::base::id::ComponentName;
-use crate::deploy::release::{Release, Stage, restore_points};
-use crate::model::Component;
-use crate::registry::rows::Definitions;
-use crate::registry::rows::projects::ReleaseOwner;
+use crate::rows::Definitions;
+use crate::rows::projects::ReleaseOwner;
 
 impl Definitions {
     /// The volumes whose data a release of `target` may migrate, whether or not they exist.
-    pub(crate) fn volumes_at_risk(
+    pub fn volumes_at_risk(
         &self,
         owner: &ReleaseOwner,
         target: &ProjectSnapshot,
@@ -40,7 +41,7 @@ impl Definitions {
 
     /// The commands that restore volumes to their state before `releases`, except for snapshots that
     /// have expired.
-    pub(crate) fn restore_commands<'a>(
+    pub fn restore_commands<'a>(
         &self,
         releases: impl IntoIterator<Item = &'a Release>,
     ) -> Vec<String> {
@@ -96,14 +97,14 @@ impl Definitions {
 
 #[cfg(test)]
 mod tests {
+    use maelstrom_base::id::NodeId;
+    use maelstrom_base::time::Wall;
+    use maelstrom_crdt::{Hlc, Registry};
     use serde_json::json;
 
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::base::time::Wall;
-    use crate::crdt::{Hlc, Registry};
-    use crate::registry::rows::releases::DesiredComponent;
-    use crate::registry::rows::{ComponentRows, Rows as _, json_row};
+    use crate::rows::releases::DesiredComponent;
+    use crate::rows::{ComponentRows, Rows as _, json_row};
 
     #[test]
     fn migrations_and_image_changes_put_writable_volumes_at_risk() {

@@ -18,6 +18,8 @@ use bollard::query_parameters::{
 };
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use maelstrom_io::disk::on_disk;
+use maelstrom_model::blob::VOLUMES;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags};
 use tokio::io::AsyncRead;
@@ -25,13 +27,11 @@ use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
 use super::{VolumeCopier, private_dir};
-use crate::base::disk::on_disk;
-use crate::model::blob::VOLUMES;
-use crate::runtime::docker::client::{CallError, LONG_TIMEOUT};
-use crate::runtime::docker::{marker, volumes};
-use crate::runtime::volume::extract::{Origin, extract};
-use crate::runtime::volume::writer::{create_private_dir, remove_tree};
-use crate::runtime::volume::{CopyError, blocking, check_canceled, consume};
+use crate::docker::client::{CallError, LONG_TIMEOUT};
+use crate::docker::{marker, volumes};
+use crate::volume::extract::{Origin, extract};
+use crate::volume::writer::{create_private_dir, remove_tree};
+use crate::volume::{CopyError, blocking, check_canceled, consume};
 
 /// Label of helper containers. The value is the node ID.
 pub(crate) const LABEL_IMPORT: &str = "maelstrom.import";

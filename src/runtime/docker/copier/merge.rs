@@ -2,15 +2,15 @@
 
 use std::path::PathBuf;
 
+use maelstrom_model::blob::Digest;
+use maelstrom_model::seed::DesiredSeed;
 use parking_lot::Mutex;
 
 use super::{VolumeCopier, private_dir};
-use crate::model::blob::Digest;
-use crate::model::seed::DesiredSeed;
-use crate::runtime::blobs::BlobStore;
-use crate::runtime::volume::merge::{self, BASE, Comparison, SEEN};
-use crate::runtime::volume::writer::{create_private_dir, remove_tree};
-use crate::runtime::volume::{CopyError, blocking};
+use crate::blobs::BlobStore;
+use crate::volume::merge::{self, BASE, Comparison, SEEN};
+use crate::volume::writer::{create_private_dir, remove_tree};
+use crate::volume::{CopyError, blocking};
 
 /// Held on the blocking pool, where a merge continues after its future is dropped.
 static MERGE: Mutex<()> = Mutex::new(());
@@ -20,22 +20,22 @@ const JOURNAL: &str = "journal";
 
 impl VolumeCopier {
     /// Whether this seed index was the last one to be handled for the volume.
-    pub(crate) async fn has_seen(&self, name: &str, index: Digest) -> Result<bool, CopyError> {
+    pub async fn has_seen(&self, name: &str, index: Digest) -> Result<bool, CopyError> {
         let dir = self.data_dir(name).await?;
         blocking(move |_| Ok(merge::recorded(&dir, SEEN) == Some(index))).await
     }
 
-    pub(crate) async fn merge_base(&self, name: &str) -> Result<Option<Digest>, CopyError> {
+    pub async fn merge_base(&self, name: &str) -> Result<Option<Digest>, CopyError> {
         let dir = self.data_dir(name).await?;
         blocking(move |_| Ok(merge::recorded(&dir, BASE))).await
     }
 
-    pub(crate) async fn set_merge_base(&self, name: &str, index: Digest) -> Result<(), CopyError> {
+    pub async fn set_merge_base(&self, name: &str, index: Digest) -> Result<(), CopyError> {
         let dir = self.data_dir(name).await?;
         blocking(move |_| Ok(merge::record(&dir, &[BASE, SEEN], index)?)).await
     }
 
-    pub(crate) async fn compare(
+    pub async fn compare(
         &self,
         name: &str,
         store: BlobStore,
@@ -49,7 +49,7 @@ impl VolumeCopier {
     }
 
     /// Merges a seed whose blobs are in `store`. The caller holds the move lock.
-    pub(crate) async fn merge(
+    pub async fn merge(
         &self,
         name: &str,
         store: BlobStore,

@@ -9,14 +9,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use maelstrom_io::clock::Clock;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::{VolumeCopier, private_dir};
-use crate::base::clock::Clock;
-use crate::runtime::docker::quiesce::Quiescence;
-use crate::runtime::volume::staging::{self, Staging, Writers};
-use crate::runtime::volume::{ByteCounter, CopyError, Staged, StagingMethod, blocking, usage};
+use crate::docker::quiesce::Quiescence;
+use crate::volume::staging::{self, Staging, Writers};
+use crate::volume::{ByteCounter, CopyError, Staged, StagingMethod, blocking, usage};
 
 /// Attempts at the last pass, unless it exceeds the budget. Together, their delays are long enough
 /// for a volume whose writes have ended to need no freeze.

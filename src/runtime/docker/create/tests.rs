@@ -4,10 +4,10 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use bollard::models::NetworkSettings;
+use maelstrom_base::id::{ClusterId, NodeId};
+use maelstrom_model::component::Workload;
 
 use super::*;
-use crate::base::id::{ClusterId, NodeId};
-use crate::model::component::Workload;
 
 fn body_with(
     driver: &str,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use maelstrom::base::rng::Rng;
+use maelstrom_base::rng::Rng;
 use serde_json::json;
 
 use super::{caller, connect, echo, ping};

@@ -207,7 +207,7 @@ async fn connections_without_a_first_request_do_not_delay_a_drain() {
     // connections were accepted.
     let health = format!(
         "GET {} HTTP/1.1\r\nHost: a\r\n\r\n",
-        maelstrom::proxy::ingress::HEALTH
+        maelstrom_proxy::ingress::HEALTH
     );
     has(&harness.ask(&health).await, "HTTP/1.1 200");
     harness.shutdown.cancel();

@@ -2,8 +2,8 @@
 
 use std::io::Write as _;
 
-use maelstrom::model::Source;
-use maelstrom::proxy::router::Table;
+use maelstrom_model::Source;
+use maelstrom_router::Table;
 use serde_json::{Value, json};
 
 use super::*;

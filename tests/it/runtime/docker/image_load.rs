@@ -1,10 +1,10 @@
 //! Loads of uploaded images.
 
 use futures_util::future::join_all;
-use maelstrom::model::blob::{Artifact, Digest};
-use maelstrom::model::image::ImageRef;
-use maelstrom::runtime::blobs::BlobStore;
-use maelstrom::runtime::{BlobFetcher, ProgressCallback};
+use maelstrom_model::blob::{Artifact, Digest};
+use maelstrom_model::image::ImageRef;
+use maelstrom_runtime::blobs::BlobStore;
+use maelstrom_runtime::{BlobFetcher, ProgressCallback};
 use ring::digest::{SHA256, digest};
 
 use super::*;

@@ -67,7 +67,7 @@ fn one_process_handles_consecutive_http_events() {
 #[test]
 fn no_event_is_lost_in_freeze_and_thaw_races() {
     let function = function(json!({}));
-    let mut pauses = maelstrom::base::rng::Rng::from_seed(1);
+    let mut pauses = maelstrom_base::rng::Rng::from_seed(1);
     let (process, _) = state(&function);
     for number in 2..=10_000 {
         // Sleep for a random time, in a range that covers the latency of both the response and the

@@ -1,9 +1,10 @@
+use maelstrom_model::component::NodeBinding;
+use maelstrom_node::status::NodeInfo;
+use maelstrom_registry::rows::Rows as _;
+use maelstrom_registry::rows::node_bindings::NodeBindingRows;
+use maelstrom_registry::rows::snapshots::SnapshotRows;
+
 use super::*;
-use crate::model::component::NodeBinding;
-use crate::node::status::NodeInfo;
-use crate::registry::rows::Rows as _;
-use crate::registry::rows::node_bindings::NodeBindingRows;
-use crate::registry::rows::snapshots::SnapshotRows;
 
 /// The nodes `n1`, `n2` and `n3`.
 #[derive(Default)]

@@ -1,0 +1,309 @@
+//! Loads projects from Docker Compose files.
+//!
+//! [`ComposeFiles::open`] discovers and merges the files as Docker Compose does. [`ComposeFiles::translate`]
+//! converts their services to components and event sources; `keys.rs` defines how each key is
+//! handled. [`Docker`] builds and saves the images to upload. Never contacts a node.
+
+#![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use maelstrom_admin::api::ProjectSpec;
+use maelstrom_base::id::check_name;
+
+mod blob;
+mod build_options;
+mod diagnostics;
+mod docker;
+mod filter;
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
+mod inputs;
+mod keys;
+mod loader;
+mod mounts;
+mod networks;
+mod options;
+mod package;
+mod permissions;
+mod ports;
+mod preview;
+mod service;
+mod snapshots;
+#[cfg(test)]
+mod tests;
+mod topology;
+mod translate;
+mod tree;
+mod variables;
+mod yaml;
+
+pub use blob::Blob;
+pub use diagnostics::{Diagnostic, Diagnostics, Severity};
+pub use docker::{BuildSpec, Docker, DockerError, LocalImage};
+pub use filter::Filter;
+pub use inputs::check_inputs;
+pub use mounts::LOCAL_SUFFIX;
+pub use permissions::{AllowRule, Consent, Permission, PermissionKind, UnknownPermission};
+pub use preview::Preview;
+pub use tree::{Listing, LocalTree};
+pub use variables::read_env_file;
+
+use permissions::escapes;
+use variables::Variables;
+use yaml::Node;
+
+/// Default compose file names, in Docker Compose's order of precedence.
+pub const FILE_NAMES: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+];
+
+/// Command-line options for loading a project.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// The compose files to load. Later files are merged into earlier ones. If empty, files are
+    /// discovered automatically.
+    pub files: Vec<PathBuf>,
+    /// The content of a compose file to load instead, as if it were in `working_dir`.
+    pub generated: Option<String>,
+    /// Env files to load instead of the `.env` next to the first compose file.
+    pub env_files: Vec<PathBuf>,
+    pub name: Option<String>,
+    /// Loads the preview of this name instead of the project itself.
+    pub preview: Option<String>,
+    pub profiles: Vec<String>,
+    /// The shell environment, which takes precedence over env files.
+    pub environment: BTreeMap<String, String>,
+    /// Base directory for relative command-line paths.
+    pub working_dir: PathBuf,
+}
+
+impl Options {
+    /// The value of `COMPOSE_FILE`, which may be set in the `.env` of the working directory.
+    pub fn listed_files(&self) -> Option<String> {
+        // Loading the project reads the variables again, and reports their diagnostics.
+        let variables = Variables::read(self, &self.working_dir, &Diagnostics::default());
+        let listed = variables.get("COMPOSE_FILE");
+        listed.filter(|list| !list.is_empty()).map(str::to_owned)
+    }
+}
+
+/// The merged files of a project.
+#[derive(Debug)]
+pub struct ComposeFiles {
+    /// The name of the project.
+    pub name: String,
+    pub preview: Option<Preview>,
+    /// The project directory, which contains the first compose file.
+    pub dir: PathBuf,
+    /// Whether the project has no compose file of its own.
+    pub is_generated: bool,
+    /// Translation reads nothing outside the project directory that this does not cover.
+    pub consent: Consent,
+    /// The files as written.
+    documents: Vec<Node>,
+    /// The merged files. Translation resolves `include` and `extends`, which may need consent.
+    root: Node,
+    variables: Variables,
+    /// The canonical paths of the env files that the caller named.
+    env_files: BTreeSet<PathBuf>,
+    profiles: BTreeSet<String>,
+}
+
+/// A translated project and its local artifacts.
+#[derive(Debug, Default)]
+pub struct Project {
+    /// The spec, before locally built images are pinned and volume seeds are added.
+    pub spec: ProjectSpec,
+    /// Images to build, keyed by name.
+    pub builds: BTreeMap<String, BuildSpec>,
+    /// The archives of the files that are mounted.
+    pub blobs: Vec<Blob>,
+    /// The local paths that seed volumes, keyed by volume name.
+    pub folders: BTreeMap<String, LocalTree>,
+    /// Everything that needs consent. Files and builds that lack it are omitted from the project.
+    pub permissions: BTreeSet<Permission>,
+    pub filter: Filter,
+}
+
+impl Project {
+    /// The builds to run, each with the names of the images that it produces.
+    pub fn distinct_builds(&self) -> BTreeMap<&BuildSpec, Vec<&str>> {
+        let mut distinct = BTreeMap::<_, Vec<_>>::new();
+        for (image, build) in &self.builds {
+            distinct.entry(build).or_default().push(image.as_str());
+        }
+        distinct
+    }
+}
+
+impl ComposeFiles {
+    /// Discovers, parses and merges the files. On failure, records an error in `diagnostics` and returns
+    /// `None`.
+    pub fn open(options: &Options, diagnostics: &Diagnostics) -> Option<Self> {
+        let given = options
+            .files
+            .iter()
+            .map(|file| options.working_dir.join(file));
+        let mut paths = Vec::from_iter(given);
+        let mut dir = match paths.first().and_then(|first| first.parent()) {
+            Some(dir) => dir.to_owned(),
+            None => options.working_dir.clone(),
+        };
+        if paths.is_empty() && options.generated.is_none() {
+            let listed = options.listed_files();
+            let listed = listed.as_deref();
+            diagnostics.input("COMPOSE_FILE", listed, None);
+            paths = find(&dir, listed, diagnostics)?;
+            dir = mounts::normal(paths.first()?.parent()?);
+            // Only the caller may select files elsewhere; `.env` and symlinks belong to the project.
+            let is_explicit = listed.is_some() && options.environment.contains_key("COMPOSE_FILE");
+            let boundary = listed.map_or(&dir, |_| &options.working_dir);
+            if !is_explicit
+                && let Some(path) = paths
+                    .iter()
+                    .chain([&dir])
+                    .find(|path| escapes(path, boundary))
+            {
+                diagnostics.fail(format!(
+                    "{} resolves outside the project directory, so it is not loaded automatically; \
+                     if you trust this path, specify the Compose files with `-f`",
+                    path.display()
+                ));
+                return None;
+            }
+        }
+        let dir = mounts::normal(&dir);
+        let variables = Variables::read(options, &dir, diagnostics);
+        let mut documents = Vec::new();
+        if let Some(text) = &options.generated {
+            documents.push(Node::parse(text, "<generated>", diagnostics)?);
+        }
+        for path in &paths {
+            let display_name = path.strip_prefix(&options.working_dir).unwrap_or(path);
+            documents.push(Node::read(
+                path,
+                &display_name.to_string_lossy(),
+                diagnostics,
+            )?);
+        }
+        let root = Node::merged(documents.clone())?;
+        let in_file = root
+            .get("name")
+            .map(|name| variables.interpolated(name, diagnostics));
+        let mut name = (options.name.as_deref())
+            .or_else(|| variables.get("COMPOSE_PROJECT_NAME"))
+            .or_else(|| in_file.as_ref()?.text())
+            .map_or_else(|| project_name_from_dir(&dir), str::to_owned);
+        let preview = options.preview.as_ref().map(|preview| {
+            let full = format!("{name}{}{preview}", ProjectSpec::PREVIEW_SEPARATOR);
+            Preview {
+                project: std::mem::replace(&mut name, full),
+                name: preview.replace('_', "-"),
+            }
+        });
+        if let Err(error) = check_name(&name) {
+            diagnostics.fail(format!(
+                "project name {name:?} {error}; set a different name with `--project-name`"
+            ));
+        }
+        // Without any, the profile with the empty name is active, which `${PROFILE:-}` relies on.
+        let listed = variables
+            .get("COMPOSE_PROFILES")
+            .unwrap_or_default()
+            .split(',');
+        let profiles = if options.profiles.is_empty() {
+            listed.map(|profile| profile.trim().to_owned()).collect()
+        } else {
+            options.profiles.iter().cloned().collect()
+        };
+        let variables = variables.with("COMPOSE_PROJECT_NAME", &name);
+        (!diagnostics.has_errors()).then_some(Self {
+            name,
+            preview,
+            dir,
+            is_generated: options.generated.is_some(),
+            consent: Consent::default(),
+            documents,
+            root,
+            variables,
+            env_files: options
+                .env_files
+                .iter()
+                .filter_map(|file| options.working_dir.join(file).canonicalize().ok())
+                .collect(),
+            profiles,
+        })
+    }
+
+    /// Returns the component of a service that the files define. Ignores included files, because
+    /// reading them may need consent.
+    pub fn component(&self, service: &str) -> Option<String> {
+        let component = self.component_name(service);
+        let mut services = self.root.get("services")?.entries().iter();
+        services
+            .any(|(name, _)| self.component_name(name) == component)
+            .then_some(component)
+    }
+
+    fn component_name(&self, service: &str) -> String {
+        let service = service.to_ascii_lowercase().replace('.', "-");
+        format!("{}-{service}", self.name)
+    }
+
+    /// Resolves a path of the compose file on this machine.
+    fn local_path(&self, path: &str) -> PathBuf {
+        mounts::normal(
+            &match path.strip_prefix("~/").zip(self.variables.get("HOME")) {
+                Some((rest, home)) => self.dir.join(home).join(rest),
+                None => self.dir.join(path),
+            },
+        )
+    }
+}
+
+/// Finds the compose files in `from` or its ancestors, as Docker Compose does.
+fn find(from: &Path, listed: Option<&str>, diagnostics: &Diagnostics) -> Option<Vec<PathBuf>> {
+    if let Some(listed) = listed.filter(|listed| !listed.is_empty()) {
+        return Some(listed.split(':').map(|file| from.join(file)).collect());
+    }
+    let mut candidates = from
+        .ancestors()
+        .flat_map(|dir| FILE_NAMES.map(|name| dir.join(name)));
+    let Some(first) = candidates.find(|path| path.is_file()) else {
+        diagnostics.fail(format!(
+            "no Compose file ({}) found in this directory or its parents; specify one with `-f`",
+            FILE_NAMES.join(", ")
+        ));
+        return None;
+    };
+    let mut overrides = FILE_NAMES
+        .iter()
+        .map(|name| name.replace('.', ".override."));
+    let second = overrides.find(|name| first.with_file_name(name).is_file());
+    if let Some(second) = &second {
+        let first = first.file_name().unwrap_or_default().display();
+        diagnostics.note_global(format!(
+            "merging {second}, as Docker Compose does; use `-f {first}` to ignore the override file"
+        ));
+    }
+    let second = second.map(|name| first.with_file_name(name));
+    Some([first].into_iter().chain(second).collect())
+}
+
+fn project_name_from_dir(dir: &Path) -> String {
+    let name = dir
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase();
+    let name = String::from_iter(
+        name.chars()
+            .filter(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)),
+    );
+    name.trim_start_matches(['-', '_']).to_owned()
+}

@@ -1,0 +1,17 @@
+//! Deployment logic: revision history, rollout progress and rollback decisions.
+//!
+//! Sans-IO. Definitions are opaque documents with a fingerprint, and instances are seen only
+//! through node reports.
+
+#![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::allow_attributes))]
+
+mod evaluate;
+pub mod release;
+mod revisions;
+mod status;
+mod tracker;
+
+pub use evaluate::{RolloutDecision, START_WINDOW, StartupObservation, decide};
+pub use revisions::{ChangeReason, Outcome, Revision, Revisions};
+pub use status::{InstanceReport, NodeProgress, StartFailure, State, progress};
+pub use tracker::{CHECK_INTERVAL, RolloutTracker};
